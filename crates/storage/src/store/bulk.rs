@@ -4,7 +4,7 @@ use std::ops::{Bound, ControlFlow};
 
 use model::{Entry, Key};
 
-use super::change;
+use super::record;
 use crate::engine::{Part, Space};
 use crate::store::{Store, StoreError};
 
@@ -50,11 +50,11 @@ impl Store {
         if first.max(after.map_or(0, |(token, _)| token)) > last {
             return Ok(read);
         }
-        let after_key = after.map(|(token, key)| change::entry_key(token, key.as_bytes()));
-        let first_key = change::from_token(first);
+        let after_key = after.map(|(token, key)| record::entry_key(token, key.as_bytes()));
+        let first_key = record::from_token(first);
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut room = [0; 8];
-        let to = change::past_token(last, &mut room);
+        let to = record::past_token(last, &mut room);
         let (mut bytes, mut wrong) = (0, None);
         let mut visit = |at: &[u8], value: &[u8]| {
             match self.scanned(at, value) {
@@ -86,7 +86,7 @@ impl Store {
         let mut entries = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
-            let held = self.read(key, &change::entry_key(key.token().0, key.as_bytes()))?;
+            let held = self.read(key, &record::entry_key(key.token().0, key.as_bytes()))?;
             let stored = held.digest.map(|digest| Stored { digest, entry: held.entry });
             bytes += stored.as_ref().map_or(0, |stored| stored.entry.weight());
             entries.push(stored);
@@ -99,9 +99,9 @@ impl Store {
 
     /// A record met in a scan. One that is not what was written stops the store.
     pub(super) fn scanned(&self, at: &[u8], value: &[u8]) -> Result<(Key, Stored), StoreError> {
-        let (_, key) = change::read_scanned_key(at)
+        let (_, key) = record::read_scanned_key(at)
             .map_err(|why| self.stop_for_damage(&format!("a record is damaged: {why}")))?;
-        match change::read(&key, value, &self.digest_key) {
+        match record::read(&key, value, &self.digest_key) {
             Ok((digest, entry)) => Ok((key, Stored { digest, entry })),
             Err(why) => {
                 self.stop_for_damage(&format!("the record of {key} is damaged: {why}"));

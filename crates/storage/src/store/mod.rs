@@ -3,8 +3,10 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `change` | what a write changes, and how tree, counts, views and indexes move along: the one critical section |
-//! | `merge` | many entries in one critical section, and those that take the place of damaged ones |
-//! | `open` | opening, and what a clean stop leaves for it |
+//! | `merge` | many entries in one critical section |
+//! | `record` | how an entry lies in the engine |
+//! | `damage` | stopping, and taking damaged records out |
+//! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
 //! | `views` | the store as of one instant |
 //! | `bulk`, `list` | many entries at once, and live keys in order |
 //! | `purge` | forgetting deletes and expired values |
@@ -12,10 +14,13 @@
 
 mod bulk;
 mod change;
+mod damage;
 mod list;
 mod merge;
 mod open;
+mod pass;
 mod purge;
+mod record;
 mod scrub;
 mod views;
 
@@ -38,8 +43,8 @@ pub use views::{VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 
 use crate::changes::{Changes, SharedLog};
 use crate::engine::{Engine, EngineError, Part, Space};
-use crate::store::merge::Stopping;
-pub use crate::store::merge::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, SetAside};
+use crate::store::damage::Stopping;
+pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, SetAside};
 use crate::store::purge::Expiring;
 
 /// The number of a write, store-wide, from 1 on; 0 stands for what was there on opening. A write is
@@ -119,7 +124,7 @@ impl Store {
     /// # Errors
     /// When it cannot be told, which stops the store: see [`StoreError`].
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, StoreError> {
-        let held = self.read(key, &change::entry_key(key.token().0, key.as_bytes()))?;
+        let held = self.read(key, &record::entry_key(key.token().0, key.as_bytes()))?;
         Ok(held.digest.map(|_| held.entry))
     }
 
@@ -137,7 +142,7 @@ impl Store {
     ) -> Result<Updated, UpdateError<E>> {
         let mut state = self.lock_to_write()?;
         let token = key.token().0;
-        let at = change::entry_key(token, key.as_bytes());
+        let at = record::entry_key(token, key.as_bytes());
         let held = self.read(key, &at)?;
         let was = Was::of(&held, &at, &state.purged);
         let unchanged = |entry| Updated { entry, seq: self.counted(), changed: false };
@@ -271,7 +276,7 @@ impl Store {
             StoreError::Engine(error)
         })?;
         let Some(record) = record else { return Ok(Held::nothing()) };
-        let (digest, entry) = change::read(key, &record, &self.digest_key).map_err(|why| {
+        let (digest, entry) = record::read(key, &record, &self.digest_key).map_err(|why| {
             self.stop_for_damage(&format!("the record of {key} is damaged: {why}"));
             StoreError::Corrupt { key: key.clone(), why }
         })?;
@@ -290,7 +295,7 @@ impl Store {
         if digest == was.digest {
             return Ok(None);
         }
-        let next = digest.map(|digest| (next, digest, change::write(next, digest).into()));
+        let next = digest.map(|digest| (next, digest, record::write(next, digest).into()));
         let mut section = Section::with_room(1);
         section.replace(place, was, next, &state.purged);
         self.commit(state, section).map(Some)
@@ -494,9 +499,9 @@ impl Store {
     fn digests_from(&self, token: u64, entries: usize, purged: &Purged) -> Result<Digests, StoreError> {
         let mut batch: Vec<(u64, u128)> = Vec::with_capacity(entries);
         let (mut next, mut unreadable, mut rows, mut last) = (None, false, 0, None);
-        let from = change::from_token(token);
+        let from = record::from_token(token);
         let mut visit = |key: &[u8], value: &[u8]| {
-            let (Some((token, _)), Some(head)) = (change::read_entry_key(key), change::read_head(value))
+            let (Some((token, _)), Some(head)) = (record::read_entry_key(key), record::read_head(value))
             else {
                 unreadable = true;
                 return ControlFlow::Break(());
@@ -512,7 +517,7 @@ impl Store {
             }
             ControlFlow::Continue(())
         };
-        let part = Part::First(change::HEAD_BYTES);
+        let part = Part::First(record::HEAD_BYTES);
         let scan =
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
         scan.map_err(|error| self.stop(&format!("entries cannot be read: {error}")))?;

@@ -9,10 +9,10 @@ use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
 use super::change::Batches;
-use super::{SharedMarks, Tally, Waiting, change};
+use super::{SharedMarks, Tally, Waiting, change, record};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
-use crate::store::merge::{DAMAGED_TAKEN_OUT_MAX, SetAside, take_out};
-use crate::store::views::{Look, Pass, scan};
+use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, SetAside, take_out};
+use crate::store::pass::{Look, Pass, scan};
 use crate::store::{Marks, Purged, Seq, State, Store, StoreError};
 
 /// At most so many damaged records are named; all are counted.
@@ -200,8 +200,8 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
     let mut rows = Vec::new();
     let mut wrong = None;
     engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut |at, value| {
-        let row = change::read_scanned_key(at).and_then(|(_, key)| {
-            let (_, entry) = change::read(&key, value, digest_key)?;
+        let row = record::read_scanned_key(at).and_then(|(_, key)| {
+            let (_, entry) = record::read(&key, value, digest_key)?;
             Ok((key, entry))
         });
         match row {
@@ -216,7 +216,7 @@ pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key,
 /// Tokens are spread evenly, so a small part of them tells how many there are. An error here only costs growth.
 fn estimate_entries(engine: &dyn Engine) -> u64 {
     let mut room = [0; 8];
-    let to = change::past_token(SAMPLE_LAST_TOKEN, &mut room);
+    let to = record::past_token(SAMPLE_LAST_TOKEN, &mut room);
     let mut seen = 0_u64;
     let mut visit = |_: &[u8], _: &[u8]| {
         seen += 1;
@@ -288,9 +288,9 @@ impl Pass {
 }
 
 fn is_live(engine: &dyn Engine, key: &Key, digest_key: &DigestKey) -> Result<bool, EngineError> {
-    let record = engine.get(Space::Entries, &change::entry_key(key.token().0, key.as_bytes()))?;
+    let record = engine.get(Space::Entries, &record::entry_key(key.token().0, key.as_bytes()))?;
     Ok(record.is_some_and(|r| {
-        change::read(key, &r, digest_key).is_ok_and(|(_, entry)| !entry.siblings().is_empty())
+        record::read(key, &r, digest_key).is_ok_and(|(_, entry)| !entry.siblings().is_empty())
     }))
 }
 
@@ -309,7 +309,7 @@ fn remove_stale_names(engine: &dyn Engine, digest_key: &DigestKey) -> Result<u64
 fn add_missing_names(engine: &dyn Engine, digest_key: &DigestKey) -> Result<u64, EngineError> {
     let mut missing = Batches::new(engine);
     for_each_key(engine, Space::Entries, &mut |at| {
-        let Ok((_, key)) = change::read_scanned_key(at) else { return Ok(()) };
+        let Ok((_, key)) = record::read_scanned_key(at) else { return Ok(()) };
         if engine.get(Space::Names, key.as_bytes())?.is_none() && is_live(engine, &key, digest_key)? {
             missing.put(Space::Names, key.as_bytes())?;
         }
@@ -380,7 +380,7 @@ impl OpenReport {
     pub(super) fn add(&mut self, at: &[u8], why: String) {
         self.corrupt_count += 1;
         if self.corrupt.len() < CORRUPT_LISTED_MAX {
-            let at = match change::read_scanned_key(at) {
+            let at = match record::read_scanned_key(at) {
                 Ok((_, key)) => key.to_string(),
                 Err(_) => model::hex::hex(at),
             };

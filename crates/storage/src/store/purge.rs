@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use model::{Hlc, Key};
 
-use super::{Advance, Forgot, Marks, Purged, Seq, Waiting, change};
+use super::{Advance, Forgot, Marks, Purged, Seq, Waiting, change, record};
 use crate::engine::Space;
 use crate::store::change::{Change, Section, Standing, Was, read_row, row};
 use crate::store::{self, Held, State, Store, StoreError};
@@ -127,7 +127,7 @@ impl Store {
             advance.trimmed += 1;
             held.entry.remove_expired(horizon);
             let digest = held.entry.digest(key, &self.digest_key);
-            let record = Bytes::from(change::write(&held.entry, digest));
+            let record = Bytes::from(record::write(&held.entry, digest));
             section.replace(place, *was, Some((&held.entry, digest, record)), &state.purged);
         }
         self.commit(state, section)?;
@@ -211,7 +211,7 @@ impl Store {
         let mut named = Vec::with_capacity(rows.len());
         for row in rows {
             let read = read_row(&row).and_then(|(time, at)| {
-                let (token, key) = change::read_scanned_key(at).ok()?;
+                let (token, key) = record::read_scanned_key(at).ok()?;
                 Some((time, token, key, Box::<[u8]>::from(at)))
             });
             let Some((time, token, key, at)) = read else {
@@ -314,7 +314,7 @@ impl Store {
 
     /// Gives each of these a number of its own, as a write has: whoever follows the store goes by those.
     fn tell_hidden(&self, rows: &[Box<[u8]>]) -> Result<(), StoreError> {
-        let key = |row: &[u8]| Some(change::read_scanned_key(read_row(row)?.1).ok()?.1);
+        let key = |row: &[u8]| Some(record::read_scanned_key(read_row(row)?.1).ok()?.1);
         let keys: Vec<Key> = rows.iter().filter_map(|row| key(row)).collect();
         if keys.is_empty() {
             return Ok(());

@@ -4,7 +4,7 @@ use std::ops::{Bound, ControlFlow};
 
 use model::Key;
 
-use super::change;
+use super::record;
 use crate::engine::{Batch, Part, Space};
 use crate::scrub::Progress;
 use crate::store::{Store, StoreError};
@@ -37,7 +37,7 @@ impl Store {
         self.refuse_if_stopped()?;
         let mut scrubbed = Scrubbed::default();
         let mut wrong = None;
-        let after = after.map(|key| change::entry_key(key.token().0, key.as_bytes()));
+        let after = after.map(|key| record::entry_key(key.token().0, key.as_bytes()));
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let mut visit = |at: &[u8], value: &[u8]| {
             let key = match self.scanned(at, value) {

@@ -1,18 +1,13 @@
 //! Frozen views: the store as of one instant, while writes go on.
 
 use std::ops::{Bound, ControlFlow};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::sync_channel;
-use std::thread;
 
-use merkle::{Cells, Frozen, FrozenEntry, FrozenView, Opening, Overlay, Prefix, RangeDigest, Tree, ViewLost};
-use model::{DigestKey, Key};
+use merkle::{
+    Cells, Frozen, FrozenEntry, FrozenView, Opening, Overlay, Prefix, RangeDigest, ViewLost, VisitMany,
+};
 
-use super::{Tally, change};
-use crate::engine::{Engine, EngineError, Part, Space};
-use crate::store::change::{Standing, Times};
-use crate::store::open::{Fingerprint, OpenReport, Unreadable};
-use crate::store::{Purged, Seq, State, Store, StoreError};
+use super::{Purged, Seq, State, Store, StoreError, record};
+use crate::engine::{EngineError, Part, Space};
 
 /// So many views may be open at once.
 pub const VIEWS_MAX: usize = 16;
@@ -67,10 +62,7 @@ impl Store {
 
 impl View<'_> {
     /// Runs `read` in the critical section on the live tree and the frozen view.
-    pub(super) fn with<T>(
-        &self,
-        read: impl FnOnce(&State, &FrozenView) -> Result<T, ViewLost>,
-    ) -> Result<T, ViewLost> {
+    fn with<T>(&self, read: impl FnOnce(&State, &FrozenView) -> Result<T, ViewLost>) -> Result<T, ViewLost> {
         let state = self.store.lock();
         // A failed write may have changed entries and no view.
         if let Some(reason) = self.store.failure() {
@@ -91,13 +83,13 @@ impl View<'_> {
         visit: &mut dyn FnMut(u64, &[u8], u128),
     ) -> Result<u64, ViewLost> {
         let (mut rows, mut token_now, mut up_to, mut cut_short) = (0, None, last, false);
-        let after_key = after.map(|(token, key)| change::entry_key(token, key));
-        let first_key = change::from_token(first);
+        let after_key = after.map(|(token, key)| record::entry_key(token, key));
+        let first_key = record::from_token(first);
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
         let mut room = [0; 8];
-        let to = change::past_token(last, &mut room);
+        let to = record::past_token(last, &mut room);
         let mut visit = |at: &[u8], value: &[u8]| {
-            let (Some((token, key)), Some(head)) = (change::read_entry_key(at), change::read_head(value))
+            let (Some((token, key)), Some(head)) = (record::read_entry_key(at), record::read_head(value))
             else {
                 cut_short = true;
                 return ControlFlow::Break(());
@@ -116,7 +108,7 @@ impl View<'_> {
             }
             ControlFlow::Continue(())
         };
-        let part = Part::First(change::HEAD_BYTES);
+        let part = Part::First(record::HEAD_BYTES);
         let scan = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match scan {
             Ok(()) if !cut_short => Ok(up_to),
@@ -125,16 +117,12 @@ impl View<'_> {
         }
     }
 
-    pub(super) fn engine(&self) -> &dyn Engine {
-        &*self.store.engine
-    }
-
     /// A record has no head.
-    pub(super) fn cut_short(&self) -> ViewLost {
+    fn cut_short(&self) -> ViewLost {
         ViewLost::Unreadable(self.store.stop_for_damage("a record is cut short").to_string())
     }
 
-    pub(super) fn unreadable(&self, why: &EngineError) -> ViewLost {
+    fn unreadable(&self, why: &EngineError) -> ViewLost {
         ViewLost::Unreadable(self.store.stop(&format!("entries cannot be read: {why}")).to_string())
     }
 }
@@ -247,10 +235,10 @@ impl Frozen for View<'_> {
 
     fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
         self.with(|state, view| {
-            let at = change::entry_key(token, key);
+            let at = record::entry_key(token, key);
             let mut now = None;
             let mut visit = |_: &[u8], value: &[u8]| {
-                now = Some(change::read_head(value));
+                now = Some(record::read_head(value));
                 ControlFlow::Break(())
             };
             let bound = Bound::Included(&at[..]);
@@ -258,7 +246,7 @@ impl Frozen for View<'_> {
                 Space::Entries,
                 bound,
                 bound,
-                Part::First(change::HEAD_BYTES),
+                Part::First(record::HEAD_BYTES),
                 &mut visit,
             );
             match (scan, now) {
@@ -274,223 +262,158 @@ impl Frozen for View<'_> {
     }
 }
 
-// One pass over all entries, names and indexes, by several threads where that is faster: what opening a store is about.
+// Reading many token ranges of a frozen view, several of them in one critical section.
 
-/// The token space is read in so many slices, by whichever thread is free.
-const SLICES: usize = 256;
-/// More threads than that do not help: one takes in what the others read.
-const THREADS_MAX: usize = 8;
-/// Entries that are handed over, and told as progress, at a time.
-const ENTRIES_A_CHUNK: usize = 1024;
-/// Chunks that may wait to be taken in.
-const CHUNKS_WAITING_MAX: usize = 16;
+/// Live entries read in one critical section, those between the ranges included.
+const SPAN_ROWS_A_LOCK: usize = 1024;
+/// Ranges looked at in one critical section.
+const SPANS_A_LOCK: usize = 256;
+/// Where about so many entries lie between two ranges, or fewer, it is quicker to step over them than to seek.
+const ROWS_STEPPED_OVER: u64 = 8;
 
-/// How closely records are looked at.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Look {
-    /// Each is read whole and proven by its digest; names and indexes are added up, too.
-    Verify,
-    /// Their digests are read and added up.
-    Digests,
-}
-
-/// What one pass over the entries gives.
-pub(super) struct Pass {
-    pub(super) tree: Tree,
-    /// Zero after [`Look::Digests`], and so are the fingerprints.
-    pub(super) tally: Tally,
-    pub(super) report: OpenReport,
-    /// Where damaged records stand, and what is wrong with each, in the order of the engine's keys.
-    pub(super) corrupt: Vec<(Box<[u8]>, String)>,
-    /// What there should be.
-    pub(super) wanted: Prints,
-    /// What there is.
-    pub(super) found: Result<Prints, EngineError>,
-}
-
-/// What goes with the records.
+/// Where reading goes on: the number of a span, and the last entry of it that was visited, if it was read in part.
 #[derive(Debug, Default)]
-pub(crate) struct Prints {
-    /// Of the live keys' tokens.
-    pub(super) names: Fingerprint,
-    /// Of the rows of indexes.
-    pub(super) rows: Fingerprint,
+struct Place {
+    span: usize,
+    after: Option<(u64, Box<[u8]>)>,
 }
 
-/// What a thread has read of a slice.
-#[derive(Default)]
-struct Chunk {
-    /// Sound records.
-    records: u64,
-    /// Of those that are in the tree.
-    digests: Vec<(u64, u128)>,
-    tally: Tally,
-    wanted: Prints,
-    /// Where each damaged record stands, and what is wrong with it.
-    corrupt: Vec<(Box<[u8]>, String)>,
+/// One critical section's reading.
+struct Reading<'a> {
+    spans: &'a [(u64, u64)],
+    at: Place,
+    /// Entries that may still be visited, and rows that may still be read.
+    visits_left: usize,
+    rows_left: usize,
+    visit: VisitMany<'a>,
 }
 
-enum Told {
-    Entries(Chunk),
-    Found(Result<Prints, EngineError>),
-    /// Behind this place nothing can be read.
-    Unreadable(Box<[u8]>, EngineError),
-}
-
-/// Where what was read goes; an error where nobody listens any more.
-type Tell<'a> = &'a mut dyn FnMut(Told) -> Result<(), ()>;
-
-struct Reader<'a> {
-    engine: &'a dyn Engine,
-    digest_key: &'a DigestKey,
-    look: Look,
-    purged: &'a Purged,
-    next_slice: AtomicUsize,
-    stopped: AtomicBool,
-}
-
-/// Reads everything into `tree`, which is empty, but tombstones behind `purged`. `progress` is called now and then with the number of entries.
-pub(super) fn scan(
-    engine: &dyn Engine,
-    digest_key: &DigestKey,
-    look: Look,
-    (tree, purged): (Tree, &Purged),
-    progress: &mut dyn FnMut(u64),
-) -> Pass {
-    let report = OpenReport { verified: look == Look::Verify, ..OpenReport::default() };
-    let (wanted, found) = (Prints::default(), Ok(Prints::default()));
-    let mut pass = Pass { tree, tally: Tally::default(), report, corrupt: Vec::new(), wanted, found };
-    let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let reader = Reader { engine, digest_key, look, purged, next_slice, stopped };
-    let mut unreadable = None;
-    let mut hear = |told| match told {
-        Told::Entries(chunk) => {
-            pass.take(&chunk);
-            pass.corrupt.extend(chunk.corrupt);
-            progress(pass.report.entries);
-        }
-        Told::Found(found) => pass.found = found,
-        Told::Unreadable(at, error) => {
-            let first = unreadable.take().filter(|(known, _)| *known <= at);
-            unreadable = Some(first.unwrap_or((at, error)));
-        }
-    };
-    let processors = || thread::available_parallelism().map_or(1, usize::from);
-    let readers = engine.readers_max().min(THREADS_MAX);
-    match if readers > 1 { readers.min(processors()) } else { 1 } {
-        0 | 1 => reader.run(true, &mut |told| {
-            hear(told);
-            Ok(())
-        }),
-        threads => thread::scope(|scope| {
-            let (tell, told) = sync_channel(CHUNKS_WAITING_MAX);
-            for number in 0..threads {
-                let (reader, tell) = (&reader, tell.clone());
-                scope.spawn(move || reader.run(number == 0, &mut |told| tell.send(told).map_err(drop)));
+impl View<'_> {
+    /// What [`Frozen::scan_many`] asks for. A span in which something has changed since the freezing is read alone.
+    fn visit_many(
+        &self,
+        spans: &[(u64, u64)],
+        after: Option<(u64, &[u8])>,
+        limit: usize,
+        visit: VisitMany<'_>,
+    ) -> Result<(), ViewLost> {
+        let mut at = Place { span: 0, after: after.map(|(token, key)| (token, key.into())) };
+        let mut left = limit;
+        while left > 0 && at.span < spans.len() {
+            let mut reading =
+                Reading { spans, at, visits_left: left, rows_left: SPAN_ROWS_A_LOCK, visit: &mut *visit };
+            let has_changed = self.with(|state, view| {
+                view.root()?;
+                self.read_unchanged(&mut reading, state, view)
+            })?;
+            (at, left) = (reading.at, reading.visits_left);
+            if let Some((first, last)) = spans.get(at.span).copied().filter(|_| has_changed && left > 0) {
+                let after = at.after.as_ref().map(|(token, key)| (*token, &**key));
+                let allowed = left;
+                self.scan(first, last, after, allowed, &mut |token, key, digest| {
+                    left -= 1;
+                    visit(at.span, token, key, digest);
+                })?;
+                at = Place { span: at.span + 1, after: None };
             }
-            drop(tell);
-            told.into_iter().for_each(hear);
-        }),
-    }
-    pass.corrupt.sort();
-    pass.corrupt.iter().for_each(|(at, why)| pass.report.add(at, why.clone()));
-    if let Some((at, error)) = unreadable {
-        let why = format!("nothing behind this record can be read: {error}");
-        pass.report.unreadable = Some(Unreadable { why: error.to_string(), is_damage: error.is_damage() });
-        pass.report.add(&at, why);
-    }
-    pass
-}
-
-impl Pass {
-    fn take(&mut self, chunk: &Chunk) {
-        for (token, digest) in &chunk.digests {
-            self.tree.change(*token, None, Some(*digest));
-        }
-        self.report.entries += chunk.records;
-        self.tally.add_all(&chunk.tally);
-        self.wanted.names.add_all(&chunk.wanted.names);
-        self.wanted.rows.add_all(&chunk.wanted.rows);
-    }
-}
-
-impl Reader<'_> {
-    /// Ends when there is nothing left to read, or nobody listens.
-    fn run(&self, prints_too: bool, tell: Tell<'_>) {
-        if prints_too && self.look == Look::Verify && tell(Told::Found(self.prints())).is_err() {
-            return;
-        }
-        while !self.stopped.load(Ordering::Relaxed) {
-            let slice = self.next_slice.fetch_add(1, Ordering::Relaxed);
-            if slice >= SLICES || self.slice(slice as u8, tell).is_err() {
-                return;
-            }
-        }
-    }
-
-    fn slice(&self, slice: u8, tell: Tell<'_>) -> Result<(), ()> {
-        let (mut chunk, mut last, mut unheard) = (Chunk::default(), Vec::new(), false);
-        let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
-        let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
-        let to = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-        let part = if self.look == Look::Verify { Part::Whole } else { Part::First(change::HEAD_BYTES) };
-        let mut visit = |at: &[u8], value: &[u8]| {
-            self.record(at, value, &mut chunk);
-            last.clear();
-            last.extend_from_slice(at);
-            if chunk.records as usize + chunk.corrupt.len() >= ENTRIES_A_CHUNK {
-                unheard = tell(Told::Entries(std::mem::take(&mut chunk))).is_err();
-            }
-            if unheard { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        };
-        let scan = self.engine.range(Space::Entries, from, to, part, &mut visit);
-        tell(Told::Entries(chunk))?;
-        if let Err(error) = scan {
-            self.stopped.store(true, Ordering::Relaxed);
-            tell(Told::Unreadable(last.into(), error))?;
         }
         Ok(())
     }
 
-    fn record(&self, at: &[u8], value: &[u8], chunk: &mut Chunk) {
-        let read = match self.look {
-            Look::Digests => change::read_entry_key(at).zip(change::read_head(value)).map_or_else(
-                || Err("it is cut short".to_owned()),
-                |((token, _), head)| Ok((token, Standing::of(head.digest, head.leaves, at, 0, self.purged))),
-            ),
-            Look::Verify => change::read_scanned_key(at).and_then(|(token, key)| {
-                let (digest, entry) = change::read(&key, value, self.digest_key)?;
-                let times = Times::of(&entry);
-                times.add_to(&mut chunk.wanted.rows, token);
-                let standing = Standing::of(digest, times.leaves, at, value.len(), self.purged);
-                chunk.tally.enter(standing);
-                if standing.is_live() {
-                    chunk.wanted.names.add(token);
-                }
-                Ok((token, standing))
-            }),
-        };
-        match read {
-            Ok((token, standing)) => {
-                chunk.records += 1;
-                chunk.digests.extend(standing.in_tree().map(|digest| (token, digest)));
+    /// Reads on, as far as one critical section goes. True when the next span has changed since the freezing.
+    fn read_unchanged(
+        &self,
+        reading: &mut Reading<'_>,
+        state: &State,
+        view: &FrozenView,
+    ) -> Result<bool, ViewLost> {
+        let gap_max = (u64::MAX / state.tree.root().count.max(1)).saturating_mul(ROWS_STEPPED_OVER);
+        let spans_end = reading.spans.len().min(reading.at.span + SPANS_A_LOCK);
+        while reading.at.span < spans_end && reading.visits_left > 0 && reading.rows_left > 0 {
+            let end = reading.neighbours_end(spans_end, gap_max, view);
+            if end == reading.at.span {
+                return Ok(true);
             }
-            Err(why) => chunk.corrupt.push((at.into(), why)),
+            self.read_neighbours(reading, end, &state.purged)?;
         }
+        Ok(false)
     }
 
-    fn prints(&self) -> Result<Prints, EngineError> {
-        Ok(Prints { names: self.names()?, rows: change::fingerprint(self.engine)? })
-    }
-
-    fn names(&self) -> Result<Fingerprint, EngineError> {
-        let mut named = Fingerprint::default();
-        let mut visit = |name: &[u8], _: &[u8]| {
-            // What is no key is no live key's name either: it makes the sums differ.
-            named.add(Key::new(name.to_vec()).map_or(0, |key| key.token().0));
-            ControlFlow::Continue(())
+    /// Reads spans that lie close together, up to `end`, in one scan.
+    fn read_neighbours(
+        &self,
+        reading: &mut Reading<'_>,
+        end: usize,
+        purged: &Purged,
+    ) -> Result<(), ViewLost> {
+        let ends =
+            (reading.spans.get(reading.at.span), end.checked_sub(1).and_then(|e| reading.spans.get(e)));
+        let (Some((first, _)), Some((_, last))) = ends else { return Ok(()) };
+        let after_key = reading.at.after.as_ref().map(|(token, key)| record::entry_key(*token, key));
+        let first_key = record::from_token(*first);
+        let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
+        let mut room = [0; 8];
+        let to = record::past_token(*last, &mut room);
+        let (mut is_damaged, mut is_cut) = (false, false);
+        let mut take = |at: &[u8], value: &[u8]| {
+            let (Some((token, key)), Some(head)) = (record::read_entry_key(at), record::read_head(value))
+            else {
+                is_damaged = true;
+                return ControlFlow::Break(());
+            };
+            let digest = (!head.has_left(at, purged)).then_some(head.digest);
+            if reading.take(token, key, digest) {
+                return ControlFlow::Continue(());
+            }
+            is_cut = true;
+            ControlFlow::Break(())
         };
-        self.engine.range(Space::Names, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut visit)?;
-        Ok(named)
+        let part = Part::First(record::HEAD_BYTES);
+        let scan = self.store.engine.range(Space::Entries, from, to, part, &mut take);
+        match scan {
+            Ok(()) if is_damaged => return Err(self.cut_short()),
+            Ok(()) => {}
+            Err(error) => return Err(self.unreadable(&error)),
+        }
+        if !is_cut {
+            reading.at = Place { span: end, after: None };
+        }
+        Ok(())
+    }
+}
+
+impl Reading<'_> {
+    /// The number behind the last of the spans from the current one on that are unchanged and lie close together.
+    fn neighbours_end(&self, spans_end: usize, gap_max: u64, view: &FrozenView) -> usize {
+        let mut end = self.at.span;
+        let mut last_before: Option<u64> = None;
+        for (first, last) in self.spans.get(end..spans_end).unwrap_or(&[]) {
+            let is_near = last_before.is_none_or(|before| first.saturating_sub(before) <= gap_max);
+            if !is_near || (view.changes() > 0 && view.changed_in(*first, *last).next().is_some()) {
+                break;
+            }
+            last_before = Some(*last);
+            end += 1;
+        }
+        end
+    }
+
+    /// Takes one row, without a digest if it is not in the tree. False, with the place to go on from put down, when
+    /// no more may be read.
+    fn take(&mut self, token: u64, key: &[u8], digest: Option<u128>) -> bool {
+        while self.spans.get(self.at.span).is_some_and(|(_, last)| token > *last) {
+            self.at = Place { span: self.at.span + 1, after: None };
+        }
+        let is_inside = self.spans.get(self.at.span).is_some_and(|(first, _)| token >= *first);
+        if let Some(digest) = digest.filter(|_| is_inside) {
+            (self.visit)(self.at.span, token, key, digest);
+            self.visits_left = self.visits_left.saturating_sub(1);
+        }
+        self.rows_left = self.rows_left.saturating_sub(1);
+        let may_go_on = self.visits_left > 0 && self.rows_left > 0;
+        if !may_go_on && is_inside {
+            self.at.after = Some((token, key.into()));
+        }
+        may_go_on
     }
 }
