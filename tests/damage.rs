@@ -109,6 +109,19 @@ fn a_store_that_was_cut_short_is_healed() {
     });
 }
 
+#[test]
+fn records_that_are_gone_without_a_trace_are_fetched_again() {
+    heals(|engine| {
+        let engine = SledEngine::open(engine, &EngineOptions::default()).unwrap().engine;
+        let mut batch = Batch::new();
+        for key in (0..5).map(|number| model::Key::new(key(number)).unwrap()) {
+            batch.remove(Space::Entries, [&key.token().0.to_be_bytes(), key.as_bytes()].concat());
+        }
+        engine.apply(&batch).unwrap();
+        engine.flush().unwrap();
+    });
+}
+
 /// As a start leaves it that was killed, or met a full disk, while the engine wrote its snapshot.
 #[test]
 fn what_a_start_left_that_was_broken_off_does_no_harm() {

@@ -17,7 +17,7 @@ use gossip::rules::Rule;
 use gossip::time::Now;
 use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
 use rand::RngExt;
-use storage::{DamagedRecord, MemoryEngine, Store};
+use storage::{Loss, MemoryEngine, Store};
 
 use crate::disk::Kept;
 use crate::host::{Bootstrap, Flusher, Host, HostId, Member, Seen, State};
@@ -118,8 +118,10 @@ impl World {
         let full = self.hosts.get(&id).is_some_and(|host| host.disk.small.borrow().full);
         let (mut damaged, rules) = (0, self.config.rules);
         let mut lost = |record: &mut Meta| note_lost(record, rules, |record| self.save(id, record));
-        let mut set_aside = |records: &[DamagedRecord]| {
-            damaged += records.len();
+        let mut set_aside = |loss: Loss<'_>| {
+            if let Loss::Damaged(records) = loss {
+                damaged += records.len();
+            }
             if full { Err("nothing more can be written".to_owned()) } else { Ok(()) }
         };
         let store = match open_store(engine, meta, &mut |_| {}, &mut lost, &mut set_aside) {

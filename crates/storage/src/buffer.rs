@@ -268,6 +268,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.engine.catch_up();
     }
 
+    fn may_leave_gaps(&self) -> bool {
+        self.shared.engine.may_leave_gaps()
+    }
+
     fn readers_max(&self) -> usize {
         self.shared.engine.readers_max()
     }

@@ -194,6 +194,12 @@ pub trait Engine: Send + Sync {
     /// Returns once it has: to be called before a lock is taken that others need, too, and that is held while writing.
     fn catch_up(&self) {}
 
+    /// Whether damaged files can make it open without some writes, with later ones, and say nothing. The store then keeps a checksum
+    /// of its own in it.
+    fn may_leave_gaps(&self) -> bool {
+        false
+    }
+
     /// How many threads read everything faster than fewer do, at most.
     fn readers_max(&self) -> usize {
         usize::MAX

@@ -124,6 +124,20 @@ fn a_stores_rows_keep_their_form() {
     assert_eq!(read_all(&*promised, &KEY).unwrap(), read_all(&*engine, &KEY).unwrap());
 }
 
+#[test]
+fn the_checksum_keeps_its_form() {
+    let mut golden = Golden::of(include_str!("../../../tests/frozen/checksum.txt"));
+    let engine = Arc::new(MemoryEngine::with_gaps());
+    let store = Store::open(engine.clone(), KEY, Marks::default(), &mut |_| {}).unwrap();
+    store.merge(&entries()).unwrap();
+    let [(key, value)] = &rows(&*engine, Space::Notes)[..] else { panic!("not one note") };
+    golden.writes("key", key);
+    golden.writes("value", value);
+    golden.end();
+    store.note_clean_stop().unwrap();
+    assert_eq!(engine.get(Space::Notes, key).unwrap(), None, "an older program would let it go stale");
+}
+
 fn rows(engine: &dyn Engine, space: Space) -> Vec<(Vec<u8>, Vec<u8>)> {
     let mut rows = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {

@@ -16,6 +16,7 @@ use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Wr
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
     state: Mutex<State>,
+    may_leave_gaps: bool,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +44,12 @@ impl MemoryEngine {
     #[must_use]
     pub fn new() -> MemoryEngine {
         MemoryEngine::default()
+    }
+
+    /// The same, but it says that it [may leave gaps](Engine::may_leave_gaps), as [`MemoryEngine::crash_torn`] does.
+    #[must_use]
+    pub fn with_gaps() -> MemoryEngine {
+        MemoryEngine { may_leave_gaps: true, ..MemoryEngine::default() }
     }
 
     /// Forgets every write since the last flush, as a power cut would, and every fault asked for.
@@ -117,7 +124,7 @@ impl MemoryEngine {
                 None => image.remove(key),
             };
         }
-        MemoryEngine { state: Mutex::new(copy) }
+        MemoryEngine { state: Mutex::new(copy), may_leave_gaps: self.may_leave_gaps }
     }
 
     /// What [`MemoryEngine::durable`] has under one key.
@@ -248,6 +255,10 @@ impl Engine for MemoryEngine {
             state.image(space).visit_back(from, to, visit);
         }
         Ok(())
+    }
+
+    fn may_leave_gaps(&self) -> bool {
+        self.may_leave_gaps
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {

@@ -11,6 +11,7 @@
 //! - `conf` and `snap.*` are written while opening only: they are synced, with their folder, right after. What a start has
 //!   left of them that was broken off it would read: see `leftovers`.
 //! - It recovers a prefix of its log, so writes in order need no transaction.
+//! - It takes damaged bytes in an older segment for the end of that segment, and goes on with the next: see [`Engine::may_leave_gaps`].
 //! - It panics on some damaged bytes: every call is guarded.
 
 use std::fs::{File, Metadata};
@@ -380,6 +381,10 @@ impl Engine for SledEngine {
 
     fn catch_up(&self) {
         self.log.catch_up();
+    }
+
+    fn may_leave_gaps(&self) -> bool {
+        true
     }
 
     fn flush(&self) -> Result<(), EngineError> {

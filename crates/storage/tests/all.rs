@@ -13,6 +13,7 @@ mod flusher;
 mod follow;
 mod forget_model;
 mod forgetting;
+mod gaps;
 mod heal;
 mod listing;
 mod many_ranges;

@@ -89,7 +89,7 @@ fn a_crash_after_a_clean_stop_is_noticed() {
     store.flush().unwrap();
     map.insert(key("7"), store.get(&key("7")).unwrap().unwrap());
     engine.damage(Space::Notes, AT, Some(left.clone()));
-    check(&open(engine.clone()), &map, true);
+    check(&open_healing(engine.clone()), &map, true);
     // And with the writes taken back, it is true again.
     let (again, map) = stopped();
     again.damage(Space::Notes, AT, Some(left));
@@ -157,8 +157,8 @@ fn records_that_are_not_those_of_the_note_are_verified() {
         let (engine, mut map) = stopped();
         change(&engine);
         let store = open(engine);
-        assert!(store.opened().verified);
-        assert_eq!((store.opened().corrupt_count, store.failure().is_some()), (corrupt, corrupt > 0));
+        assert!(store.opened().verified && store.failure().is_some());
+        assert_eq!((store.opened().corrupt_count, store.opened().gap.is_some()), (corrupt, corrupt == 0));
         if corrupt == 0 {
             map.remove(&key("70"));
             assert_eq!((store.root(), store.counts()), (root_of(&map), counts_of(&map)));
@@ -204,7 +204,9 @@ fn an_engine_put_back_to_an_earlier_state_is_read_as_it_is(kind: EngineKind) {
             let mut batch = Batch::new();
             batch.put(Space::Notes, AT, notes[note].clone());
             engine.apply(&batch).unwrap();
-            check(&open(engine), &map, verified);
+            let store = open_healing(engine);
+            assert_eq!(store.opened().gap.is_some(), note == other);
+            check(&store, &map, verified);
         }
     }
 }

@@ -73,9 +73,10 @@ fn judge(kind: EngineKind, dir: &Path, map: &Map, what: &str, outcomes: &mut Out
             return;
         }
     };
-    let store = open(engine);
     let aside = dir.with_file_name("engine.damaged.1");
     if aside.exists() {
+        let store = open_healing(engine);
+        assert_eq!(store.opened().corrupt_count, 0, "{what}");
         assert!(losses.is_some_and(|losses| losses.contains("engine.damaged.1")), "{what}");
         assert!(aside.read_dir().unwrap().count() > 0, "{what}");
         assert_eq!(store.failure(), None, "{what}");
@@ -88,7 +89,8 @@ fn judge(kind: EngineKind, dir: &Path, map: &Map, what: &str, outcomes: &mut Out
         }
         return;
     }
-    let reported = store.opened().corrupt_count > 0;
+    let store = open(engine);
+    let reported = !store.opened().is_sound();
     assert_eq!(store.failure().is_some(), reported, "{what}");
     let mut missing = 0;
     for (key, entry) in map {

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use model::Key;
-use storage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Engine, Marks, MemoryEngine, Space, Store, StoreError};
+use storage::{
+    DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Engine, Loss, Marks, MemoryEngine, Space, Store, StoreError,
+};
 
 use crate::common::*;
 
@@ -45,7 +47,8 @@ fn flip(engine: &MemoryEngine, of: &Key, byte: usize) -> Bytes {
 
 fn heal(engine: Arc<dyn Engine>) -> (Store, Vec<DamagedRecord>) {
     let mut aside = Vec::new();
-    let mut keep = |records: &[DamagedRecord]| {
+    let mut keep = |loss: Loss<'_>| {
+        let Loss::Damaged(records) = loss else { panic!("{loss:?}") };
         aside.extend_from_slice(records);
         Ok(())
     };
@@ -109,7 +112,7 @@ fn nothing_is_removed_that_could_not_be_set_aside() {
     let bad = flip(&engine, &of, 30);
     store.get(&of).unwrap_err();
     let engine = store.give_up().unwrap();
-    let refuse = &mut |_: &[DamagedRecord]| Err("the disk is full".to_owned());
+    let refuse = &mut |_: Loss<'_>| Err("the disk is full".to_owned());
     let failed = Store::open_healing(engine.clone(), DIGEST_KEY, Marks::default(), &mut |_| {}, refuse);
     assert!(matches!(failed, Err(StoreError::NotSetAside(why)) if why.contains("full")));
     assert_eq!(engine.get(Space::Entries, &at(&of)).unwrap(), Some(bad));

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use model::Hlc;
-use storage::{DamagedRecord, Engine, Store, StoreError};
+use storage::{Engine, Loss, SetAside, Store, StoreError};
 
 use crate::core::Time;
 use crate::meta::Meta;
@@ -28,8 +28,8 @@ pub fn note_lost<E>(
     save(record)
 }
 
-/// Opens a member's store in an engine. Damaged records are handed to `set_aside` and taken out, once `lost` has noted in the
-/// record that they are ([`note_lost`]).
+/// Opens a member's store in an engine. A loss is handed to `set_aside`, and damaged records are taken out, once `lost` has noted
+/// it in the record ([`note_lost`]).
 ///
 /// # Errors
 /// Those of [`Store::open_healing`].
@@ -38,15 +38,15 @@ pub fn open_store(
     record: &mut Meta,
     progress: &mut dyn FnMut(u64),
     lost: &mut dyn FnMut(&mut Meta) -> Result<(), String>,
-    set_aside: &mut dyn FnMut(&[DamagedRecord]) -> Result<(), String>,
+    set_aside: SetAside<'_>,
 ) -> Result<Store, StoreError> {
     let (key, marks) = (record.digest_key.clone(), record.stability.marks());
     let mut noted = false;
-    let mut taken_out = |records: &[DamagedRecord]| {
+    let mut taken_out = |loss: Loss<'_>| {
         if !std::mem::replace(&mut noted, true) {
             lost(record)?;
         }
-        set_aside(records)
+        set_aside(loss)
     };
     Store::open_healing(engine, key, marks, progress, &mut taken_out)
 }

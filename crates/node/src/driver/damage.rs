@@ -52,10 +52,15 @@ impl Damage {
         note(found);
     }
 
-    /// A whole folder is gone, or the newest of what it held.
+    /// A whole folder is gone, or an unknown part of what it held.
     pub fn lost(&self, what: &str) {
+        tracing::error!(losses = %what, "records were lost");
+        let follows = self.lock().as_ref().is_some_and(|found| found.at_large && !found.healed);
         self.note(|found| {
-            what.clone_into(&mut found.what);
+            // A folder that was mended has a gap, too: the first cause says more.
+            if !follows {
+                what.clone_into(&mut found.what);
+            }
             found.at_large = true;
         });
     }

@@ -9,8 +9,7 @@ use gossip::driver::opening;
 use gossip::meta::Meta;
 use gossip::rules::Rules;
 use storage::{
-    DamagedRecord, Engine, EngineError, EngineKind, EngineOptions, OpenedEngine, Store, Unreadable,
-    marked_elsewhere,
+    Engine, EngineError, EngineKind, EngineOptions, Loss, OpenedEngine, Store, Unreadable, marked_elsewhere,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -148,7 +147,6 @@ impl Opening {
         })?;
         let OpenedEngine { engine, losses, created } = opened;
         if let Some(losses) = &losses {
-            tracing::error!(%losses, "records were lost");
             self.present.damage.lost(losses);
         }
         if created || losses.is_some() {
@@ -165,9 +163,15 @@ impl Opening {
             present.set_starting(format!("opening the store: {entries} entries read"));
         };
         let mut lost = |record: &mut Meta| note_lost(files, record).map_err(|error| error.to_string());
-        let mut set_aside = |records: &[DamagedRecord]| {
-            let kept = present.damage.set_aside(&file, records);
-            kept.map_err(|error| format!("{}: {error}", file.display()))
+        let mut set_aside = |loss: Loss<'_>| match loss {
+            Loss::Gap => {
+                present.damage.lost(Loss::GAP);
+                Ok(())
+            }
+            Loss::Damaged(records) => {
+                let kept = present.damage.set_aside(&file, records);
+                kept.map_err(|error| format!("{}: {error}", file.display()))
+            }
         };
         let opened = opening::open_store(engine, &mut self.meta, &mut progress, &mut lost, &mut set_aside);
         opened.map_err(|error| self.unusable(error))

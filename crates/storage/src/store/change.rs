@@ -6,6 +6,7 @@ use bytes::Bytes;
 use model::{DigestKey, Entry, Hlc, Key};
 
 use super::Purged;
+use super::checksum::{self, Checksum};
 use super::record::{leaves_at, read, read_entry_key, read_scanned_key};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::store::open::{Fingerprint, for_each_key};
@@ -98,11 +99,19 @@ pub(super) struct Change<'a> {
 /// What is to stand under a key: none where it is to be removed.
 pub(crate) type Next<'a> = Option<(&'a Entry, u128, Bytes)>;
 
+/// A record that is written, or removed.
+struct Replacement {
+    at: Box<[u8]>,
+    record: Option<Bytes>,
+    /// What it changes the checksum by.
+    step: u64,
+}
+
 /// The writes of one critical section, and the changes that they make.
 #[derive(Default)]
 pub(super) struct Section<'a> {
     pub(super) changes: Vec<Change<'a>>,
-    records: Vec<(Box<[u8]>, Option<Bytes>)>,
+    records: Vec<Replacement>,
     rows_come: Vec<(Space, Box<[u8]>)>,
     rows_gone: Vec<(Space, Box<[u8]>)>,
     /// When the first of what comes expires.
@@ -137,7 +146,9 @@ impl<'a> Section<'a> {
         }
         let values = next.as_ref().map_or(0, |(entry, ..)| values(entry));
         let values_changed_by = (values != was.values).then_some(self.writes());
-        self.records.push((at.into(), next.map(|(_, _, record)| record)));
+        let (digest, record) = next.map(|(_, digest, record)| (digest, record)).unzip();
+        let step = checksum::term(digest).wrapping_sub(checksum::term(was.digest));
+        self.records.push(Replacement { at: at.into(), record, step });
         self.changes.push(Change { key, token, was: was.standing, is, values_changed_by });
     }
 
@@ -153,7 +164,7 @@ impl<'a> Section<'a> {
 
     /// The writes, in the order that makes any prefix harmless: see [`Store`]. Names ascend, and so do records if
     /// they were added so.
-    pub(super) fn batch(&mut self) -> Batch {
+    fn batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
         let (mut come, mut gone) = (Vec::new(), Vec::new());
         for change in &self.changes {
             match (change.was.is_live(), change.is.is_live()) {
@@ -167,14 +178,18 @@ impl<'a> Section<'a> {
         self.rows_come.sort_unstable();
         self.rows_gone.sort_unstable();
         let rows = self.rows_come.len() + self.rows_gone.len();
-        let mut batch = Batch::with_room(come.len() + self.records.len() + gone.len() + rows);
+        let writes = come.len() + self.records.len() + gone.len() + rows;
+        let mut batch = Batch::with_room(writes + 1);
+        if let Some(checksum) = checksum.filter(|_| writes > 0) {
+            checksum.announce(&mut batch, self.records.iter().map(|record| record.step));
+        }
         for name in come {
             batch.put(Space::Names, name, Bytes::new());
         }
         for (space, row) in self.rows_come.drain(..) {
             batch.put(space, row, Bytes::new());
         }
-        for (at, record) in self.records.drain(..) {
+        for Replacement { at, record, .. } in self.records.drain(..) {
             match record {
                 Some(record) => batch.put(Space::Entries, at, record),
                 None => batch.remove(Space::Entries, at),
@@ -194,7 +209,7 @@ impl Store {
     /// Applies the writes of a section, if there are any, and moves everything along with them: the last number.
     pub(super) fn commit(&self, state: &mut State, mut section: Section<'_>) -> Result<Seq, StoreError> {
         let writes = section.writes();
-        let batch = section.batch();
+        let batch = section.batch(state.checksum.as_mut());
         if !batch.is_empty() {
             self.engine.apply(&batch).map_err(|error| self.stop(&format!("a write failed: {error}")))?;
         }

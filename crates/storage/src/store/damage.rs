@@ -32,10 +32,24 @@ pub struct DamagedRecord {
     pub bytes: Bytes,
 }
 
-/// Takes damaged records over, some at a time. When it returns it is durable that this node has lost records, and what
+/// What an opening found to be lost.
+#[derive(Debug, Clone, Copy)]
+pub enum Loss<'a> {
+    /// These records; more may follow.
+    Damaged(&'a [DamagedRecord]),
+    /// Some, and nothing tells which.
+    Gap,
+}
+
+impl Loss<'_> {
+    /// A gap in words for people.
+    pub const GAP: &'static str = "records are missing: those on disk do not add up to their checksum";
+}
+
+/// Is told of a loss, and takes damaged records over. When it returns it is durable that this node has lost records, and what
 /// of their bytes is kept is durable, too: then they are removed from the engine. An error, in words for people, leaves
 /// them where they are.
-pub type SetAside<'a> = &'a mut dyn FnMut(&[DamagedRecord]) -> Result<(), String>;
+pub type SetAside<'a> = &'a mut dyn FnMut(Loss<'_>) -> Result<(), String>;
 
 /// What is called when the store stops.
 pub(crate) type OnStop = Box<dyn FnOnce() + Send>;
@@ -130,7 +144,7 @@ pub(super) fn take_out(
 }
 
 fn remove(engine: &dyn Engine, records: &[DamagedRecord], set_aside: SetAside<'_>) -> Result<(), StoreError> {
-    set_aside(records).map_err(StoreError::NotSetAside)?;
+    set_aside(Loss::Damaged(records)).map_err(StoreError::NotSetAside)?;
     let mut batch = Batch::with_room(records.len());
     for record in records {
         batch.remove(Space::Entries, record.at.clone());

@@ -5,6 +5,7 @@
 //! | `change` | what a write changes, and how tree, counts, views and indexes move along: the one critical section |
 //! | `merge` | many entries in one critical section |
 //! | `record` | how an entry lies in the engine |
+//! | `checksum` | noticing records that are gone without a trace |
 //! | `damage` | stopping, and taking damaged records out |
 //! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
 //! | `views` | the store as of one instant |
@@ -14,6 +15,7 @@
 
 mod bulk;
 mod change;
+mod checksum;
 mod damage;
 mod list;
 mod merge;
@@ -32,11 +34,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 pub use bulk::{RangeRows, Stored};
 use change::{Section, Tally, Was};
+use checksum::Checksum;
 pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
 pub use merge::MergedBatch;
 use merkle::{FrozenView, RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, Key};
-pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, OpenReport, Unreadable, read_all};
+pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
 pub use scrub::Scrubbed;
 use thiserror::Error;
 pub use views::{VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
@@ -44,7 +47,7 @@ pub use views::{VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 use crate::changes::{Changes, SharedLog};
 use crate::engine::{Engine, EngineError, Part, Space};
 use crate::store::damage::Stopping;
-pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, SetAside};
+pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Loss, SetAside};
 use crate::store::purge::Expiring;
 
 /// The number of a write, store-wide, from 1 on; 0 stands for what was there on opening. A write is
@@ -103,6 +106,7 @@ pub struct Store {
 struct State {
     tree: Tree,
     tally: Tally,
+    checksum: Option<Checksum>,
     purged: Purged,
     views: BTreeMap<ViewId, FrozenView>,
     views_made: u64,

@@ -9,9 +9,10 @@ use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
 use super::change::Batches;
+use super::checksum::{self, Checksum};
 use super::{SharedMarks, Tally, Waiting, change, record};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
-use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, SetAside, take_out};
+use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, Loss, SetAside, take_out};
 use crate::store::pass::{Look, Pass, scan};
 use crate::store::{Marks, Purged, Seq, State, Store, StoreError};
 
@@ -37,6 +38,8 @@ pub struct OpenReport {
     pub corrupt_count: u64,
     /// How many of them were set aside and removed, by [`Store::open_healing`]: all or none.
     pub taken_out: u64,
+    /// Whether records are gone without a trace, or older ones are back in their place.
+    pub gap: Option<Gap>,
     /// Where the engine could not read on.
     pub unreadable: Option<Unreadable>,
     /// Names that a crash had left without a live key: removed.
@@ -47,6 +50,15 @@ pub struct OpenReport {
     pub rows_removed: u64,
     /// Entries' rows that were not in their index: added. Never happens by a crash; something was lost.
     pub rows_added: u64,
+}
+
+/// Each record is sound, but together they are not what the store held.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gap {
+    /// The store takes no writes.
+    Found,
+    /// [`Store::open_healing`] has told of the loss, and the store goes on with what is there.
+    Reported,
 }
 
 /// An engine that cannot read all that it holds.
@@ -90,7 +102,7 @@ impl Store {
     /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance`] would leave it:
     /// what has expired has left, and tombstones that the watermark has passed are in the engine only.
     ///
-    /// Damaged records do not make this fail. They are in [`Store::opened`], and the store then takes no
+    /// Damaged or missing records do not make this fail. They are in [`Store::opened`], and the store then takes no
     /// writes and says why: what it lacks must come from other members first.
     ///
     /// # Errors
@@ -128,25 +140,19 @@ impl Store {
         progress: &mut dyn FnMut(u64),
         set_aside: Option<SetAside<'_>>,
     ) -> Result<Store, StoreError> {
-        let (mut pass, purged) = match pass_by_note(&*engine, &digest_key, marks, progress) {
-            Some(by_note) => by_note,
-            None => {
-                let (tree, purged) =
-                    (Tree::with_keys(estimate_entries(&*engine)), Purged::whole(marks.watermark));
-                (scan(&*engine, &digest_key, Look::Verify, (tree, &purged), progress), purged)
-            }
-        };
+        let (mut pass, purged) = read_through(&*engine, &digest_key, marks, progress);
         progress(pass.report.entries);
         if let Some(set_aside) = set_aside {
             pass.take_out(&*engine, set_aside)?;
         }
+        let mut checksum = Checksum::of(&*engine, pass.sum);
         let damaged = pass.report.damage();
         if damaged.is_none() {
             if pass.report.verified {
                 pass.put_names_right(&*engine, &digest_key)?;
                 pass.put_indexes_right(&*engine, &digest_key)?;
             }
-            forget(&*engine)?;
+            renew_notes(&*engine, checksum.as_mut())?;
         }
         let Pass { tree, tally, report, .. } = pass;
         tracing::info!(entries = report.entries, verified = report.verified, "the store is open");
@@ -156,6 +162,7 @@ impl Store {
             state: Mutex::new(State {
                 tree,
                 tally,
+                checksum,
                 purged,
                 views: Default::default(),
                 views_made: 0,
@@ -227,23 +234,36 @@ fn estimate_entries(engine: &dyn Engine) -> u64 {
     seen.saturating_mul(256)
 }
 
-/// The quick way: if there is a note of a clean stop, and all that it says is there. With it, how far tombstones had
-/// left the tree then, which is not further than the watermark unless somebody has put an older one back.
-fn pass_by_note(
+/// Reads all records, and notes whether they are those that the store had. Gives, too, how far tombstones have left the tree.
+///
+/// The quick way needs a note of a clean stop. Its tombstones had left no further than the watermark, unless somebody has put an older
+/// one back.
+fn read_through(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     marks: Marks,
     progress: &mut dyn FnMut(u64),
-) -> Option<(Pass, Purged)> {
-    let note = Note::read(engine, digest_key).filter(|note| note.purged.time <= marks.watermark)?;
-    let tree = Tree::with_keys(note.root.count);
-    let mut pass = scan(engine, digest_key, Look::Digests, (tree, &note.purged), progress);
-    if pass.tree.root() != note.root || pass.report.corrupt_count > 0 {
+) -> (Pass, Purged) {
+    let note = Note::read(engine, digest_key).filter(|note| note.purged.time <= marks.watermark);
+    if let Some(note) = &note {
+        let tree = Tree::with_keys(note.root.count);
+        let pass = scan(engine, digest_key, Look::Digests, (tree, &note.purged), progress);
+        if pass.tree.root() == note.root && pass.report.corrupt_count == 0 {
+            return (Pass { tally: note.tally, ..pass }, note.purged.clone());
+        }
         tracing::warn!("the records are not those of the last clean stop: each is verified");
-        return None;
     }
-    pass.tally = note.tally;
-    Some((pass, note.purged))
+    let (tree, purged) = (Tree::with_keys(estimate_entries(engine)), Purged::whole(marks.watermark));
+    let mut pass = scan(engine, digest_key, Look::Verify, (tree, &purged), progress);
+    // Damaged records are a loss already, and explain any sum.
+    if pass.report.corrupt_count == 0 {
+        match checksum::allows(engine, pass.sum) {
+            Ok(true) if note.is_none() => {}
+            Ok(_) => pass.report.gap = Some(Gap::Found),
+            Err(error) => pass.report.cannot_read(&[], &error),
+        }
+    }
+    (pass, purged)
 }
 
 impl Pass {
@@ -253,6 +273,10 @@ impl Pass {
         let damaged = std::mem::take(&mut self.corrupt);
         if self.report.unreadable.is_some() || damaged.len() > DAMAGED_TAKEN_OUT_MAX {
             return Ok(());
+        }
+        if self.report.gap.is_some() {
+            set_aside(Loss::Gap).map_err(StoreError::NotSetAside)?;
+            self.report.gap = Some(Gap::Reported);
         }
         take_out(engine, &damaged, set_aside)?;
         self.report.taken_out = damaged.len() as u64;
@@ -362,19 +386,27 @@ impl Fingerprint {
 }
 
 impl OpenReport {
-    /// Whether every damaged record was taken out, if there was one: the store could take writes.
+    /// Whether every loss was dealt with, if there was one: the store could take writes.
     #[must_use]
     pub fn is_sound(&self) -> bool {
-        self.taken_out == self.corrupt_count
+        self.taken_out == self.corrupt_count && self.gap != Some(Gap::Found)
     }
 
     /// What keeps the store from taking writes.
     fn damage(&self) -> Option<String> {
+        if self.gap == Some(Gap::Found) {
+            return Some(Loss::GAP.to_owned());
+        }
         let first = self.corrupt.first().filter(|_| !self.is_sound())?;
         Some(match self.corrupt_count {
             1 => format!("a record is damaged: {first}"),
             n => format!("{n} records are damaged, the first is {first}"),
         })
+    }
+
+    pub(super) fn cannot_read(&mut self, behind: &[u8], error: &EngineError) {
+        self.unreadable = Some(Unreadable { why: error.to_string(), is_damage: error.is_damage() });
+        self.add(behind, format!("nothing behind this record can be read: {error}"));
     }
 
     pub(super) fn add(&mut self, at: &[u8], why: String) {
@@ -465,14 +497,18 @@ fn parse(bytes: &[u8]) -> Option<Note> {
     (keys.checked_add(waiting.tombstones) == Some(count)).then_some(note)
 }
 
-/// Takes the note out of the engine; durable with the next flush.
-pub(super) fn forget(engine: &dyn Engine) -> Result<(), StoreError> {
-    if engine.get(Space::Notes, AT)?.is_some() {
-        let mut batch = Batch::new();
-        batch.remove(Space::Notes, AT);
-        engine.apply(&batch)?;
+/// Replaces what the last run has noted by the checksum of this one; durable with the next flush.
+fn renew_notes(engine: &dyn Engine, checksum: Option<&mut Checksum>) -> Result<(), EngineError> {
+    let mut batch = Batch::new();
+    match checksum {
+        Some(checksum) => checksum.announce(&mut batch, std::iter::empty()),
+        // It may have come along from another engine.
+        None => checksum::remove(engine, &mut batch)?,
     }
-    Ok(())
+    if engine.get(Space::Notes, AT)?.is_some() {
+        batch.remove(Space::Notes, AT);
+    }
+    if batch.is_empty() { Ok(()) } else { engine.apply(&batch) }
 }
 
 impl Store {
@@ -489,6 +525,7 @@ impl Store {
         let note = Note { root: state.tree.root(), tally: state.tally, purged: state.purged.clone() };
         let mut batch = Batch::new();
         batch.put(Space::Notes, AT, note.form(&self.digest_key));
+        checksum::remove(&*self.engine, &mut batch)?;
         self.engine.apply(&batch).map_err(|error| self.stop(&format!("a write failed: {error}")))?;
         let written = self.counted();
         drop(state);

@@ -9,8 +9,8 @@ use merkle::Tree;
 use model::{DigestKey, Key};
 
 use super::change::{self, Standing, Times};
-use super::open::{Fingerprint, OpenReport, Unreadable};
-use super::{Purged, Tally, record};
+use super::open::{Fingerprint, OpenReport};
+use super::{Purged, Tally, checksum, record};
 use crate::engine::{Engine, EngineError, Part, Space};
 
 /// The token space is read in so many slices, by whichever thread is free.
@@ -34,6 +34,8 @@ pub(super) enum Look {
 /// What one pass over the entries gives.
 pub(super) struct Pass {
     pub(super) tree: Tree,
+    /// The checksum of all sound records.
+    pub(super) sum: u64,
     /// Zero after [`Look::Digests`], and so are the fingerprints.
     pub(super) tally: Tally,
     pub(super) report: OpenReport,
@@ -59,6 +61,7 @@ pub(crate) struct Prints {
 struct Chunk {
     /// Sound records.
     records: u64,
+    sum: u64,
     /// Of those that are in the tree.
     digests: Vec<(u64, u128)>,
     tally: Tally,
@@ -96,7 +99,7 @@ pub(super) fn scan(
 ) -> Pass {
     let report = OpenReport { verified: look == Look::Verify, ..OpenReport::default() };
     let (wanted, found) = (Prints::default(), Ok(Prints::default()));
-    let mut pass = Pass { tree, tally: Tally::default(), report, corrupt: Vec::new(), wanted, found };
+    let mut pass = Pass { tree, sum: 0, tally: Tally::default(), report, corrupt: Vec::new(), wanted, found };
     let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
     let reader = Reader { engine, digest_key, look, purged, next_slice, stopped };
     let mut unreadable = None;
@@ -132,9 +135,7 @@ pub(super) fn scan(
     pass.corrupt.sort();
     pass.corrupt.iter().for_each(|(at, why)| pass.report.add(at, why.clone()));
     if let Some((at, error)) = unreadable {
-        let why = format!("nothing behind this record can be read: {error}");
-        pass.report.unreadable = Some(Unreadable { why: error.to_string(), is_damage: error.is_damage() });
-        pass.report.add(&at, why);
+        pass.report.cannot_read(&at, &error);
     }
     pass
 }
@@ -144,6 +145,7 @@ impl Pass {
         for (token, digest) in &chunk.digests {
             self.tree.change(*token, None, Some(*digest));
         }
+        self.sum = self.sum.wrapping_add(chunk.sum);
         self.report.entries += chunk.records;
         self.tally.add_all(&chunk.tally);
         self.wanted.names.add_all(&chunk.wanted.names);
@@ -193,7 +195,9 @@ impl Reader<'_> {
         let read = match self.look {
             Look::Digests => record::read_entry_key(at).zip(record::read_head(value)).map_or_else(
                 || Err("it is cut short".to_owned()),
-                |((token, _), head)| Ok((token, Standing::of(head.digest, head.leaves, at, 0, self.purged))),
+                |((token, _), head)| {
+                    Ok((token, head.digest, Standing::of(head.digest, head.leaves, at, 0, self.purged)))
+                },
             ),
             Look::Verify => record::read_scanned_key(at).and_then(|(token, key)| {
                 let (digest, entry) = record::read(&key, value, self.digest_key)?;
@@ -204,11 +208,12 @@ impl Reader<'_> {
                 if standing.is_live() {
                     chunk.wanted.names.add(token);
                 }
-                Ok((token, standing))
+                Ok((token, digest, standing))
             }),
         };
         match read {
-            Ok((token, standing)) => {
+            Ok((token, digest, standing)) => {
+                chunk.sum = chunk.sum.wrapping_add(checksum::term(Some(digest)));
                 chunk.records += 1;
                 chunk.digests.extend(standing.in_tree().map(|digest| (token, digest)));
             }

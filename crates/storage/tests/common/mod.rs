@@ -24,6 +24,11 @@ pub fn open(engine: Arc<dyn Engine>) -> Store {
     Store::open(engine, DIGEST_KEY, Marks::default(), &mut |_| {}).unwrap()
 }
 
+/// Goes on without what is lost.
+pub fn open_healing(engine: Arc<dyn Engine>) -> Store {
+    Store::open_healing(engine, DIGEST_KEY, Marks::default(), &mut |_| {}, &mut |_| Ok(())).unwrap()
+}
+
 /// Makes a test of each of these, with each engine on disk.
 macro_rules! on_each_engine {
     ($($(#[$how:meta])* $case:ident),* $(,)?) => {
