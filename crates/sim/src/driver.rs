@@ -116,6 +116,7 @@ impl World {
                 Action::Forget { op, upto, rows } => {
                     self.step(id, |store| store::forget(store, op, upto, rows));
                 }
+                Action::Maintain => self.step(id, |store| store::maintain(store).unwrap_or(Event::Wake)),
                 Action::AwaitDurable { op, seq } => self.await_durable(id, seq, Waiter::Core(op)),
                 Action::Persist(meta) => {
                     if !self.persist(id, Rc::new(*meta)) {
@@ -194,7 +195,7 @@ impl World {
         self.flush_some_time(id);
     }
 
-    /// Takes a step of forgetting. The checkers look at what it changed.
+    /// Takes a step of forgetting, or of upkeep. The checkers look at what it changed.
     fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Event) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };

@@ -1,9 +1,12 @@
-//! Names and entries are writes of their own: whatever prefix of them survives, no live key lacks its name.
+//! Names and entries are writes of their own: whatever prefix of them survives, no live key lacks its name once the store is open.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-use storage::{Engine, MemoryEngine, Part, Space};
+use model::{Entry, Key};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use storage::{Engine, Listing, MemoryEngine, Part, Row, Space, Store, WAITING_NAMES_BYTES_MAX, read_all};
 
 use crate::common::*;
 
@@ -89,4 +92,82 @@ fn lost_and_odd_names_are_put_right_on_opening() {
     assert_eq!(list_all(&store, b"k", 400).len(), 1500);
     let again = open(engine);
     assert_eq!((again.opened().names_removed, again.opened().names_added), (0, 0));
+}
+
+fn rows(numbers: std::ops::Range<u64>, width: usize) -> Vec<(Key, Entry)> {
+    numbers.map(|n| (key(format!("{:0width$}", n * 7_919 % 100_003)), single(dot(n + 1, 1), b"v"))).collect()
+}
+
+/// Keys alone, page by page, ascending in the end. Such a listing believes the names.
+fn listed(store: &Store, reverse: bool) -> Vec<Key> {
+    let (mut listing, mut keys) = (Listing { reverse, ..Listing::default() }, Vec::new());
+    loop {
+        let page = store.list(&listing, 100, usize::MAX).unwrap();
+        keys.extend(page.rows.into_iter().map(|(Row::Key(key, _) | Row::Folder(key))| key));
+        let Some(next) = page.next else { break };
+        *(if reverse { &mut listing.end } else { &mut listing.start }) = Some(next.as_bytes().to_vec());
+    }
+    if reverse {
+        keys.reverse();
+    }
+    keys
+}
+
+#[test]
+fn names_that_wait_are_listed_deleted_and_outlast_any_stop() {
+    let (mut waited, mut made_anew) = (0, 0);
+    for seed in 0..12 {
+        let (mut rng, engine) = (StdRng::seed_from_u64(seed), Arc::new(MemoryEngine::with_gaps()));
+        let mut store = open(engine.clone());
+        for step in 0..25 {
+            let first = rng.random_range(0..2_000);
+            let (some, dot) = (rows(first..first + 300, 6), dot(10_000 + step, 1));
+            match rng.random_range(0..10) {
+                0..3 => drop(store.merge(&some).unwrap()),
+                3..5 => some.iter().step_by(7).for_each(|(key, _)| drop(delete(&store, key, dot))),
+                5 => some.iter().step_by(5).for_each(|(key, _)| drop(put(&store, key, dot, b"again"))),
+                6..8 => drop(store.maintain().unwrap()),
+                stop => {
+                    if stop == 8 {
+                        store.note_clean_stop().unwrap();
+                    }
+                    engine.crash_keeping(rng.random_range(0..=engine.unflushed()));
+                    store = open(engine.clone());
+                    made_anew += store.opened().names_added;
+                }
+            }
+            waited += u32::from(store.has_waiting_names());
+            let held: Map = read_all(&*engine, &DIGEST_KEY).unwrap().into_iter().collect();
+            let keys = listed(&store, rng.random());
+            assert!(keys.iter().eq(live(&held).map(|(key, _)| key)), "seed {seed}, step {step}");
+        }
+        store.flush().unwrap();
+        while store.maintain().unwrap() {}
+        store.flush().unwrap();
+        engine.crash();
+        assert_eq!(open(engine).opened().names_added, 0, "seed {seed}");
+    }
+    assert!(waited > 50 && made_anew > 500, "{waited}, {made_anew}");
+}
+
+#[test]
+fn a_listing_misses_no_name_on_its_way_to_the_engine() {
+    let store = open(Arc::new(MemoryEngine::new()));
+    store.merge(&rows(0..10_000, 6)).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| while store.maintain().unwrap() {});
+        for reverse in [false, true, false] {
+            assert_eq!(listed(&store, reverse).len(), 10_000);
+        }
+    });
+}
+
+#[test]
+fn names_wait_within_a_bound() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = open(engine.clone());
+    store.merge(&rows(0..20_000, 1_000)).unwrap();
+    let waiting = (20_000 - names(&engine).len()) * 1_000;
+    assert!((WAITING_NAMES_BYTES_MAX / 2..WAITING_NAMES_BYTES_MAX).contains(&waiting), "{waiting}");
+    assert_eq!(listed(&store, false).len(), 20_000);
 }

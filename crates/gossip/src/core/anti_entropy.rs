@@ -26,6 +26,9 @@ const OPENING_HOLDS: Duration = Duration::from_secs(3);
 /// While the governor holds repair back, peers are told so often that this node is still there.
 const BEAT_EVERY: Duration = Duration::from_secs(5);
 
+/// The pause between two steps in which the store writes names: it leaves clients most of the engine's time.
+const MAINTAIN_EVERY: Duration = Duration::from_millis(2);
+
 impl Core {
     pub(super) fn sessions_due(&mut self, env: Env<'_>) {
         self.end_overdue(env);
@@ -46,6 +49,16 @@ impl Core {
             let open = if occupied { usize::MAX } else { self.sessions.len() };
             let Some(peer) = self.schedule.pick(now, (&live, &free), open, &mut self.rng) else { break };
             self.begin_session(peer, env);
+        }
+    }
+
+    /// Names that wait in the store are written once no repair brings more.
+    pub(super) fn maintenance_due(&mut self, env: Env<'_>) {
+        if !env.store.has_waiting_names() || self.is_repairing() || self.stopped.is_some() {
+            self.maintain_at = None;
+        } else if self.maintain_at.is_none_or(|at| at <= env.now.mono) {
+            self.maintain_at = Some(env.now.mono + MAINTAIN_EVERY);
+            self.out.push_back(Action::Maintain);
         }
     }
 

@@ -269,6 +269,8 @@ pub enum Action {
         /// How many rows at most.
         rows: usize,
     },
+    /// Let the store take a step of what it has put off: see `Store::maintain`. No event follows, unless the store stops.
+    Maintain,
     /// Wait until everything up to `seq` is durable, by a flush begun later if need be, then [`Event::Durable`].
     AwaitDurable {
         /// Named in the event.

@@ -167,6 +167,8 @@ pub struct Core {
     schedule: Schedule,
     /// The store's last write when it was looked at last.
     noted: Seq,
+    /// When the store is to write more of the names that a repair has left waiting.
+    maintain_at: Option<Duration>,
     governor: Governor,
     repairs: anti_entropy::Repairs,
     /// When a session last completed, with whomever; or when there first was somebody.
@@ -263,6 +265,7 @@ impl Core {
             evidence_unsaved_since: None,
             searching: BTreeSet::new(),
             refused: None,
+            maintain_at: None,
             beat_at: Duration::ZERO,
             retry_down_at: env.now.mono + RETRY_DOWN,
             tried_elsewhere: BTreeMap::new(),
@@ -342,7 +345,7 @@ impl Core {
         let protocol =
             [liveness, sessions, timeouts, rumors, evictions, self.joining.next_wake(), forgetting, gone];
         let keeping = [evidence, searching, retry, progress, self.news_wakes(), self.quorums.next_wake()];
-        protocol.into_iter().chain(keeping).flatten().min()
+        protocol.into_iter().chain(keeping).chain([self.maintain_at]).flatten().min()
     }
 
     /// The durable record as it stands.
@@ -368,6 +371,7 @@ impl Core {
             self.unreplicated_due(env);
             self.leaving_due(env);
             self.sessions_due(env);
+            self.maintenance_due(env);
             self.quorums_due(env);
             if self.rumors.next_wake().is_some_and(|at| at <= env.now.mono) {
                 self.rumors_due(env);
@@ -418,6 +422,7 @@ impl Core {
         self.say_goodbye(env);
         self.give_up_requests();
         self.end_all_sessions(env);
+        self.maintain_at = None;
         self.stopping = true;
         self.changed = true;
     }

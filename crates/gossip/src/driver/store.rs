@@ -30,6 +30,11 @@ pub fn forget(store: &Store, op: u64, upto: Hlc, rows: usize) -> Event {
     store.forget(upto, rows).map_or_else(stopped, |step| Event::Forgot { op, done: step.done })
 }
 
+/// Takes a step of what the store has put off.
+pub fn maintain(store: &Store) -> Option<Event> {
+    store.maintain().err().map(stopped)
+}
+
 fn stopped(error: StoreError) -> Event {
     Event::StoreStopped { reason: error.to_string() }
 }

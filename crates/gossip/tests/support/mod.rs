@@ -251,6 +251,7 @@ impl Cluster {
                     let done = node.store.forget(upto, rows).unwrap().done;
                     later.push(Event::Forgot { op, done });
                 }
+                Action::Maintain => drop(node.store.maintain().unwrap()),
                 Action::AwaitDurable { op, seq } => node.awaited.push((op, seq)),
                 Action::Persist(meta) | Action::Keep(meta) => node.meta = *meta,
                 Action::Publish(status) => node.status = Some(*status),

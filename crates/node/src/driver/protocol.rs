@@ -158,6 +158,7 @@ impl Protocol {
                 Action::Forget { op, upto, rows } => {
                     let _ = tell.send(store::forget(&self.member.store, op, upto, rows));
                 }
+                Action::Maintain => drop(store::maintain(&self.member.store).map(|event| tell.send(event))),
                 Action::AwaitDurable { op, seq } => self.await_durable(op, seq, tell.clone()),
                 Action::Persist(meta) => self
                     .files

@@ -111,6 +111,8 @@ struct Replacement {
 #[derive(Default)]
 pub(super) struct Section<'a> {
     pub(super) changes: Vec<Change<'a>>,
+    /// Whether new names wait in memory instead of being written.
+    pub(super) names_wait: bool,
     records: Vec<Replacement>,
     rows_come: Vec<(Space, Box<[u8]>)>,
     rows_gone: Vec<(Space, Box<[u8]>)>,
@@ -162,17 +164,17 @@ impl<'a> Section<'a> {
         self.records.len() as u64
     }
 
+    /// The keys that begin to be live, or those that cease to.
+    fn names(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
+        let turns = move |change: &&Change<'_>| change.is.is_live() == live && change.was.is_live() != live;
+        self.changes.iter().filter(turns).map(|change| change.key.as_bytes())
+    }
+
     /// The writes, in the order that makes any prefix harmless: see [`Store`]. Names ascend, and so do records if
     /// they were added so.
     fn batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
-        let (mut come, mut gone) = (Vec::new(), Vec::new());
-        for change in &self.changes {
-            match (change.was.is_live(), change.is.is_live()) {
-                (false, true) => come.push(change.key.as_bytes()),
-                (true, false) => gone.push(change.key.as_bytes()),
-                _ => {}
-            }
-        }
+        let mut come: Vec<_> = if self.names_wait { Vec::new() } else { self.names(true).collect() };
+        let mut gone: Vec<_> = self.names(false).collect();
         come.sort_unstable();
         gone.sort_unstable();
         self.rows_come.sort_unstable();
@@ -206,13 +208,22 @@ impl<'a> Section<'a> {
 }
 
 impl Store {
+    /// Hands writes to the engine. If that fails, the store stops.
+    pub(super) fn apply(&self, batch: &Batch) -> Result<(), StoreError> {
+        self.engine.apply(batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
+    }
+
     /// Applies the writes of a section, if there are any, and moves everything along with them: the last number.
     pub(super) fn commit(&self, state: &mut State, mut section: Section<'_>) -> Result<Seq, StoreError> {
         let writes = section.writes();
         let batch = section.batch(state.checksum.as_mut());
-        if !batch.is_empty() {
-            self.engine.apply(&batch).map_err(|error| self.stop(&format!("a write failed: {error}")))?;
+        if section.names_wait {
+            self.waiting_names.add(section.names(true));
         }
+        if !batch.is_empty() {
+            self.apply(&batch)?;
+        }
+        self.waiting_names.remove(section.names(false));
         for change in &section.changes {
             let (before, after) = (change.was.in_tree(), change.is.in_tree());
             state.tree.change(change.token, before, after);

@@ -1,7 +1,7 @@
 //! Listing live keys in key order, either way, with the keys of a folder folded into one row.
 //!
 //! While a store is open the names are exactly the live keys: a section that makes a key live or ends that writes its
-//! name, too, and opening puts right what a crash has left. So a listing that shows no more than keys reads no record,
+//! name, too, or lets it wait (`names`), and opening puts right what a crash has left. So a listing that shows no more than keys reads no record,
 //! unless something has expired that is still in the store.
 
 use std::ops::{Bound, ControlFlow};
@@ -138,6 +138,7 @@ impl Store {
     /// The next names, in the order of the listing.
     fn names(&self, rest: &Rest<'_>, limit: usize) -> Result<Vec<Key>, StoreError> {
         let (from, to) = (rest.from.as_ref().map(Vec::as_slice), rest.to.as_ref().map(Vec::as_slice));
+        let waiting = self.waiting_names.between(from, to, rest.listing.reverse, limit);
         let mut names = Vec::with_capacity(limit);
         let mut wrong = None;
         let mut take = |name: &[u8]| {
@@ -160,10 +161,16 @@ impl Store {
             self.stop(&format!("names cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
-        match wrong {
-            Some(error) => Err(self.stop_for_damage(&format!("a name is damaged: {error}"))),
-            None => Ok(names),
+        if let Some(error) = wrong {
+            return Err(self.stop_for_damage(&format!("a name is damaged: {error}")));
         }
+        if !waiting.is_empty() {
+            names.extend(waiting);
+            names.sort_by(|a, b| if rest.listing.reverse { b.cmp(a) } else { a.cmp(b) });
+            names.dedup();
+            names.truncate(limit);
+        }
+        Ok(names)
     }
 
     /// A name without a live key is removed when met; if that cannot be done now, it stays harmless.
@@ -177,9 +184,7 @@ impl Store {
         if self.read(key, &at).is_ok_and(|held| held.entry.siblings().is_empty()) {
             let mut batch = Batch::new();
             batch.remove(Space::Names, key.as_bytes());
-            if let Err(error) = self.engine.apply(&batch) {
-                self.stop(&format!("a write failed: {error}"));
-            }
+            let _stopped = self.apply(&batch);
         }
     }
 }

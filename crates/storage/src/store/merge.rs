@@ -5,7 +5,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use model::{Entry, Hlc, Key, Merged};
 
-use super::record;
+use super::{WAITING_NAMES_BYTES_MAX, record};
 use crate::engine::{Part, Space};
 use crate::store::change::{Section, Was};
 use crate::store::{Held, Purged, Seq, Store, StoreError};
@@ -15,6 +15,8 @@ use crate::store::{Held, Purged, Seq, Store, StoreError};
 const ROWS_A_SECTION: usize = 128;
 /// Bytes of entries merged in one critical section, about, unless a single one has more.
 const BYTES_A_SECTION: usize = 256 << 10;
+/// The names of a batch with so many entries wait in memory: see `names`.
+const NAMES_WAIT_FROM: usize = 256;
 /// At most so many misses in a row before it is asked again what lies ahead.
 const PATIENCE_MAX: u32 = 64;
 
@@ -74,7 +76,7 @@ impl Store {
             let (section, behind) = rest.split_at(len);
             let (changed_here, changed_behind) = changed.split_at_mut(len);
             let incoming = self.prepare(section);
-            merged.clashes += self.merge_section(&incoming, changed_here)?;
+            merged.clashes += self.merge_section(&incoming, batch.len() >= NAMES_WAIT_FROM, changed_here)?;
             (rest, changed) = (behind, changed_behind);
         }
         merged.seq = self.counted();
@@ -103,8 +105,14 @@ impl Store {
     }
 
     /// Merges what goes into one critical section, and says how many clashes there were.
-    fn merge_section(&self, incoming: &[Incoming<'_>], changed: &mut [bool]) -> Result<usize, StoreError> {
+    fn merge_section(
+        &self,
+        incoming: &[Incoming<'_>],
+        names_wait: bool,
+        changed: &mut [bool],
+    ) -> Result<usize, StoreError> {
         let mut section = Section::with_room(incoming.len());
+        section.names_wait = names_wait;
         let (mut ahead, mut clashes) = (Ahead::default(), 0);
         let mut state = self.lock_to_write()?;
         let horizon = self.marks().horizon;
@@ -118,6 +126,7 @@ impl Store {
             return Ok(clashes);
         }
         self.commit(&mut state, section)?;
+        self.write_names_beyond(&mut state, WAITING_NAMES_BYTES_MAX)?;
         drop(state);
         Ok(clashes)
     }

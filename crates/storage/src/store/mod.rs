@@ -10,6 +10,7 @@
 //! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
 //! | `views` | the store as of one instant |
 //! | `bulk`, `list` | many entries at once, and live keys in order |
+//! | `names` | names that wait in memory, and those that a crash has left wrong |
 //! | `purge` | forgetting deletes and expired values |
 //! | `scrub` | looking for damaged records |
 
@@ -19,6 +20,7 @@ mod checksum;
 mod damage;
 mod list;
 mod merge;
+mod names;
 mod open;
 mod pass;
 mod purge;
@@ -39,6 +41,8 @@ pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
 pub use merge::MergedBatch;
 use merkle::{FrozenView, RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, Key};
+pub use names::WAITING_NAMES_BYTES_MAX;
+use names::WaitingNames;
 pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
 pub use scrub::Scrubbed;
 use thiserror::Error;
@@ -81,7 +85,8 @@ pub struct Updated {
 /// open view. Reads of single keys do not take it. Nothing is durable before a flush: see [`Seq`].
 ///
 /// A write puts a live key's name and the rows of indexes before its entry, and removes those that it no longer needs
-/// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless.
+/// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
+/// large merge are written later, or made anew by the next opening.
 ///
 /// Tree, sketch and count are a function of the entries and of how far [`Store::advance`] has come, and of nothing
 /// else: a tombstone whose context lies at or under the watermark is in the engine, but not in them.
@@ -99,6 +104,7 @@ pub struct Store {
     marks: SharedMarks,
     changes: SharedLog,
     expiring: Expiring,
+    waiting_names: WaitingNames,
     report: OpenReport,
 }
 
@@ -462,14 +468,20 @@ fn entries_a_section(writes: usize) -> usize {
 type Digests = (Vec<(u64, u128)>, Option<u64>);
 
 impl Store {
-    /// Does one bounded step (well under a millisecond where pages are in memory) of what can wait, and
-    /// says whether there is more. For idle time; nothing breaks if it is never called.
+    /// Does one bounded step (well under a millisecond where pages are in memory) of what can wait: writing names, growing the
+    /// tree. Says whether there is more. For idle time; nothing breaks if it is never called.
     ///
     /// # Errors
     /// When the store has stopped, or stops because the tree turns out not to match the entries.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         let mut state = self.lock_open()?;
-        self.grow(&mut state, ENTRIES_A_CALL)
+        if !self.has_waiting_names() {
+            return self.grow(&mut state, ENTRIES_A_CALL);
+        }
+        if self.keeps_up() {
+            self.write_some_names(&mut state)?;
+        }
+        Ok(true)
     }
 
     /// So many entries are about to be merged: an empty store has its tree grow for them at once, since each step of growth later

@@ -8,9 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
-use super::change::Batches;
 use super::checksum::{self, Checksum};
-use super::{SharedMarks, Tally, Waiting, change, record};
+use super::{SharedMarks, Tally, Waiting, change, names, record};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, Loss, SetAside, take_out};
 use crate::store::pass::{Look, Pass, scan};
@@ -44,7 +43,7 @@ pub struct OpenReport {
     pub unreadable: Option<Unreadable>,
     /// Names that a crash had left without a live key: removed.
     pub names_removed: u64,
-    /// Live keys that had no name: given one. Never happens by a crash; something was lost.
+    /// Live keys whose name had still waited in memory, or was lost: given one.
     pub names_added: u64,
     /// Rows of indexes that a crash had left without an entry: removed.
     pub rows_removed: u64,
@@ -175,6 +174,7 @@ impl Store {
             flushes: Default::default(),
             stopping: Default::default(),
             marks: SharedMarks::new(marks),
+            waiting_names: Default::default(),
             expiring: Default::default(),
             changes: Default::default(),
             report,
@@ -283,14 +283,13 @@ impl Pass {
         Ok(())
     }
 
-    /// A crash leaves names of keys that are not live, at worst. Names are put right only when their
+    /// A crash leaves names of keys that are not live, and takes those that waited. Names are put right only when their
     /// number or the sum of their tokens shows that they are not those of the live keys.
     fn put_names_right(&mut self, engine: &dyn Engine, digest_key: &DigestKey) -> Result<(), StoreError> {
         if self.found.as_ref().map_err(EngineError::clone)?.names == self.wanted.names {
             return Ok(());
         }
-        self.report.names_removed = remove_stale_names(engine, digest_key)?;
-        self.report.names_added = add_missing_names(engine, digest_key)?;
+        (self.report.names_removed, self.report.names_added) = names::put_right(engine, digest_key)?;
         tracing::warn!(
             removed = self.report.names_removed,
             added = self.report.names_added,
@@ -309,37 +308,6 @@ impl Pass {
         tracing::warn!(removed, added, "the indexes by time were put right");
         Ok(())
     }
-}
-
-fn is_live(engine: &dyn Engine, key: &Key, digest_key: &DigestKey) -> Result<bool, EngineError> {
-    let record = engine.get(Space::Entries, &record::entry_key(key.token().0, key.as_bytes()))?;
-    Ok(record.is_some_and(|r| {
-        record::read(key, &r, digest_key).is_ok_and(|(_, entry)| !entry.siblings().is_empty())
-    }))
-}
-
-fn remove_stale_names(engine: &dyn Engine, digest_key: &DigestKey) -> Result<u64, EngineError> {
-    let mut stale = Batches::new(engine);
-    for_each_key(engine, Space::Names, &mut |name| {
-        let live = match Key::new(name.to_vec()) {
-            Ok(key) => is_live(engine, &key, digest_key)?,
-            Err(_) => false,
-        };
-        if live { Ok(()) } else { stale.remove(Space::Names, name) }
-    })?;
-    stale.end()
-}
-
-fn add_missing_names(engine: &dyn Engine, digest_key: &DigestKey) -> Result<u64, EngineError> {
-    let mut missing = Batches::new(engine);
-    for_each_key(engine, Space::Entries, &mut |at| {
-        let Ok((_, key)) = record::read_scanned_key(at) else { return Ok(()) };
-        if engine.get(Space::Names, key.as_bytes())?.is_none() && is_live(engine, &key, digest_key)? {
-            missing.put(Space::Names, key.as_bytes())?;
-        }
-        Ok(())
-    })?;
-    missing.end()
 }
 
 /// Calls `visit` for each key of a space, a few hundred at a time and outside the engine's scan, so that
@@ -522,11 +490,12 @@ impl Store {
         let _one_at_a_time = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_to_write()?;
         state.closed = true;
+        self.write_names_beyond(&mut state, 0)?;
         let note = Note { root: state.tree.root(), tally: state.tally, purged: state.purged.clone() };
         let mut batch = Batch::new();
         batch.put(Space::Notes, AT, note.form(&self.digest_key));
         checksum::remove(&*self.engine, &mut batch)?;
-        self.engine.apply(&batch).map_err(|error| self.stop(&format!("a write failed: {error}")))?;
+        self.apply(&batch)?;
         let written = self.counted();
         drop(state);
         self.make_durable(written)

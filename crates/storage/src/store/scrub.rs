@@ -78,6 +78,6 @@ impl Store {
         let _state = self.lock_to_write()?;
         let mut batch = Batch::new();
         batch.put(Space::Notes, AT, progress.form());
-        self.engine.apply(&batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
+        self.apply(&batch)
     }
 }
