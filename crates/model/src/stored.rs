@@ -1,14 +1,22 @@
-//! The form in which an entry is kept on disk: a version byte, then bincode.
+//! The form in which an entry is kept on disk: a version byte, then the entry's fields in bincode's standard form.
+//!
+//! Every read and write of a record passes here, and serde hands a hash over byte by byte. So the form is written by hand, and a test
+//! compares it with bincode's.
+//! ```text
+//! entry    floor  components  each: writer, time  siblings  each sibling  last expiry
+//! sibling  time  writer  length, value  0, or 1 and length, content type  expiry  hash (32)
+//! number   one byte up to 250; else 251, 252 or 253, and then 2, 4 or 8 bytes, little endian
+//! ```
 
-use bincode::error::DecodeError;
+use bytes::Bytes;
 use thiserror::Error;
 
-use crate::Entry;
+use crate::{Context, Dot, Entry, Expiry, Hash, Hlc, Sibling, WriterId};
 
 /// The version of the stored form; its first byte.
 pub const VERSION: u8 = 1;
 
-/// The longest stored form that is read, in bytes: far above what any coordinator lets grow (64
+/// The longest stored form that is taken from a file or a peer, in bytes: far above what any coordinator lets grow (64
 /// siblings of 16 MiB), since a merge never refuses, and still a bound on a corrupt length.
 pub const BYTES_MAX: usize = 2 << 30;
 
@@ -29,11 +37,47 @@ pub enum FormError {
 /// The stored form of an entry.
 pub fn encode(entry: &Entry) -> Vec<u8> {
     let mut out = Vec::with_capacity(entry.weight() + 16);
-    out.push(VERSION);
-    // Encoding into memory a value made of integers, byte strings and maps cannot fail.
-    let encoded = bincode::serde::encode_into_std_write(entry, &mut out, bincode::config::standard());
-    debug_assert!(encoded.is_ok());
+    append(entry, &mut out);
     out
+}
+
+/// Writes the stored form of an entry behind what `out` holds.
+pub fn append(entry: &Entry, out: &mut Vec<u8>) {
+    out.push(VERSION);
+    put_number(entry.context().floor().as_u64(), out);
+    put_number(entry.context().components() as u64, out);
+    for (writer, hlc) in entry.context().greatest() {
+        put_number(writer.0, out);
+        put_number(hlc.as_u64(), out);
+    }
+    put_number(entry.siblings().len() as u64, out);
+    for sibling in entry.siblings() {
+        put_number(sibling.dot().hlc.as_u64(), out);
+        put_number(sibling.dot().writer.0, out);
+        put_bytes(sibling.value(), out);
+        out.push(u8::from(sibling.content_type().is_some()));
+        if let Some(text) = sibling.content_type() {
+            put_bytes(text.as_bytes(), out);
+        }
+        put_number(sibling.expiry().bits(), out);
+        out.extend_from_slice(&sibling.hash().0);
+    }
+    put_number(entry.last_expiry().bits(), out);
+}
+
+fn put_number(number: u64, out: &mut Vec<u8>) {
+    let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
+    match number {
+        0..=250 => out.push(a),
+        251..=0xffff => out.extend_from_slice(&[251, a, b]),
+        0x1_0000..=0xffff_ffff => out.extend_from_slice(&[252, a, b, c, d]),
+        _ => out.extend_from_slice(&[253, a, b, c, d, e, f, g, h]),
+    }
+}
+
+fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
+    put_number(bytes.len() as u64, out);
+    out.extend_from_slice(bytes);
 }
 
 /// The entry that was stored as these bytes, its values checked against their hashes.
@@ -42,29 +86,96 @@ pub fn decode(bytes: &[u8]) -> Result<Entry, FormError> {
     if *version != VERSION {
         return Err(FormError::Version(*version));
     }
-    // Memory is taken for a length before the bytes are seen: a few of them must not claim more than they could hold. One
-    // byte stands for eight at most.
-    let decoded = match body.len() {
-        0..0x2_0000 => within::<0x10_0000>(body),
-        0x2_0000..0x200_0000 => within::<0x1000_0000>(body),
-        _ => within::<BYTES_MAX>(body),
-    };
-    let (entry, used) = decoded.map_err(|error| FormError::Damaged(error.to_string()))?;
-    if used != body.len() {
-        return Err(FormError::Damaged(format!("{} bytes too many", body.len() - used)));
+    let mut rest = Reader(body);
+    let entry = rest.entry()?;
+    match rest.0.len() {
+        0 => Ok(entry),
+        more => Err(damaged(format!("{more} bytes too many"))),
     }
-    Ok(entry)
 }
 
-/// Decodes an entry that claims so many bytes at most.
-fn within<const LIMIT: usize>(body: &[u8]) -> Result<(Entry, usize), DecodeError> {
-    bincode::serde::decode_from_slice(body, bincode::config::standard().with_limit::<LIMIT>())
+#[cold]
+fn damaged(why: impl ToString) -> FormError {
+    FormError::Damaged(why.to_string())
+}
+
+/// What is left to read. Memory is taken only for bytes that are there, whatever a length claims.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn entry(&mut self) -> Result<Entry, FormError> {
+        let mut context = Context::default();
+        context.raise_floor(self.time()?);
+        for _ in 0..self.number()? {
+            context.insert(Dot { writer: WriterId(self.number()?), hlc: self.time()? });
+        }
+        let count = self.number()?;
+        let mut siblings = Vec::with_capacity(count.min(1) as usize);
+        for _ in 0..count {
+            siblings.push(self.sibling()?);
+        }
+        Entry::from_parts(context, siblings, Expiry::at(self.time()?)).map_err(damaged)
+    }
+
+    fn sibling(&mut self) -> Result<Sibling, FormError> {
+        let dot = Dot { hlc: self.time()?, writer: WriterId(self.number()?) };
+        let value = Bytes::copy_from_slice(self.bytes()?);
+        let content_type = match self.array()? {
+            [0] => None,
+            [1] => Some(str::from_utf8(self.bytes()?).map_err(damaged)?.to_owned()),
+            _ => return Err(damaged("a content type is neither there nor absent")),
+        };
+        Sibling::checked(dot, value, content_type, Expiry::at(self.time()?), Hash(self.array()?))
+            .map_err(damaged)
+    }
+
+    fn time(&mut self) -> Result<Hlc, FormError> {
+        self.number().map(Hlc::from_u64)
+    }
+
+    fn number(&mut self) -> Result<u64, FormError> {
+        Ok(match self.array()? {
+            [small @ 0..=250] => small.into(),
+            [251] => u16::from_le_bytes(self.array()?).into(),
+            [252] => u32::from_le_bytes(self.array()?).into(),
+            [253] => u64::from_le_bytes(self.array()?),
+            _ => return Err(damaged("a number is too long")),
+        })
+    }
+
+    fn bytes(&mut self) -> Result<&'a [u8], FormError> {
+        let length = usize::try_from(self.number()?).unwrap_or(usize::MAX);
+        self.0.split_off(..length).ok_or_else(|| damaged("it is cut short"))
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], FormError> {
+        let (array, rest) = self.0.split_first_chunk().ok_or_else(|| damaged("it is cut short"))?;
+        self.0 = rest;
+        Ok(*array)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Context, Dot, Expiry, Hlc, Sibling, WriterId};
+
+    #[test]
+    fn the_form_is_that_of_bincode_at_every_width_of_a_number() {
+        let mut entry = Entry::default();
+        entry.raise_floor(Hlc::from_u64(7));
+        for number in [8, 250, 251, 0xffff, 0x1_0000, 0xffff_ffff, 1 << 32, u64::MAX] {
+            let dot = Dot { hlc: Hlc::from_u64(number), writer: WriterId(number) };
+            let value = vec![1; number as usize % 70_000].into();
+            let content_type = (number % 2 == 0).then(|| "text/ä".to_owned());
+            entry.write(
+                &Context::default(),
+                dot,
+                Some(Sibling::new(dot, value, content_type, Expiry::at(dot.hlc))),
+            );
+            let form = bincode::serde::encode_to_vec((VERSION, &entry), bincode::config::standard()).unwrap();
+            assert!(encode(&entry) == form && decode(&form).as_ref() == Ok(&entry), "{number}");
+        }
+    }
 
     #[test]
     fn a_short_record_cannot_claim_a_long_value() {
@@ -79,6 +190,6 @@ mod tests {
         let claim = [&[252], &(1_u32 << 30).to_le_bytes()[..]].concat();
         let claims = [&form[..at], &claim, &form[at + 1..]].concat();
         let error = decode(&claims).unwrap_err().to_string();
-        assert!(error.contains("LimitExceeded"), "{error}");
+        assert!(error.contains("cut short"), "{error}");
     }
 }

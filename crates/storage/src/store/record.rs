@@ -47,11 +47,10 @@ pub(crate) fn read_entry_key(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 pub(crate) fn write(entry: &Entry, digest: u128) -> Vec<u8> {
-    let stored = stored::encode(entry);
-    let mut record = Vec::with_capacity(HEAD_BYTES + stored.len());
+    let mut record = Vec::with_capacity(HEAD_BYTES + entry.weight());
     record.extend_from_slice(&digest.to_be_bytes());
     record.extend_from_slice(&leaves_at(entry).map_or(STAYS, Hlc::as_u64).to_be_bytes());
-    record.extend_from_slice(&stored);
+    stored::append(entry, &mut record);
     record
 }
 
