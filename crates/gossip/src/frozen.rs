@@ -109,10 +109,10 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
     ];
     let wants =
         [Want { skipped: 0, held: Summary::default() }, Want { skipped: 300, held: entry().summary() }];
-    let all = entry().delta_for(&Summary::default()).unwrap();
+    let all = entry().into_delta_for(&Summary::default()).unwrap();
     let (mut first, sibling) = (Entry::default(), entry().siblings()[0].clone());
     first.write(&Context::default(), sibling.dot(), Some(sibling));
-    let part = entry().delta_for(&first.summary()).unwrap();
+    let part = entry().into_delta_for(&first.summary()).unwrap();
     let item = |place, delta: &Delta| Item { place, delta: delta.clone(), sibling_bytes: 0 };
     let data =
         [item(Place::Key(key("a")), &all), item(Place::Name(2), &part), item(Place::Next, &Delta::default())];

@@ -35,7 +35,7 @@ fn strange(n: usize) -> (Key, Entry) {
 }
 
 fn item(place: Place) -> Item {
-    let delta = strange(0).1.delta_for(&Summary::default()).unwrap();
+    let delta = strange(0).1.into_delta_for(&Summary::default()).unwrap();
     Item { place, delta, sibling_bytes: 0 }
 }
 

@@ -19,7 +19,7 @@ pub struct Summary {
 
 impl Summary {
     /// Whether the entry it is of has anything that an entry with the summary `theirs` lacks: whether
-    /// [`Entry::delta_for`] would give something.
+    /// [`Entry::into_delta_for`] would give something.
     pub fn has_for(&self, theirs: &Summary) -> bool {
         let seen = |(dot, hash): &(Dot, u32)| match theirs.siblings.iter().find(|(other, _)| other == dot) {
             Some((_, other)) => hash == other,
@@ -88,12 +88,12 @@ impl Entry {
     }
 
     /// What a replica with this summary lacks of this entry; none if it lacks nothing.
-    pub fn delta_for(&self, theirs: &Summary) -> Option<Delta> {
-        let seen = |s: &&Sibling| match theirs.siblings.iter().find(|(dot, _)| *dot == s.dot()) {
+    pub fn into_delta_for(self, theirs: &Summary) -> Option<Delta> {
+        let seen = |s: &Sibling| match theirs.siblings.iter().find(|(dot, _)| *dot == s.dot()) {
             Some((_, hash)) => *hash == s.hash().brief(),
             None => theirs.context.covers(s.dot()),
         };
-        let lacks_sibling = self.siblings().iter().any(|s| !seen(&s));
+        let lacks_sibling = self.siblings().iter().any(|s| !seen(s));
         let replaced = theirs
             .siblings
             .iter()
@@ -102,15 +102,9 @@ impl Entry {
             || replaced
             || !theirs.context.includes(self.context())
             || theirs.last_expiry < self.last_expiry();
-        lacks.then(|| Delta {
-            context: self.context().clone(),
-            last_expiry: self.last_expiry(),
-            siblings: self
-                .siblings()
-                .iter()
-                .map(|s| if seen(&s) { DeltaSibling::Known(s.dot()) } else { DeltaSibling::Full(s.clone()) })
-                .collect(),
-        })
+        let (context, siblings, last_expiry) = self.into_parts();
+        let say = |s: Sibling| if seen(&s) { DeltaSibling::Known(s.dot()) } else { DeltaSibling::Full(s) };
+        lacks.then(|| Delta { context, last_expiry, siblings: siblings.into_iter().map(say).collect() })
     }
 
     /// All that this entry says, whether or not a replica with this summary lacks any of it: siblings whose dots it

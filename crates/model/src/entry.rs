@@ -167,6 +167,11 @@ impl Entry {
         Ok(Self { context, siblings, last_expiry })
     }
 
+    /// What [`Entry::from_parts`] takes.
+    pub(crate) fn into_parts(self) -> (Context, Vec<Sibling>, Expiry) {
+        (self.context, self.siblings, self.last_expiry)
+    }
+
     /// Which writes this entry has seen.
     pub fn context(&self) -> &Context {
         &self.context

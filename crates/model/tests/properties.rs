@@ -94,8 +94,8 @@ proptest! {
     #[test]
     fn a_delta_does_what_the_whole_entry_would(a in entries(), b in entries()) {
         let whole = merged(&a, &b);
-        prop_assert_eq!(b.summary().has_for(&a.summary()), b.delta_for(&a.summary()).is_some());
-        match b.delta_for(&a.summary()) {
+        prop_assert_eq!(b.summary().has_for(&a.summary()), b.clone().into_delta_for(&a.summary()).is_some());
+        match b.clone().into_delta_for(&a.summary()) {
             None => prop_assert_eq!(whole, a),
             Some(delta) => {
                 prop_assert_ne!(&whole, &a);
@@ -106,7 +106,7 @@ proptest! {
 
     #[test]
     fn a_delta_still_holds_after_the_receiver_wrote(a in entries(), b in entries(), naive in any::<bool>()) {
-        if let Some(delta) = b.delta_for(&a.summary()) {
+        if let Some(delta) = b.clone().into_delta_for(&a.summary()) {
             let mut later = a.clone();
             let dot = Dot { hlc: Hlc::new(50, 0), writer: WriterId(9) };
             let seen = if naive { later.context().clone() } else { Context::default() };

@@ -73,8 +73,8 @@ pub use scrub::{Progress, SCRUB_INTERVAL, Scrub, ScrubCounts, ScrubNext};
 pub use sled::SledEngine;
 pub use store::{
     Advance, CORRUPT_LISTED_MAX, CorruptRecord, Counts, DAMAGED_TAKEN_OUT_MAX, DamagedRecord, FlushStep,
-    Forgot, Gap, LIST_BYTES_MAX, Listing, Loss, Marks, MergedBatch, OnFlush, OpenReport, Page, RangeRows,
-    Row, Scrubbed, Seq, SetAside, Store, StoreError, Stored, Unreadable, UpdateError, Updated,
+    Forgot, FrozenRow, Gap, LIST_BYTES_MAX, Listing, Loss, Marks, MergedBatch, OnFlush, OpenReport, Page,
+    RangeRows, Row, Scrubbed, Seq, SetAside, Store, StoreError, Stored, Unreadable, UpdateError, Updated,
     VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId, WAITING_NAMES_BYTES_MAX, Waiting, read_all,
 };
 

@@ -7,7 +7,7 @@ use merkle::{Cells, Field, Frozen, FrozenEntry};
 use proptest::{collection::vec, prelude::*};
 use storage::{Engine, EngineKind, MemoryEngine, Store, View};
 
-use crate::common::{delete, dot, engine, key, on_each_engine, open, put};
+use crate::common::{DIGEST_KEY, delete, dot, engine, key, on_each_engine, open, put};
 
 const KEYS: u64 = 3_000;
 
@@ -89,6 +89,36 @@ proptest! {
 }
 
 /// The cells that entries make up.
+#[test]
+fn the_rows_of_a_view_are_those_of_its_instant_whatever_is_written_meanwhile() {
+    for bytes_max in [1, 5_000, usize::MAX] {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = filled(engine.clone());
+        let then = storage::read_all(&*engine, &DIGEST_KEY).unwrap();
+        let view = store.view(store.freeze().unwrap().0);
+        let (mut rows, mut next, mut numbers) = (Vec::new(), Some(0), 0..400);
+        while let Some(first) = next {
+            numbers.by_ref().take(50).for_each(|number| write(&store, number * 11, number as u8 % 3));
+            let (page, behind) = view.rows(first, bytes_max).unwrap();
+            assert!(page.iter().filter(|row| row.stored.is_some()).count() <= bytes_max.div_ceil(50));
+            rows.extend(page);
+            next = behind;
+        }
+        assert_eq!(rows.len(), then.len());
+        for (row, (key, entry)) in rows.iter().zip(&then) {
+            assert_eq!(
+                (row.token, &row.key, row.digest),
+                (key.token().0, key, entry.digest(key, &DIGEST_KEY))
+            );
+            match &row.stored {
+                Some(stored) => assert_eq!(&stored.entry, entry),
+                None => assert_ne!(store.get(key).unwrap().as_ref(), Some(entry)),
+            }
+        }
+        assert!(rows.iter().any(|row| row.stored.is_none()));
+    }
+}
+
 fn cells_of(entries: &[FrozenEntry], len: usize) -> Cells {
     let mut cells = Cells::empty(Field::Small, 0, len);
     entries.iter().for_each(|(token, _, digest)| cells.change(*token, None, Some(*digest)));

@@ -1,5 +1,6 @@
 //! Merging entries from elsewhere: many in one critical section, and in one batch of the engine.
 
+use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
@@ -142,7 +143,8 @@ impl Store {
     ) -> usize {
         let Some(first) = of_key.first() else { return 0 };
         let was = Was::of(&held, &first.at, purged);
-        let (mut now, mut digest) = self.settled(held, horizon, first.key);
+        let (now, mut digest) = self.settled(held, horizon, first.key);
+        let mut now = Cow::<Entry>::Owned(now);
         let (mut as_it_came, mut clashes) = (None, 0);
         for theirs in of_key.iter().filter(|theirs| theirs.digest.is_some()) {
             if theirs.digest == digest {
@@ -151,13 +153,13 @@ impl Store {
             let trimmed = theirs.without_expired(horizon);
             let entry = trimmed.as_ref().unwrap_or(theirs.entry);
             let outcome = if digest.is_some() {
-                now.merge(entry)
+                now.to_mut().merge(entry)
             } else if entry.is_over(horizon) {
                 Merged::default()
             } else {
                 // Merged into nothing, it is what comes of it.
                 as_it_came = trimmed.is_none().then_some(theirs);
-                now = entry.clone();
+                now = trimmed.map_or(Cow::Borrowed(theirs.entry), Cow::Owned);
                 Merged { changed: true, clashes: 0 }
             };
             clashes += outcome.clashes;
@@ -179,7 +181,7 @@ impl Store {
                 Some(came) if came.digest == Some(digest) => came.record.clone(),
                 _ => record::write(&now, digest).into(),
             };
-            (&now, digest, record)
+            (&*now, digest, record)
         });
         section.replace((first.key, first.token, &first.at), was, next, purged);
         clashes

@@ -46,7 +46,7 @@ use names::WaitingNames;
 pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
 pub use scrub::Scrubbed;
 use thiserror::Error;
-pub use views::{VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
+pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 
 use crate::changes::{Changes, SharedLog};
 use crate::engine::{Engine, EngineError, Part, Space};

@@ -5,8 +5,9 @@ use std::ops::{Bound, ControlFlow};
 use merkle::{
     Cells, Frozen, FrozenEntry, FrozenView, Opening, Overlay, Prefix, RangeDigest, ViewLost, VisitMany,
 };
+use model::Key;
 
-use super::{Purged, Seq, State, Store, StoreError, record};
+use super::{Purged, Seq, State, Store, StoreError, Stored, record};
 use crate::engine::{EngineError, Part, Space};
 
 /// So many views may be open at once.
@@ -26,6 +27,48 @@ pub struct ViewId(u64);
 pub struct View<'a> {
     store: &'a Store,
     id: ViewId,
+}
+
+/// An entry of a frozen view.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FrozenRow {
+    /// The key's token.
+    pub token: u64,
+    /// The key.
+    pub key: Key,
+    /// The entry's frozen digest.
+    pub digest: u128,
+    /// The entry itself, verified; none if it has changed since.
+    pub stored: Option<Stored>,
+}
+
+/// An entry that is in the tree now, as a scan meets it.
+struct Live<'a> {
+    token: u64,
+    key: &'a [u8],
+    digest: u128,
+    /// Its key in the engine.
+    at: &'a [u8],
+    /// As much of it as was asked for.
+    record: &'a [u8],
+}
+
+/// How much is read in one critical section.
+#[derive(Clone, Copy)]
+struct Amount {
+    part: Part,
+    rows_max: usize,
+    bytes_max: usize,
+}
+
+impl Amount {
+    fn heads(rows: usize) -> Amount {
+        Amount {
+            part: Part::First(record::HEAD_BYTES),
+            rows_max: rows.min(ROWS_A_LOCK),
+            bytes_max: usize::MAX,
+        }
+    }
 }
 
 impl Store {
@@ -72,17 +115,58 @@ impl View<'_> {
         read(&state, view)
     }
 
-    /// Visits about `rows_max` entries that are in the tree now, and gives the last token whose keys were all visited. Call it in
+    /// The entries of the view from a token on, in one scan: about `bytes_max` bytes of them and some hundred at most, perhaps none. With
+    /// them the token at which the next ones begin; none at the end.
+    ///
+    /// # Errors
+    /// The view is lost. A damaged record loses it, and stops the store.
+    pub fn rows(&self, first: u64, bytes_max: usize) -> Result<(Vec<FrozenRow>, Option<u64>), ViewLost> {
+        // Only copied in the critical section, and verified outside of it.
+        let (mut copied, mut lengths) = (Vec::new(), Vec::with_capacity(ROWS_A_LOCK));
+        let (up_to, changed) = self.with(|state, view| {
+            view.root()?;
+            let mut copy = |live: Live<'_>| {
+                copied.extend_from_slice(live.at);
+                copied.extend_from_slice(live.record);
+                lengths.push((live.token, live.at.len(), live.record.len()));
+            };
+            let amount = Amount { part: Part::Whole, rows_max: ROWS_A_LOCK, bytes_max };
+            let up_to = self.visit_live(&state.purged, (first, u64::MAX), None, amount, &mut copy)?;
+            let changed = view.changed_in(first, up_to).map(|one| (one.token, one.key.to_vec(), one.then));
+            Ok((up_to, changed.collect::<Vec<_>>()))
+        })?;
+        let (mut rows, mut rest) = (Vec::with_capacity(lengths.len()), &copied[..]);
+        for (token, at, record) in lengths {
+            let [at, record] = [at, record].map(|length| rest.split_off(..length).unwrap_or_default());
+            let (key, stored) =
+                self.store.scanned(at, record).map_err(|error| ViewLost::Unreadable(error.to_string()))?;
+            if changed
+                .binary_search_by(|(at, other, _)| (*at, &other[..]).cmp(&(token, key.as_bytes())))
+                .is_err()
+            {
+                rows.push(FrozenRow { token, key, digest: stored.digest, stored: Some(stored) });
+            }
+        }
+        if !changed.is_empty() {
+            rows.extend(changed.into_iter().filter_map(|(token, key, then)| {
+                Some(FrozenRow { token, key: Key::new(key).ok()?, digest: then?, stored: None })
+            }));
+            rows.sort_by(|a, b| (a.token, &a.key).cmp(&(b.token, &b.key)));
+        }
+        Ok((rows, up_to.checked_add(1)))
+    }
+
+    /// Visits about so many entries that are in the tree now, and gives the last token whose keys were all visited. Call it in
     /// the critical section.
     fn visit_live(
         &self,
         purged: &Purged,
         (first, last): (u64, u64),
         after: Option<(u64, &[u8])>,
-        rows_max: usize,
-        visit: &mut dyn FnMut(u64, &[u8], u128),
+        Amount { part, rows_max, bytes_max }: Amount,
+        visit: &mut dyn FnMut(Live<'_>),
     ) -> Result<u64, ViewLost> {
-        let (mut rows, mut token_now, mut up_to, mut cut_short) = (0, None, last, false);
+        let (mut rows, mut bytes, mut token_now, mut up_to, mut cut_short) = (0, 0, None, last, false);
         let after_key = after.map(|(token, key)| record::entry_key(token, key));
         let first_key = record::from_token(first);
         let from = after_key.as_deref().map_or(Bound::Included(&first_key[..]), Bound::Excluded);
@@ -96,19 +180,18 @@ impl View<'_> {
             };
             // Keys of one token are never cut apart.
             if let Some(read) = token_now.replace(token)
-                && rows >= rows_max
+                && (rows >= rows_max || bytes >= bytes_max)
                 && read != token
             {
                 up_to = read;
                 return ControlFlow::Break(());
             }
-            rows += 1;
+            (rows, bytes) = (rows + 1, bytes + value.len());
             if !head.has_left(at, purged) {
-                visit(token, key, head.digest);
+                visit(Live { token, key, digest: head.digest, at, record: value });
             }
             ControlFlow::Continue(())
         };
-        let part = Part::First(record::HEAD_BYTES);
         let scan = self.store.engine.range(Space::Entries, from, to, part, &mut visit);
         match scan {
             Ok(()) if !cut_short => Ok(up_to),
@@ -162,9 +245,15 @@ impl Frozen for View<'_> {
             let wanted = limit - page.len();
             let up_to = self.with(|state, view| {
                 let mut rows: Vec<FrozenEntry> = Vec::new();
-                let mut collect = |token, key: &[u8], digest| rows.push((token, key.into(), digest));
-                let rows_max = wanted.min(ROWS_A_LOCK);
-                let up_to = self.visit_live(&state.purged, (first, last), after, rows_max, &mut collect)?;
+                let mut collect = |live: Live<'_>| rows.push((live.token, live.key.into(), live.digest));
+
+                let up_to = self.visit_live(
+                    &state.purged,
+                    (first, last),
+                    after,
+                    Amount::heads(wanted),
+                    &mut collect,
+                )?;
                 let mut overlay = Overlay::new(view, first, up_to, after, wanted)?;
                 for (token, key, digest) in &rows {
                     if overlay.live(*token, key, *digest).is_break() {
@@ -198,14 +287,15 @@ impl Frozen for View<'_> {
                 if view.changed_in(first, last).next().is_some() {
                     return Ok(None);
                 }
-                let mut visit_some = |token, key: &[u8], digest| {
+                let mut visit_some = |Live { token, key, digest, .. }: Live<'_>| {
                     if left > 0 {
                         left -= 1;
                         visit(token, key, digest);
                     }
                 };
-                let rows_max = limit.min(ROWS_A_LOCK);
-                self.visit_live(&state.purged, (first, last), after, rows_max, &mut visit_some).map(Some)
+
+                self.visit_live(&state.purged, (first, last), after, Amount::heads(limit), &mut visit_some)
+                    .map(Some)
             })?;
             let Some(up_to) = up_to else {
                 let rest = self.entries(first, last, after, left)?;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use merkle::{Frozen, RangeDigest, Remainder};
 use model::{Key, Summary};
-use storage::View;
+use storage::{Stored, View};
 
 use super::super::Failure;
 use super::super::flow::Flow;
@@ -20,6 +20,8 @@ struct Joined {
     digest: Option<u128>,
     /// Which name it is, and what the namer holds; none where this side alone has found it.
     name: Option<(u64, Summary)>,
+    /// The entry, if it need not be read again.
+    stored: Option<Stored>,
 }
 
 /// The joining side of an exchange.
@@ -156,6 +158,10 @@ impl Joiner {
     /// Walks both rows as far as the names that have come allow.
     fn join(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), Failure> {
         while self.joined.len() < ROWS_AT_A_TIME {
+            // One page is in memory at a time.
+            if self.own.is_between_pages() && !self.joined.is_empty() {
+                break;
+            }
             let own = self.own.peek(&env.view)?;
             let name = self.names.front();
             let order = match (own, name) {
@@ -164,7 +170,7 @@ impl Joiner {
                 (Some(_), None) if !self.names_ended => return Ok(()),
                 (Some(_), None) => std::cmp::Ordering::Less,
                 (None, Some(_)) => std::cmp::Ordering::Greater,
-                (Some(own), Some((token, name))) => (own.token, &own.key).cmp(&(*token, &name.key)),
+                (Some(own), Some((token, name))) => own.cmp(&(*token, &name.key)),
             };
             let own = if order.is_le() { self.own.next() } else { None };
             let name = if order.is_ge() { self.names.pop_front() } else { None };
@@ -174,6 +180,8 @@ impl Joiner {
                     token: found.token,
                     key: found.key,
                     digest: Some(found.digest),
+                    // What both sides hold is compared as it is now.
+                    stored: found.stored.filter(|_| name.is_none()),
                     name,
                 });
             } else if let Some((token, name)) = name {
@@ -185,6 +193,7 @@ impl Joiner {
                     key: name.key,
                     digest,
                     name: Some((index, name.summary)),
+                    stored: None,
                 });
             }
         }
@@ -206,27 +215,31 @@ impl Joiner {
 
     /// Reads entries that are joined, and sorts out who lacks what.
     fn read(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), Failure> {
-        let some = self.joined.iter().take(env.rows);
-        let places: Vec<(u64, Key)> = some.map(|joined| (joined.token, joined.key.clone())).collect();
-        let entries = read(env.store, &places, env.held)?;
-        env.rows = env.rows.saturating_sub(entries.len());
-        for read in entries {
-            let Some(Joined { key, digest, name, .. }) = self.joined.pop_front() else { break };
+        let unread = self.joined.iter().take(env.rows).filter(|joined| joined.stored.is_none());
+        let places: Vec<(u64, Key)> = unread.map(|joined| (joined.token, joined.key.clone())).collect();
+        let mut entries = read(env.store, &places, env.held)?.into_iter();
+        while env.rows > 0
+            && self.joined.front().is_some_and(|next| next.stored.is_some() || entries.len() > 0)
+        {
+            let Some(Joined { key, digest, name, stored, .. }) = self.joined.pop_front() else { break };
+            let read = stored.or_else(|| entries.next().flatten());
+            env.rows -= 1;
             self.remainder.name(digest);
             env.tally.named += 1;
             let entry = env.entry(digest, read).unwrap_or_default();
             let Some((index, theirs)) = name else {
                 self.returns_left += 1;
-                let delta = entry.delta_for(&Summary::default()).map(|delta| env.judge.only_names(delta));
-                self.outbox.push(&key, Place::Key(key.clone()), delta, env);
+                let delta =
+                    entry.into_delta_for(&Summary::default()).map(|delta| env.judge.only_names(delta));
+                self.outbox.push(key.as_bytes().len(), Place::Key(key), delta, env);
                 continue;
             };
             let entry = env.agreed(&key, entry, &theirs);
             let held = entry.summary();
-            if let Some(delta) = entry.delta_for(&theirs) {
+            if let Some(delta) = entry.into_delta_for(&theirs) {
                 let place = Place::Name(index - self.data_from);
                 self.data_from = index + 1;
-                self.outbox.push(&key, place, Some(delta), env);
+                self.outbox.push(key.as_bytes().len(), place, Some(delta), env);
             }
             if theirs.has_for(&held) {
                 self.wants.push(Want { skipped: index - self.want_from, held });

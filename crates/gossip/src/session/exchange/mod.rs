@@ -22,10 +22,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 pub use joiner::Joiner;
-use merkle::Frozen;
 use model::{Delta, Entry, Key, Summary};
 pub use namer::Namer;
-use storage::{Store, Stored, View};
+use storage::{FrozenRow, Store, Stored, View};
 
 use super::flow::Flow;
 use super::frames::{Close, Names, SessionFrame};
@@ -261,11 +260,11 @@ impl Outbox {
         !self.frames.is_empty()
     }
 
-    /// Adds what the receiver lacks of a key.
-    pub fn push(&mut self, key: &Key, place: Place, delta: Option<Delta>, env: &mut ExchangeEnv<'_>) {
+    /// Adds what the receiver lacks of a key of so many bytes.
+    pub fn push(&mut self, key_bytes: usize, place: Place, delta: Option<Delta>, env: &mut ExchangeEnv<'_>) {
         let lacked = delta.is_some();
         let delta = delta.unwrap_or_default();
-        let weight = delta.weight() + key.as_bytes().len();
+        let weight = delta.weight() + key_bytes;
         env.tally.sent += u64::from(lacked);
         let room = usize::try_from(env.flow.data_slice().min(env.slice)).unwrap_or(usize::MAX);
         let room = room.clamp(FRAME_BYTES_MIN, FRAME_BYTES);
@@ -273,7 +272,7 @@ impl Outbox {
             self.cut(env);
         }
         self.weight += weight;
-        self.key_bytes += if lacked { key.as_bytes().len() } else { 0 };
+        self.key_bytes += if lacked { key_bytes } else { 0 };
         self.items.push(Item { place, delta, sibling_bytes: 0 });
         if weight > PIECE_BYTES {
             self.cut(env);
@@ -285,7 +284,8 @@ impl Outbox {
         if self.items.is_empty() {
             return;
         }
-        let (bytes, sibling_bytes) = pack_data(&std::mem::take(&mut self.items));
+        let (bytes, sibling_bytes) = pack_data(&self.items);
+        self.items.clear();
         env.tally.ideal += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
         self.weight = 0;
         if bytes.len() <= PIECE_BYTES + FRAME_BYTES {
@@ -311,9 +311,6 @@ impl Outbox {
 
 // What a side brings to an exchange: what a search has found, or everything it holds.
 
-/// Entries read from the frozen view at a time.
-const PAGE: usize = 1_024;
-
 /// Entries in ascending order of token and key.
 #[derive(Debug)]
 pub enum Own {
@@ -324,14 +321,12 @@ pub enum Own {
         /// Whether there was more than this.
         cut: bool,
     },
-    /// All of the frozen view, a page at a time.
+    /// All of the frozen view, a page at a time, with the entries themselves.
     All {
         /// The page.
-        page: VecDeque<Found>,
-        /// The last entry read.
-        last: Option<(u64, Key)>,
-        /// Whether the page is the last one.
-        ended: bool,
+        page: VecDeque<FrozenRow>,
+        /// The token at which the next page begins.
+        next: Option<u64>,
         /// How many entries are left, with those of the page.
         left: u64,
     },
@@ -340,7 +335,7 @@ pub enum Own {
 impl Own {
     /// All of a frozen view of so many entries.
     pub fn all(count: u64) -> Self {
-        Self::All { page: VecDeque::new(), last: None, ended: count == 0, left: count }
+        Self::All { page: VecDeque::new(), next: (count > 0).then_some(0), left: count }
     }
 
     /// Whether there is more than was brought.
@@ -356,31 +351,34 @@ impl Own {
         }
     }
 
-    /// The next one.
-    pub fn peek(&mut self, view: &View<'_>) -> Result<Option<&Found>, Failure> {
+    /// Whether the next look reads another page into memory.
+    pub fn is_between_pages(&self) -> bool {
+        matches!(self, Self::All { page, next: Some(_), .. } if page.is_empty())
+    }
+
+    /// Token and key of the next one.
+    pub fn peek(&mut self, view: &View<'_>) -> Result<Option<(u64, &Key)>, Failure> {
         match self {
-            Self::Found { rest, .. } => Ok(rest.front()),
-            Self::All { page, last, ended, .. } => {
-                if page.is_empty() && !*ended {
-                    let after = last.as_ref().map(|(token, key)| (*token, key.as_bytes()));
-                    let first = after.map_or(0, |(token, _)| token);
-                    let rows = view.entries(first, u64::MAX, after, PAGE);
-                    let rows = rows.map_err(|_| Failure::ViewLost)?;
-                    *ended = rows.len() < PAGE;
-                    for row in rows {
-                        page.push_back(Found::new(row)?);
-                    }
-                    *last = page.back().map(|found| (found.token, found.key.clone()));
+            Self::Found { rest, .. } => Ok(rest.front().map(|found| (found.token, &found.key))),
+            Self::All { page, next, .. } => {
+                while let Some(first) = next.filter(|_| page.is_empty()) {
+                    let (rows, behind) = view.rows(first, BYTES_AT_A_TIME).map_err(|_| Failure::ViewLost)?;
+                    (*page, *next) = (rows.into(), behind);
                 }
-                Ok(page.front())
+                Ok(page.front().map(|row| (row.token, &row.key)))
             }
         }
     }
 
     /// Takes the next one, if there is one that was looked at.
-    pub fn next(&mut self) -> Option<Found> {
+    pub fn next(&mut self) -> Option<FrozenRow> {
         match self {
-            Self::Found { rest, .. } => rest.pop_front(),
+            Self::Found { rest, .. } => rest.pop_front().map(|Found { token, key, digest }| FrozenRow {
+                token,
+                key,
+                digest,
+                stored: None,
+            }),
             Self::All { page, left, .. } => {
                 *left = left.saturating_sub(1);
                 page.pop_front()

@@ -247,11 +247,11 @@ impl Namer {
             let entry = entry.map(|entry| env.agreed(&wanted.key, entry, &wanted.held));
             let delta = match wanted.whole {
                 true => Some(entry.unwrap_or_default().word_for(&wanted.held)),
-                false => entry.and_then(|entry| entry.delta_for(&wanted.held)),
+                false => entry.and_then(|entry| entry.into_delta_for(&wanted.held)),
             };
             // A want is answered even with nothing; what was not asked for only if there is something.
             if delta.is_some() || wanted.place == Place::Next {
-                self.outbox.push(&wanted.key, wanted.place, delta, env);
+                self.outbox.push(wanted.key.as_bytes().len(), wanted.place, delta, env);
             }
         }
         Ok(())

@@ -159,7 +159,8 @@ fn unpack_item(from: &mut Unpacker) -> Result<Item, Malformed> {
         return Ok(Item { place, delta: Delta::default(), sibling_bytes: 0 });
     }
     let (context, last_expiry) = unpack_head(shape, from)?;
-    let mut delta = Delta { context, last_expiry, siblings: Vec::new() };
+    let siblings = Vec::with_capacity(shape.siblings().min(1) as usize);
+    let mut delta = Delta { context, last_expiry, siblings };
     let mut sibling_bytes = 0;
     for _ in 0..shape.siblings() {
         let (sibling, bytes) = unpack_sibling(shape, from)?;

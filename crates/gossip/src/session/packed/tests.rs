@@ -61,7 +61,11 @@ fn items() -> impl Strategy<Value = Item> {
         Just(Place::Next)
     ];
     (places, entries(), summaries(), 0..5u8).prop_map(|(place, entry, theirs, known)| {
-        let delta = if known == 0 { entry.delta_for(&entry.summary()) } else { entry.delta_for(&theirs) };
+        let delta = if known == 0 {
+            entry.clone().into_delta_for(&entry.summary())
+        } else {
+            entry.clone().into_delta_for(&theirs)
+        };
         let mut delta = delta.unwrap_or_default();
         if known == 1 {
             let named = |s: DeltaSibling| DeltaSibling::Known(s.dot());
@@ -150,7 +154,7 @@ fn a_value_that_is_not_its_hash_is_refused() {
         entry.write(&Context::default(), dot, Some(sibling));
         entry
     };
-    let delta: Delta = entry.delta_for(&Summary::default()).unwrap();
+    let delta: Delta = entry.clone().into_delta_for(&Summary::default()).unwrap();
     let (packed, _) = pack_data(&[Item { place: Place::Next, delta, sibling_bytes: 0 }]);
     let at = packed.windows(5).position(|w| w == b"value").unwrap();
     let mut changed = packed.to_vec();
@@ -166,7 +170,7 @@ fn a_plain_row_costs_forty_bytes_beside_key_and_value() {
         let mut entry = Entry::default();
         let sibling = Sibling::new(dot, Bytes::from(vec![7; 64]), None, Expiry::NEVER);
         entry.write(&Context::default(), dot, Some(sibling));
-        let delta = entry.delta_for(&Summary::default()).unwrap();
+        let delta = entry.clone().into_delta_for(&Summary::default()).unwrap();
         Item { place: Place::Key(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
     };
     let items: Vec<Item> = (0..1_000).map(row).collect();
