@@ -98,7 +98,9 @@ fn filter(level: Directive) -> Result<EnvFilter, Fatal> {
             ))
         });
     }
-    Ok(EnvFilter::builder().with_default_directive(level).parse_lossy(""))
+    // fjall tells of every file that it opens or merges, and calls that information.
+    let engines = if level == tracing::Level::INFO.into() { "fjall=warn,lsm_tree=warn" } else { "" };
+    Ok(EnvFilter::builder().parse_lossy(engines).add_directive(level))
 }
 
 // Lines on their way to somebody who may not read them: a full pipe holds up the thread that writes here, and nobody else.
