@@ -45,8 +45,8 @@ pub(crate) struct Nodes {
     ends: UnboundedReceiver<Ended>,
     tell: UnboundedSender<Ended>,
     place: Place,
-    /// The file with the nodes' secret, if they have one.
-    secret: Option<PathBuf>,
+    /// Flags that every node gets.
+    common: Vec<OsString>,
 }
 
 impl Nodes {
@@ -62,7 +62,12 @@ impl Nodes {
             .collect();
         let (tell, ends) = mpsc::unbounded_channel();
         let running = spots.iter().map(|_| None).collect();
-        Ok(Self { program, spots, running, unset, ends, tell, place, secret: None })
+        Ok(Self { program, spots, running, unset, ends, tell, place, common: Vec::new() })
+    }
+
+    /// Gives a setting to the nodes that are started from now on.
+    pub(crate) fn with_setting(&mut self, flag: &str, value: impl Into<OsString>) {
+        self.common.extend([flag.into(), value.into()]);
     }
 
     /// Has the nodes that are started from now on prove themselves, and encrypt what they say, by a secret.
@@ -75,7 +80,7 @@ impl Nodes {
             let why = why.trim();
             return Err(CliError::Failed(why.strip_prefix("mangrove: ").unwrap_or(why).to_owned()));
         }
-        self.secret = Some(path);
+        self.with_setting("--secret-file", path);
         Ok(())
     }
 
@@ -116,9 +121,7 @@ impl Nodes {
         if index == 0 {
             arguments.push("--found".into());
         }
-        if let Some(secret) = &self.secret {
-            arguments.extend(["--secret-file".into(), secret.clone().into()]);
-        }
+        arguments.extend_from_slice(&self.common);
         arguments.extend(settings.iter().map(OsString::from));
         let plan =
             NodePlan { name: spot.name, http: spot.http, gossip: spot.gossip, data_dir, log, arguments };

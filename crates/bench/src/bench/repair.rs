@@ -73,6 +73,10 @@ pub(crate) struct Repair {
     #[arg(long, conflicts_with = "cluster")]
     secret: bool,
 
+    /// The storage engine of its own nodes [default: sled]
+    #[arg(long, value_name = "ENGINE", value_parser = ["sled", "fjall"], conflicts_with = "cluster")]
+    engine: Option<String>,
+
     /// The same seed makes the same keys, values and differences
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
@@ -116,6 +120,9 @@ pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>
             output::say(&warning);
         }
         let mut nodes = Nodes::plan(plan.nodes, Place::make(arguments.dir.as_deref())?)?;
+        if let Some(engine) = &arguments.engine {
+            nodes.with_setting("--engine", engine);
+        }
         if arguments.secret {
             nodes.with_secret()?;
         }
