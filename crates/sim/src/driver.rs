@@ -4,8 +4,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use gossip::core::{Action, Env, Event};
+use gossip::driver::merges::{action_waits, event_waits};
 use gossip::driver::store;
 use gossip::meta::Meta;
+use rand::RngExt;
 use storage::{Seq, Store};
 
 use crate::disk::Record;
@@ -18,6 +20,8 @@ const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
 const NEWS_EVERY: Duration = Duration::from_millis(2);
 /// Microseconds until a record is on a disk that is well.
 const RECORD_TAKES: std::ops::Range<u64> = 200..3_000;
+/// Microseconds until a merge ends that runs beside the core.
+const MERGE_TAKES: std::ops::Range<u64> = 1..3_000;
 /// However slow a disk is.
 const RECORD_TAKES_AT_MOST: Duration = Duration::from_secs(3);
 /// The shortest time between a timer that is overdue and its next look.
@@ -26,6 +30,9 @@ const TURN: Duration = Duration::from_micros(20);
 impl World {
     /// Hands an event to a host's core, if there is one.
     pub(crate) fn tell(&mut self, id: HostId, event: Event) {
+        if event_waits(&event) {
+            self.end_merges(id);
+        }
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let wall = host.wall;
@@ -85,16 +92,11 @@ impl World {
             if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.dies(id) {
                 return;
             }
+            if action_waits(&action) {
+                self.end_merges(id);
+            }
             match action {
-                Action::SendHeartbeat { address, bytes, .. } => {
-                    let Some(to) = self.net.at(&address) else { continue };
-                    if let Some(watch) = &mut self.watch {
-                        watch.datagram(id, bytes.len());
-                    }
-                    for delay in self.net.datagram(id, to, bytes.len()) {
-                        self.event_queue.push(self.now + delay, Due::Datagram { to, bytes: bytes.clone() });
-                    }
-                }
+                Action::SendHeartbeat { address, bytes, .. } => self.send_heartbeat(id, &address, &bytes),
                 Action::Send { to, frame, after } => self.send(id, to, &frame, after),
                 Action::Reply { reply, answer } => self.reply(id, reply, answer),
                 Action::Answer { reply, answer } => {
@@ -108,7 +110,8 @@ impl World {
                         .push(now, Due::Tell { host: id, run, event: Box::new(Event::WritesClosed) });
                 }
                 Action::Left => return self.has_left(id),
-                Action::Merge { op, entries } => self.merge(id, op, &entries),
+                Action::Merge { op, entries, concurrent: true } => self.begin_merge(id, op, entries),
+                Action::Merge { op, entries, concurrent: false } => self.merge(id, op, &entries),
                 Action::Quarantine { op, entries } => self.quarantine(id, op, &entries),
                 Action::Advance { op, marks, rows } => {
                     self.step(id, |store| store::advance(store, op, marks, rows));
@@ -149,6 +152,16 @@ impl World {
         }
     }
 
+    fn send_heartbeat(&mut self, id: HostId, address: &str, bytes: &bytes::Bytes) {
+        let Some(to) = self.net.at(address) else { return };
+        if let Some(watch) = &mut self.watch {
+            watch.datagram(id, bytes.len());
+        }
+        for delay in self.net.datagram(id, to, bytes.len()) {
+            self.event_queue.push(self.now + delay, Due::Datagram { to, bytes: bytes.clone() });
+        }
+    }
+
     /// Whether the process is killed before what it would do next.
     fn dies(&mut self, id: HostId) -> bool {
         let Some(host) = self.hosts.get_mut(&id) else { return false };
@@ -171,7 +184,7 @@ impl World {
             return false;
         }
         if host.disk.slow > 1 {
-            let micros = rand::RngExt::random_range(&mut host.rng, RECORD_TAKES) * u64::from(host.disk.slow);
+            let micros = host.rng.random_range(RECORD_TAKES) * u64::from(host.disk.slow);
             let time = Duration::from_micros(micros).min(RECORD_TAKES_AT_MOST);
             host.paused_until = host.paused_until.max(now + time);
         }
@@ -180,6 +193,32 @@ impl World {
         self.check_record(id, before.as_deref(), &meta);
         self.check_horizon(id, &meta);
         true
+    }
+
+    fn begin_merge(&mut self, id: HostId, op: u64, entries: Vec<(model::Key, model::Entry)>) {
+        let run = self.run_of(id);
+        // Numbers of its own, so that the disk's are the same with and without it.
+        let mut rng = self.rng_source.of("merge", (u64::from(id.0), op));
+        let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
+        member.merges.insert(rng.random_range(0..=member.merges.len()), (op, entries));
+        let takes = Duration::from_micros(rng.random_range(MERGE_TAKES));
+        self.event_queue.push(self.now + takes, Due::Merged { host: id, run, op });
+    }
+
+    /// A merge ends by itself, unless somebody has waited for it before.
+    pub(crate) fn end_merge(&mut self, id: HostId, op: u64) {
+        let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
+        let Some(place) = member.merges.iter().position(|(other, _)| *other == op) else { return };
+        let (_, entries) = member.merges.remove(place);
+        self.merge(id, op, &entries);
+    }
+
+    /// All merges under way end, in the order that chance has given them.
+    fn end_merges(&mut self, id: HostId) {
+        let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
+        for (op, entries) in std::mem::take(&mut member.merges) {
+            self.merge(id, op, &entries);
+        }
     }
 
     pub(crate) fn merge(&mut self, id: HostId, op: u64, entries: &[(model::Key, model::Entry)]) {
@@ -281,7 +320,7 @@ impl World {
         let (now, run) = (self.now, self.run_of(id));
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let slow = host.disk.slow.max(1);
-        let micros = rand::RngExt::random_range(&mut host.rng, 60..1_500_u64) * u64::from(slow);
+        let micros = host.rng.random_range(60..1_500_u64) * u64::from(slow);
         let Some(member) = host.member_mut() else { return };
         let flusher = &mut member.flusher;
         flusher.wanted = flusher.wanted.max(seq);

@@ -118,6 +118,8 @@ pub(crate) struct Member {
     pub(crate) accepted: BTreeMap<NodeId, LinkId>,
     pub(crate) news: Vec<Key>,
     pub(crate) news_last: Duration,
+    /// Merges that run beside the core, each with its number.
+    pub(crate) merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
     pub(crate) replies: BTreeMap<ReplyId, u64>,
     pub(crate) replies_made: u64,
     pub(crate) started_on_data: bool,

@@ -97,6 +97,7 @@ impl World {
             accepted: Default::default(),
             news: Vec::new(),
             news_last: Duration::ZERO,
+            merges: Vec::new(),
             replies: Default::default(),
             replies_made: 0,
             started_on_data: on_data,

@@ -92,6 +92,7 @@ pub(crate) enum Due {
     Datagram { to: HostId, bytes: Bytes },
     Flushed { host: HostId, run: u64 },
     IdleFlush { host: HostId, run: u64 },
+    Merged { host: HostId, run: u64, op: u64 },
     News { host: HostId, run: u64 },
     Dial { host: HostId, run: u64, peer: NodeId },
     DialFailed { host: HostId, run: u64, peer: NodeId, refused: bool },
@@ -275,6 +276,7 @@ impl World {
             | Due::Tell { host, .. }
             | Due::Flushed { host, .. }
             | Due::IdleFlush { host, .. }
+            | Due::Merged { host, .. }
             | Due::News { host, .. }
             | Due::Dial { host, .. }
             | Due::DialFailed { host, .. }
@@ -301,6 +303,7 @@ impl World {
             }
             Due::Flushed { host, run } if run == self.run_of(host) => self.flushed(host),
             Due::IdleFlush { host, run } if run == self.run_of(host) => self.idle_flush(host),
+            Due::Merged { host, run, op } if run == self.run_of(host) => self.end_merge(host, op),
             Due::News { host, run } if run == self.run_of(host) => self.news(host),
             Due::Dial { host, run, peer } if run == self.run_of(host) => self.dial(host, peer),
             Due::DialFailed { host, run, peer, refused } if run == self.run_of(host) => {

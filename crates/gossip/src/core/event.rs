@@ -234,12 +234,14 @@ pub enum Action {
     CloseWrites,
     /// This node has left the cluster, and a member knows it: the process may end.
     Left,
-    /// Merge entries into the store at once, then [`Event::Stored`].
+    /// Merge entries into the store, then [`Event::Stored`].
     Merge {
         /// Named in the event.
         op: u64,
         /// What to merge.
         entries: Vec<(Key, Entry)>,
+        /// Whether it may run beside the core ([`crate::driver::merges`]). Otherwise it is done at once.
+        concurrent: bool,
     },
     /// Append these siblings, by key, to the quarantine file, durably; then take them out of the store, where their dots
     /// stay covered; then [`Event::Stored`].

@@ -133,8 +133,9 @@ impl Core {
                 *entry = Entry::default();
             }
         }
+        let concurrent = matches!(op, Op::Session(_));
         let op = self.op(op);
-        self.out.push_back(Action::Merge { op, entries });
+        self.out.push_back(Action::Merge { op, entries, concurrent });
     }
 
     /// The clock learns of a peer's dots; one far ahead does not move it, and is shown by the peer's name. Says

@@ -4,6 +4,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | [`connections`] | which of two connections with a peer stays |
+//! | [`merges`] | merges that run beside the core, and what must wait for them |
 //! | [`opening`] | how a member begins, on what its disk holds |
 //! | [`outgoing`] | frames that wait for a peer, and pauses between attempts to connect |
 //! | [`requests`] | whether a member serves clients, how many take part in a request, and how a write is made |
@@ -11,6 +12,7 @@
 //! | [`store`] | what the core wants done to the store |
 
 pub mod connections;
+pub mod merges;
 pub mod opening;
 pub mod outgoing;
 pub mod requests;

@@ -91,7 +91,7 @@ pub struct Session {
     incoming: Incoming,
     own_close: Option<Close>,
     peer_close: Option<Close>,
-    /// The bytes of each merge that is not in the store yet, in order.
+    /// The bytes of each merge that is not in the store yet. Whichever ends, the first is counted: credit needs only their sum.
     merges: VecDeque<u64>,
     flushing: Option<Seq>,
     flushed: bool,

@@ -232,7 +232,7 @@ impl Cluster {
             match action {
                 Action::SendHeartbeat { to, bytes, .. } => self.post(at, to, Packet::Heartbeat(bytes)),
                 Action::Send { to, frame, after } => node.gated.push_back((to, frame, after)),
-                Action::Merge { op, entries } => {
+                Action::Merge { op, entries, .. } => {
                     let merged = node.store.merge(&entries).unwrap();
                     later.push(Event::Stored { op, changed: merged.changed });
                 }

@@ -17,6 +17,7 @@
 //! | `ground` | the data directory and the ports, once they are free |
 //! | `measures` | what the node measures of itself, for `/metrics` |
 //! | `member` | what the node is at the moment |
+//! | `merges` | the threads that merge what a session brings |
 //! | `leave_evict` | leaving and evicting, in words |
 //! | `news` | clients' writes on their way to the protocol |
 //! | `outcome` | what a read or a write came to, as its client is told |
@@ -63,6 +64,7 @@ mod limits;
 mod listing;
 mod measures;
 mod member;
+mod merges;
 mod news;
 mod opening;
 mod outcome;

@@ -1,4 +1,4 @@
-//! The protocol's thread: hands events to the core, one at a time, and does what it returns, in order.
+//! The protocol's thread: hands events to the core, one at a time, and does what it returns, in order. Only a session's merges overlap.
 //!
 //! A thread of its own, since the core reads the store and merges into it, which may wait for a disk:
 //! clients' requests go on meanwhile.
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use gossip::core::{Action, Core, Env, Event, ReplyId, Status};
+use gossip::driver::merges::{action_waits, event_waits};
 use gossip::driver::store;
 use gossip::wire::{self, Frame};
 use model::{Entry, Key};
@@ -18,6 +19,7 @@ use transport::{Inbox, Incoming, JoinReply, OutFrame, RefusalCode, SendError, Tr
 
 use super::files::NodeFiles;
 use super::member::{Member, Present};
+use super::merges::Merges;
 use super::news::FETCHED_EVERY;
 use super::requests::WINDOW;
 use super::traces::Questions;
@@ -53,6 +55,12 @@ pub struct Back {
     pub left: bool,
 }
 
+/// What goes on beside the protocol, and how the core hears what came of it.
+struct Work {
+    merges: Merges,
+    tell: mpsc::UnboundedSender<Event>,
+}
+
 impl Protocol {
     /// Runs until `stop`, or until this node has left its cluster; then says goodbye. Gives the inbox back.
     ///
@@ -66,7 +74,10 @@ impl Protocol {
         stop: CancellationToken,
     ) -> Result<Back, String> {
         let (tell, mut told) = mpsc::unbounded_channel();
-        self.act(first, &tell)?;
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let mut work =
+            Work { merges: Merges::start(Arc::clone(&self.member.store), tell.clone(), cores), tell };
+        self.act(first, &mut work)?;
         let mut window_ends = Instant::now() + WINDOW;
         let member = Arc::clone(&self.member);
         let mut news_from = Instant::now();
@@ -103,22 +114,28 @@ impl Protocol {
             let gone = self.replies.iter().filter(|(_, waiting)| waiting.is_abandoned());
             for reply in gone.map(|(reply, _)| *reply).collect::<Vec<_>>() {
                 self.replies.remove(&reply);
-                self.handle(Event::NotWanted { reply }, &tell)?;
+                self.handle(Event::NotWanted { reply }, &mut work)?;
             }
-            self.handle(event, &tell)?;
+            self.handle(event, &mut work)?;
         }
-        self.handle(Event::Stop, &tell)?;
+        self.handle(Event::Stop, &mut work)?;
         Ok(Back { inbox, left: self.left })
     }
 
-    fn handle(&mut self, event: Event, tell: &mpsc::UnboundedSender<Event>) -> Result<(), String> {
+    fn handle(&mut self, event: Event, work: &mut Work) -> Result<(), String> {
+        if event_waits(&event) {
+            work.merges.wait()?;
+        }
         let env = Env { now: self.member.line.now(), store: &self.member.store, time: &*self.member.clock };
         let actions = self.core.handle(event, env);
-        self.act(actions, tell)
+        self.act(actions, work)
     }
 
-    fn act(&mut self, actions: Vec<Action>, tell: &mpsc::UnboundedSender<Event>) -> Result<(), String> {
+    fn act(&mut self, actions: Vec<Action>, Work { merges, tell }: &mut Work) -> Result<(), String> {
         for action in actions {
+            if action_waits(&action) {
+                merges.wait()?;
+            }
             match action {
                 Action::SendHeartbeat { to, address, bytes } => self.transport.send_to(to, &address, bytes),
                 Action::Send { to, frame, after } => match wire::encode(&frame) {
@@ -139,16 +156,7 @@ impl Protocol {
                 Action::Answer { reply, answer } => self.member.replies.answer(reply, answer),
                 Action::CloseWrites => self.close_writes(tell.clone()),
                 Action::Left => self.left = true,
-                Action::Merge { op, entries } => {
-                    let (event, clashes) = store::merge(&self.member.store, op, &entries);
-                    if clashes > 0 {
-                        tracing::error!(
-                            dots = clashes,
-                            "dots came with two contents; a disk or a clone of a node is at fault"
-                        );
-                    }
-                    let _ = tell.send(event);
-                }
+                Action::Merge { op, entries, concurrent } => merges.merge(op, entries, concurrent)?,
                 Action::Quarantine { op, entries } => {
                     let _ = tell.send(self.quarantine(op, &entries));
                 }
@@ -158,7 +166,11 @@ impl Protocol {
                 Action::Forget { op, upto, rows } => {
                     let _ = tell.send(store::forget(&self.member.store, op, upto, rows));
                 }
-                Action::Maintain => drop(store::maintain(&self.member.store).map(|event| tell.send(event))),
+                Action::Maintain => {
+                    if let Some(stopped) = store::maintain(&self.member.store) {
+                        let _ = tell.send(stopped);
+                    }
+                }
                 Action::AwaitDurable { op, seq } => self.await_durable(op, seq, tell.clone()),
                 Action::Persist(meta) => self
                     .files

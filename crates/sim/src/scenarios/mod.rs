@@ -22,6 +22,8 @@ mod leaving;
 #[cfg(test)]
 mod limits;
 mod members;
+#[cfg(test)]
+mod merges;
 mod reached;
 mod replaced;
 #[cfg(test)]

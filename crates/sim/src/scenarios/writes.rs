@@ -110,7 +110,10 @@ fn more_siblings_than_any_client_may_make(world: &mut World) -> Result<(), Viola
             world.put_surely(host, 1, &format!("{host} {number}"), token.as_ref())?;
         }
     }
-    world.run_for(secs(8))
+    world.run_for(secs(8))?;
+    // The two may have sent each other forty each. A third is sent all eighty.
+    world.join(h(3), "n3", &[h(1)], false);
+    world.run_for(secs(4))
 }
 
 fn by_sketch_alone(setting: &mut Setting) {
