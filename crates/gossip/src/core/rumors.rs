@@ -16,34 +16,55 @@ pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// A rumor is sent when it holds this many bytes, about.
 const RUMOR_BYTES: usize = 256 << 10;
 
+/// What there is to tell of a key.
+enum News {
+    Entry(Entry),
+    TooHeavy,
+    Gone,
+}
+
+impl News {
+    fn read(key: &Key, store: &Store) -> News {
+        match store.get(key) {
+            Ok(Some(entry)) if entry.weight() + key.as_bytes().len() > ENTRY_BYTES_MAX => News::TooHeavy,
+            Ok(Some(entry)) => News::Entry(entry),
+            Ok(None) | Err(_) => News::Gone,
+        }
+    }
+}
+
 impl Core {
     pub(super) fn rumors_due(&mut self, env: Env<'_>) {
         if !self.may_spread() {
             return;
         }
         let live = self.live();
+        let (mut keys, mut entries) = (Vec::new(), Vec::new());
         for push in self.rumors.round(env.now.mono, &live, &mut self.rng) {
-            self.push(push, env.store);
+            // In a small cluster all are told the same.
+            if push.keys != keys {
+                keys.clone_from(&push.keys);
+                entries = keys.iter().map(|key| News::read(key, env.store)).collect();
+            }
+            self.push(push, &entries, env.store);
         }
     }
 
     /// Sends the entries as they are now, which may be newer than what made them news.
-    fn push(&mut self, push: Push, store: &Store) {
+    fn push(&mut self, push: Push, entries: &[News], store: &Store) {
         let mut items: Vec<(Key, Entry)> = Vec::new();
         // An answer names places within what was sent: where that is not the whole batch, none is asked for.
         let mut whole = push.answer;
         let mut bytes = 0;
-        for key in push.keys {
-            let Ok(Some(entry)) = store.get(&key) else {
+        for (key, news) in push.keys.into_iter().zip(entries) {
+            let News::Entry(entry) = news else {
                 whole = false;
+                if matches!(news, News::TooHeavy) {
+                    self.schedule.soon(push.to, std::time::Duration::ZERO);
+                }
                 continue;
             };
             let weight = entry.weight() + key.as_bytes().len();
-            if weight > ENTRY_BYTES_MAX {
-                whole = false;
-                self.schedule.soon(push.to, std::time::Duration::ZERO);
-                continue;
-            }
             if bytes + weight > RUMOR_BYTES && !items.is_empty() {
                 whole = false;
                 let items = std::mem::take(&mut items);
@@ -53,7 +74,7 @@ impl Core {
                 bytes = 0;
             }
             bytes += weight;
-            items.push((key, entry));
+            items.push((key, entry.clone()));
         }
         if !items.is_empty() {
             let rumor = Rumor { batch: push.batch, answer: whole, told: push.told, items };
