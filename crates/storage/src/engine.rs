@@ -47,6 +47,8 @@ pub enum Part {
     /// At least the first so many bytes (or all of a shorter value); an engine may give more. Cheap
     /// up to [`FIRST_BYTES_CHEAP`] even where values are large.
     First(usize),
+    /// All of a small value. Of one that the engine keeps apart for its size, exactly the first [`FIRST_BYTES_CHEAP`] bytes.
+    Small,
 }
 
 /// Up to this many first bytes, [`Part::First`] never reads a large value.

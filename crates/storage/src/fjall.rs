@@ -137,6 +137,7 @@ impl FjallEngine {
         match (read(stored), part) {
             (None, _) => Err(damaged("read a range", "no stored form")),
             (Some(Stored::Inline(value)), _) => Ok(visit(own, value)),
+            (Some(Stored::Cut(head)), Part::Small) => Ok(visit(own, head.first)),
             (Some(Stored::Cut(head)), Part::First(bytes)) if bytes <= head.first.len() => {
                 Ok(visit(own, head.first))
             }

@@ -8,7 +8,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, range_is_empty};
+use crate::engine::{
+    Batch, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Visit, VisitKey, Write, range_is_empty,
+};
+use crate::parts::INLINE_BYTES_MAX;
 
 /// An engine in memory. What it shows is the live image; what [`MemoryEngine::crash`] leaves is the
 /// durable one. The durable image is kept as the live one and the way back from it, so that a large
@@ -340,6 +343,9 @@ impl Image {
             let value = match part {
                 Part::First(bytes) if bytes <= HEAD_BYTES && held.value.len() >= HEAD_BYTES => {
                     held.head.get(..bytes).unwrap_or(&held.value)
+                }
+                Part::Small if held.value.len() > INLINE_BYTES_MAX => {
+                    held.value.get(..FIRST_BYTES_CHEAP).unwrap_or_default()
                 }
                 _ => &held.value,
             };

@@ -225,6 +225,7 @@ impl SledEngine {
         match (read(&stored), part) {
             (None, _) => Err(damaged("read a range", "no stored form")),
             (Some(Stored::Inline(value)), _) => Ok(visit(key, value)),
+            (Some(Stored::Cut(head)), Part::Small) => Ok(visit(key, head.first)),
             (Some(Stored::Cut(head)), Part::First(bytes)) if bytes <= head.first.len() => {
                 Ok(visit(key, head.first))
             }

@@ -176,6 +176,13 @@ fn a_value_can_grow_and_shrink(engine: &dyn Engine) {
 fn first_bytes_are_at_least_those_asked_for(engine: &dyn Engine) {
     for size in [0, 10, 16 << 10, 40_000] {
         put(engine, Space::Entries, b"k", &value(size, 1));
+        let mut small = Vec::new();
+        let mut visit = |_: &[u8], value: &[u8]| {
+            small = value.to_vec();
+            ControlFlow::Continue(())
+        };
+        engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Small, &mut visit).unwrap();
+        assert_eq!(small, value(size, 1)[..if size > 16 << 10 { FIRST_BYTES_CHEAP } else { size }]);
         for asked in [0, 16, FIRST_BYTES_CHEAP, FIRST_BYTES_CHEAP + 1, 39_000, 1 << 20] {
             let mut got = Vec::new();
             let mut visit = |_: &[u8], value: &[u8]| {

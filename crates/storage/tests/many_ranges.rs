@@ -94,6 +94,7 @@ fn the_rows_of_a_view_are_those_of_its_instant_whatever_is_written_meanwhile() {
     for bytes_max in [1, 5_000, usize::MAX] {
         let engine = Arc::new(MemoryEngine::new());
         let store = filled(engine.clone());
+        put(&store, &key("large"), dot(2, 1), &[7; 20_000]);
         let then = storage::read_all(&*engine, &DIGEST_KEY).unwrap();
         let view = store.view(store.freeze().unwrap().0);
         let (mut rows, mut next, mut numbers) = (Vec::new(), Some(0), 0..400);
@@ -111,6 +112,7 @@ fn the_rows_of_a_view_are_those_of_its_instant_whatever_is_written_meanwhile() {
                 (key.token().0, key, entry.digest(key, &DIGEST_KEY))
             );
             match &row.stored {
+                stored if key.as_bytes() == b"large" => assert_eq!(*stored, None),
                 Some(stored) => assert_eq!(&stored.entry, entry),
                 None => assert_ne!(store.get(key).unwrap().as_ref(), Some(entry)),
             }

@@ -97,10 +97,15 @@ impl Store {
         Ok(entries)
     }
 
+    /// The key of a record met in a scan. One that is not what was written stops the store.
+    pub(super) fn scanned_key(&self, at: &[u8]) -> Result<Key, StoreError> {
+        let key = record::read_scanned_key(at).map(|(_, key)| key);
+        key.map_err(|why| self.stop_for_damage(&format!("a record is damaged: {why}")))
+    }
+
     /// A record met in a scan. One that is not what was written stops the store.
     pub(super) fn scanned(&self, at: &[u8], value: &[u8]) -> Result<(Key, Stored), StoreError> {
-        let (_, key) = record::read_scanned_key(at)
-            .map_err(|why| self.stop_for_damage(&format!("a record is damaged: {why}")))?;
+        let key = self.scanned_key(at)?;
         match record::read(&key, value, &self.digest_key) {
             Ok((digest, entry)) => Ok((key, Stored { digest, entry })),
             Err(why) => {

@@ -8,7 +8,7 @@ use merkle::{
 use model::Key;
 
 use super::{Purged, Seq, State, Store, StoreError, Stored, record};
-use crate::engine::{EngineError, Part, Space};
+use crate::engine::{EngineError, FIRST_BYTES_CHEAP, Part, Space};
 
 /// So many views may be open at once.
 pub const VIEWS_MAX: usize = 16;
@@ -38,7 +38,7 @@ pub struct FrozenRow {
     pub key: Key,
     /// The entry's frozen digest.
     pub digest: u128,
-    /// The entry itself, verified; none if it has changed since.
+    /// The entry itself, verified; none if it has changed since, or may be too large to be read while writers wait.
     pub stored: Option<Stored>,
 }
 
@@ -115,7 +115,7 @@ impl View<'_> {
         read(&state, view)
     }
 
-    /// The entries of the view from a token on, in one scan: about `bytes_max` bytes of them and some hundred at most, perhaps none. With
+    /// The entries of the view from a token on, in one scan: about `bytes_max` bytes of them and a thousand at most, perhaps none. With
     /// them the token at which the next ones begin; none at the end.
     ///
     /// # Errors
@@ -128,23 +128,27 @@ impl View<'_> {
             let mut copy = |live: Live<'_>| {
                 copied.extend_from_slice(live.at);
                 copied.extend_from_slice(live.record);
-                lengths.push((live.token, live.at.len(), live.record.len()));
+                lengths.push((live.token, live.digest, live.at.len(), live.record.len()));
             };
-            let amount = Amount { part: Part::Whole, rows_max: ROWS_A_LOCK, bytes_max };
-            let up_to = self.visit_live(&state.purged, (first, u64::MAX), None, amount, &mut copy)?;
+            let amount = Amount { part: Part::Small, rows_max: ROWS_A_LOCK, bytes_max };
+            let last = view.changed_in(first, u64::MAX).nth(ROWS_A_LOCK).map_or(u64::MAX, |one| one.token);
+            let up_to = self.visit_live(&state.purged, (first, last), None, amount, &mut copy)?;
             let changed = view.changed_in(first, up_to).map(|one| (one.token, one.key.to_vec(), one.then));
             Ok((up_to, changed.collect::<Vec<_>>()))
         })?;
         let (mut rows, mut rest) = (Vec::with_capacity(lengths.len()), &copied[..]);
-        for (token, at, record) in lengths {
+        for (token, digest, at, record) in lengths {
             let [at, record] = [at, record].map(|length| rest.split_off(..length).unwrap_or_default());
-            let (key, stored) =
-                self.store.scanned(at, record).map_err(|error| ViewLost::Unreadable(error.to_string()))?;
+            let read = match record.len() {
+                FIRST_BYTES_CHEAP => self.store.scanned_key(at).map(|key| (key, None)),
+                _ => self.store.scanned(at, record).map(|(key, stored)| (key, Some(stored))),
+            };
+            let (key, stored) = read.map_err(|error| ViewLost::Unreadable(error.to_string()))?;
             if changed
                 .binary_search_by(|(at, other, _)| (*at, &other[..]).cmp(&(token, key.as_bytes())))
                 .is_err()
             {
-                rows.push(FrozenRow { token, key, digest: stored.digest, stored: Some(stored) });
+                rows.push(FrozenRow { token, key, digest, stored });
             }
         }
         if !changed.is_empty() {
