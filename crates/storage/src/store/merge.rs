@@ -6,7 +6,7 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use model::{Entry, Hlc, Key, Merged};
 
-use super::{WAITING_NAMES_BYTES_MAX, record};
+use super::record;
 use crate::engine::{Part, Space};
 use crate::store::change::{Section, Was};
 use crate::store::{Held, Purged, Seq, Store, StoreError};
@@ -127,8 +127,8 @@ impl Store {
             return Ok(clashes);
         }
         self.commit(&mut state, section)?;
-        self.write_names_beyond(&mut state, WAITING_NAMES_BYTES_MAX)?;
         drop(state);
+        self.write_surplus_names()?;
         Ok(clashes)
     }
 

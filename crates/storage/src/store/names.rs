@@ -22,6 +22,8 @@ use crate::engine::{Batch, Engine, EngineError, Part, Space, range_is_empty};
 pub const WAITING_NAMES_BYTES_MAX: usize = 16 << 20;
 /// Names written in one critical section.
 const NAMES_A_STEP: usize = 256;
+/// Of a [`Balance`], eight bytes each.
+const BUCKETS_MAX: u64 = 1 << 20;
 
 /// Most names lie in the nodes of the set, where a search follows no pointers.
 type Name = SmallVec<[u8; 32]>;
@@ -106,10 +108,10 @@ impl Store {
         self.waiting_names.bytes() > 0
     }
 
-    /// Writes waiting names until the rest takes no more than so many bytes.
-    pub(super) fn write_names_beyond(&self, state: &mut State, bytes: usize) -> Result<(), StoreError> {
-        while self.waiting_names.bytes() > bytes {
-            self.write_some_names(state)?;
+    /// Writes the waiting names that are too many, each step in a critical section of its own.
+    pub(super) fn write_surplus_names(&self) -> Result<(), StoreError> {
+        while self.waiting_names.bytes() > WAITING_NAMES_BYTES_MAX {
+            self.write_some_names(&mut *self.lock_to_write()?)?;
         }
         Ok(())
     }
@@ -134,19 +136,22 @@ impl Store {
 }
 
 /// Removes names that go with no live key, and adds those that are missing: how many of each. All records must be sound.
-pub(super) fn put_right(engine: &dyn Engine, digest_key: &DigestKey) -> Result<(u64, u64), EngineError> {
-    let unmatched = unmatched_tokens(engine)?;
-    let is_suspect = |token: u64| unmatched.binary_search(&token).is_ok();
+pub(super) fn put_right(
+    engine: &dyn Engine,
+    digest_key: &DigestKey,
+    entries: u64,
+) -> Result<(u64, u64), EngineError> {
+    let balance = Balance::of(engine, entries)?;
     let mut stale = Batches::new(engine);
     for_each_key(engine, Space::Names, &mut |name| match Key::new(name.to_vec()) {
-        Ok(key) if !is_suspect(key.token().0) || is_live(engine, &key, digest_key)? => Ok(()),
+        Ok(key) if !balance.is_off(key.token().0) || is_live(engine, &key, digest_key)? => Ok(()),
         _ => stale.remove(Space::Names, name),
     })?;
     let removed = stale.end()?;
     let mut missing = Batches::new(engine);
     for_each_key(engine, Space::Entries, &mut |at| {
         let Ok((token, key)) = record::read_scanned_key(at) else { return Ok(()) };
-        if is_suspect(token)
+        if balance.is_off(token)
             && engine.get(Space::Names, key.as_bytes())?.is_none()
             && is_live(engine, &key, digest_key)?
         {
@@ -157,30 +162,44 @@ pub(super) fn put_right(engine: &dyn Engine, digest_key: &DigestKey) -> Result<(
     Ok((removed, missing.end()?))
 }
 
-/// The tokens that have more names than live keys, or fewer, ascending. Two scans and eight bytes a name spare a read at random for
-/// each name and each key.
-fn unmatched_tokens(engine: &dyn Engine) -> Result<Vec<u64>, EngineError> {
-    let (mut named, mut unmatched) = (Vec::new(), Vec::new());
-    engine.range(Space::Names, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut |name, _| {
-        named.extend(Key::new(name.to_vec()).map(|key| key.token().0));
-        ControlFlow::Continue(())
-    })?;
-    named.sort_unstable();
-    let mut named = named.into_iter().peekable();
-    let heads = Part::First(record::HEAD_BYTES);
-    engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, heads, &mut |at, value| {
-        if let Some((token, _)) = record::read_entry_key(at)
-            && record::read_head(value).is_some_and(|head| head.leaves.is_none())
-        {
-            unmatched.extend(std::iter::from_fn(|| named.next_if(|name| *name < token)));
-            if named.next_if_eq(&token).is_none() {
-                unmatched.push(token);
+/// For each of some buckets of tokens: the sum of the names' tokens less that of the live keys'. Only keys in a bucket where
+/// something is left need a read of their own.
+struct Balance(Vec<u64>);
+
+impl Balance {
+    fn of(engine: &dyn Engine, entries: u64) -> Result<Balance, EngineError> {
+        let mut balance = Balance(vec![0; entries.clamp(1, BUCKETS_MAX) as usize]);
+        engine.range(Space::Names, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut |name, _| {
+            if let Ok(key) = Key::new(name.to_vec()) {
+                balance.change(key.token().0, u64::wrapping_add);
             }
-        }
-        ControlFlow::Continue(())
-    })?;
-    unmatched.extend(named);
-    Ok(unmatched)
+            ControlFlow::Continue(())
+        })?;
+        let heads = Part::First(record::HEAD_BYTES);
+        engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, heads, &mut |at, value| {
+            if let Some((token, _)) = record::read_entry_key(at)
+                && record::read_head(value).is_some_and(|head| head.leaves.is_none())
+            {
+                balance.change(token, u64::wrapping_sub);
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(balance)
+    }
+
+    /// Neighbours share one: the names that a crash takes came one after the other.
+    fn bucket(&self, token: u64) -> usize {
+        ((u128::from(token) * self.0.len() as u128) >> 64) as usize
+    }
+
+    fn change(&mut self, token: u64, by: fn(u64, u64) -> u64) {
+        let bucket = self.bucket(token);
+        self.0.get_mut(bucket).into_iter().for_each(|sum| *sum = by(*sum, token));
+    }
+
+    fn is_off(&self, token: u64) -> bool {
+        self.0.get(self.bucket(token)) != Some(&0)
+    }
 }
 
 fn is_live(engine: &dyn Engine, key: &Key, digest_key: &DigestKey) -> Result<bool, EngineError> {

@@ -289,7 +289,8 @@ impl Pass {
         if self.found.as_ref().map_err(EngineError::clone)?.names == self.wanted.names {
             return Ok(());
         }
-        (self.report.names_removed, self.report.names_added) = names::put_right(engine, digest_key)?;
+        (self.report.names_removed, self.report.names_added) =
+            names::put_right(engine, digest_key, self.report.entries)?;
         tracing::warn!(
             removed = self.report.names_removed,
             added = self.report.names_added,
@@ -490,7 +491,9 @@ impl Store {
         let _one_at_a_time = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut state = self.lock_to_write()?;
         state.closed = true;
-        self.write_names_beyond(&mut state, 0)?;
+        while self.has_waiting_names() {
+            self.write_some_names(&mut state)?;
+        }
         let note = Note { root: state.tree.root(), tally: state.tally, purged: state.purged.clone() };
         let mut batch = Batch::new();
         batch.put(Space::Notes, AT, note.form(&self.digest_key));
