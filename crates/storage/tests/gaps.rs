@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use model::{Entry, Hlc, Key};
-use storage::{EngineKind, EngineOptions, Gap, Loss, Marks, MemoryEngine, Store, convert, read_all};
+use storage::{EngineKind, EngineOptions, Gap, Loss, Marks, MemoryEngine, Space, Store, convert, read_all};
 
 use crate::common::*;
 
@@ -119,4 +119,25 @@ fn damaged_bytes_in_an_older_segment_of_sled_are_noticed() {
         let store = open(opened.engine);
         assert!(opened.losses.is_some() || store.failure().is_some());
     }
+}
+
+#[test]
+fn a_clean_stop_hides_no_gap_among_names_or_behind_an_older_watermark() {
+    let stopped = |marks| {
+        let engine = history();
+        let store = open(engine.clone());
+        store.advance(marks, 100).unwrap();
+        store.note_clean_stop().unwrap();
+        engine
+    };
+    let engine = stopped(Marks::default());
+    assert!(!open(Arc::new(engine.durable())).opened().verified);
+    engine.damage(Space::Names, b"k5", None);
+    let store = open(engine.clone());
+    assert_eq!((store.opened().gap, store.opened().names_added), (None, 1));
+
+    let engine = stopped(Marks { watermark: Hlc::new(12, 0), horizon: Hlc::ZERO });
+    assert_eq!(open(Arc::new(engine.durable())).opened().gap, None);
+    engine.damage(Space::Entries, &[&key("k5").token().0.to_be_bytes()[..], b"k5"].concat(), None);
+    assert_eq!(open(engine).opened().gap, Some(Gap::Found));
 }

@@ -2,7 +2,7 @@
 //!
 //! A record's digest proves that record. It says nothing of one that is gone, or of an older one that is back in its place. The sum does.
 //!
-//! A crash may cut a batch behind any write. So each batch begins with a note of every sum that it can leave: the one before it, and
+//! A crash may cut a batch behind any write. So each batch of records begins with a note of every sum that it can leave: the one before it, and
 //! one after each of its records. If the records add up to none of them at the next opening, something else than a crash has
 //! happened.
 //!

@@ -96,7 +96,8 @@ impl Store {
     /// the number of entries read so far.
     ///
     /// After a clean stop (see [`Store::note_clean_stop`]) only the digests are read, and must add up to what the
-    /// store held then. Otherwise each record is verified, and names and indexes are compared with the entries.
+    /// store held then. Otherwise each record is verified, their sum is compared with the checksum, and names and indexes
+    /// with the entries.
     ///
     /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance`] would leave it:
     /// what has expired has left, and tombstones that the watermark has passed are in the engine only.
@@ -244,21 +245,23 @@ fn read_through(
     marks: Marks,
     progress: &mut dyn FnMut(u64),
 ) -> (Pass, Purged) {
-    let note = Note::read(engine, digest_key).filter(|note| note.purged.time <= marks.watermark);
-    if let Some(note) = &note {
+    let mut as_noted = true;
+    if let Some(note) = Note::read(engine, digest_key) {
         let tree = Tree::with_keys(note.root.count);
         let pass = scan(engine, digest_key, Look::Digests, (tree, &note.purged), progress);
-        if pass.tree.root() == note.root && pass.report.corrupt_count == 0 {
-            return (Pass { tally: note.tally, ..pass }, note.purged.clone());
+        as_noted = pass.tree.root() == note.root && pass.report.corrupt_count == 0;
+        let has_names = !engine.may_leave_gaps() || pass.found.names == pass.wanted.names;
+        if as_noted && has_names && note.purged.time <= marks.watermark {
+            return (Pass { tally: note.tally, ..pass }, note.purged);
         }
-        tracing::warn!("the records are not those of the last clean stop: each is verified");
+        tracing::warn!("the store is not as its last clean stop left it: each record is verified");
     }
     let (tree, purged) = (Tree::with_keys(estimate_entries(engine)), Purged::whole(marks.watermark));
     let mut pass = scan(engine, digest_key, Look::Verify, (tree, &purged), progress);
     // Damaged records are a loss already, and explain any sum.
     if pass.report.corrupt_count == 0 {
         match checksum::allows(engine, pass.sum) {
-            Ok(true) if note.is_none() => {}
+            Ok(true) if as_noted => {}
             Ok(_) => pass.report.gap = Some(Gap::Found),
             Err(error) => pass.report.cannot_read(&[], &error),
         }
@@ -286,7 +289,7 @@ impl Pass {
     /// A crash leaves names of keys that are not live, and takes those that waited. Names are put right only when their
     /// number or the sum of their tokens shows that they are not those of the live keys.
     fn put_names_right(&mut self, engine: &dyn Engine, digest_key: &DigestKey) -> Result<(), StoreError> {
-        if self.found.as_ref().map_err(EngineError::clone)?.names == self.wanted.names {
+        if self.found.names == self.wanted.names {
             return Ok(());
         }
         (self.report.names_removed, self.report.names_added) =
@@ -301,7 +304,7 @@ impl Pass {
 
     /// The same of indexes: a crash leaves rows that go with no entry, at worst.
     fn put_indexes_right(&mut self, engine: &dyn Engine, digest_key: &DigestKey) -> Result<(), StoreError> {
-        if self.found.as_ref().map_err(EngineError::clone)?.rows == self.wanted.rows {
+        if self.found.rows == self.wanted.rows {
             return Ok(());
         }
         let (removed, added) = change::put_right(engine, digest_key)?;

@@ -27,7 +27,7 @@ const CHUNKS_WAITING_MAX: usize = 16;
 pub(super) enum Look {
     /// Each is read whole and proven by its digest; names and indexes are added up, too.
     Verify,
-    /// Their digests are read and added up.
+    /// Their digests are read and added up. So are the names, if the engine may have left a gap among them.
     Digests,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Pass {
     pub(super) tree: Tree,
     /// The checksum of all sound records.
     pub(super) sum: u64,
-    /// Zero after [`Look::Digests`], and so are the fingerprints.
+    /// Zero after [`Look::Digests`], and so are the fingerprints of indexes.
     pub(super) tally: Tally,
     pub(super) report: OpenReport,
     /// Where damaged records stand, and what is wrong with each, in the order of the engine's keys.
@@ -44,7 +44,7 @@ pub(super) struct Pass {
     /// What there should be.
     pub(super) wanted: Prints,
     /// What there is.
-    pub(super) found: Result<Prints, EngineError>,
+    pub(super) found: Prints,
 }
 
 /// What goes with the records.
@@ -72,7 +72,7 @@ struct Chunk {
 
 enum Told {
     Entries(Chunk),
-    Found(Result<Prints, EngineError>),
+    Found(Prints),
     /// Behind this place nothing can be read.
     Unreadable(Box<[u8]>, EngineError),
 }
@@ -98,7 +98,7 @@ pub(super) fn scan(
     progress: &mut dyn FnMut(u64),
 ) -> Pass {
     let report = OpenReport { verified: look == Look::Verify, ..OpenReport::default() };
-    let (wanted, found) = (Prints::default(), Ok(Prints::default()));
+    let (wanted, found) = (Prints::default(), Prints::default());
     let mut pass = Pass { tree, sum: 0, tally: Tally::default(), report, corrupt: Vec::new(), wanted, found };
     let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
     let reader = Reader { engine, digest_key, look, purged, next_slice, stopped };
@@ -156,7 +156,8 @@ impl Pass {
 impl Reader<'_> {
     /// Ends when there is nothing left to read, or nobody listens.
     fn run(&self, prints_too: bool, tell: Tell<'_>) {
-        if prints_too && self.look == Look::Verify && tell(Told::Found(self.prints())).is_err() {
+        let told = || self.prints().map_or_else(|error| Told::Unreadable(Box::default(), error), Told::Found);
+        if prints_too && tell(told()).is_err() {
             return;
         }
         while !self.stopped.load(Ordering::Relaxed) {
@@ -205,9 +206,6 @@ impl Reader<'_> {
                 times.add_to(&mut chunk.wanted.rows, token);
                 let standing = Standing::of(digest, times.leaves, at, value.len(), self.purged);
                 chunk.tally.enter(standing);
-                if standing.is_live() {
-                    chunk.wanted.names.add(token);
-                }
                 Ok((token, digest, standing))
             }),
         };
@@ -215,6 +213,9 @@ impl Reader<'_> {
             Ok((token, digest, standing)) => {
                 chunk.sum = chunk.sum.wrapping_add(checksum::term(Some(digest)));
                 chunk.records += 1;
+                if standing.is_live() {
+                    chunk.wanted.names.add(token);
+                }
                 chunk.digests.extend(standing.in_tree().map(|digest| (token, digest)));
             }
             Err(why) => chunk.corrupt.push((at.into(), why)),
@@ -222,7 +223,13 @@ impl Reader<'_> {
     }
 
     fn prints(&self) -> Result<Prints, EngineError> {
-        Ok(Prints { names: self.names()?, rows: change::fingerprint(self.engine)? })
+        Ok(match self.look {
+            Look::Verify => Prints { names: self.names()?, rows: change::fingerprint(self.engine)? },
+            Look::Digests if self.engine.may_leave_gaps() => {
+                Prints { names: self.names()?, ..Prints::default() }
+            }
+            Look::Digests => Prints::default(),
+        })
     }
 
     fn names(&self) -> Result<Fingerprint, EngineError> {
