@@ -21,8 +21,9 @@ const NAMES: [&str; 3] = ["entries", "rows", "large"];
 const MAKING: &str = ".making";
 /// So many bytes of journals are kept before all that is in the oldest is written to tables.
 const JOURNALS_BYTES: u64 = 128 << 20;
-/// Fewer threads of the engine's would leave tables in memory unwritten while others are merged.
-const THREADS: usize = 2;
+/// The engine's first thread only writes tables from memory. It hands requests to merge back to the queue, and spins on them as long as
+/// no other thread is free. So there is one more for each tree.
+const THREADS: usize = 1 + NAMES.len();
 
 /// Makes a folder with all trees, durably and in one step.
 pub(super) fn make(dir: &Path) -> fjall::Result<()> {
