@@ -272,6 +272,10 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.engine.may_leave_gaps()
     }
 
+    fn rows_a_seek(&self) -> u64 {
+        self.shared.engine.rows_a_seek()
+    }
+
     fn readers_max(&self) -> usize {
         self.shared.engine.readers_max()
     }

@@ -202,6 +202,11 @@ pub trait Engine: Send + Sync {
         false
     }
 
+    /// About how many rows a range read steps over in the time that it takes to begin another one.
+    fn rows_a_seek(&self) -> u64 {
+        8
+    }
+
     /// How many threads read everything faster than fewer do, at most.
     fn readers_max(&self) -> usize {
         usize::MAX

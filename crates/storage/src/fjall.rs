@@ -361,6 +361,11 @@ impl Engine for FjallEngine {
         self.pace.catch_up();
     }
 
+    /// It seeks in each of its tables.
+    fn rows_a_seek(&self) -> u64 {
+        32
+    }
+
     fn flush(&self) -> Result<(), EngineError> {
         const DOING: &str = "flush";
         let mut commit = self.commit.lock().unwrap_or_else(PoisonError::into_inner);

@@ -330,28 +330,14 @@ impl Frozen for View<'_> {
     fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
         self.with(|state, view| {
             let at = record::entry_key(token, key);
-            let mut now = None;
-            let mut visit = |_: &[u8], value: &[u8]| {
-                now = Some(record::read_head(value));
-                ControlFlow::Break(())
-            };
-            let bound = Bound::Included(&at[..]);
-            let scan = self.store.engine.range(
-                Space::Entries,
-                bound,
-                bound,
-                Part::First(record::HEAD_BYTES),
-                &mut visit,
-            );
-            match (scan, now) {
-                (Ok(()), None) => view.digest_now_to_then(token, key, None),
-                (Ok(()), Some(Some(head))) => {
-                    let now = (!head.has_left(&at, &state.purged)).then_some(head.digest);
-                    view.digest_now_to_then(token, key, now)
-                }
-                (Ok(()), Some(None)) => Err(self.cut_short()),
-                (Err(error), _) => Err(self.unreadable(&error)),
-            }
+            // Most keys that are asked for are not there, which a read of one key tells soonest.
+            let record =
+                self.store.engine.get(Space::Entries, &at).map_err(|error| self.unreadable(&error))?;
+            let head = record
+                .map(|record| record::read_head(&record).ok_or_else(|| self.cut_short()))
+                .transpose()?;
+            let now = head.filter(|head| !head.has_left(&at, &state.purged)).map(|head| head.digest);
+            view.digest_now_to_then(token, key, now)
         })
     }
 }
@@ -362,8 +348,6 @@ impl Frozen for View<'_> {
 const SPAN_ROWS_A_LOCK: usize = 1024;
 /// Ranges looked at in one critical section.
 const SPANS_A_LOCK: usize = 256;
-/// Where about so many entries lie between two ranges, or fewer, it is quicker to step over them than to seek.
-const ROWS_STEPPED_OVER: u64 = 8;
 
 /// Where reading goes on: the number of a span, and the last entry of it that was visited, if it was read in part.
 #[derive(Debug, Default)]
@@ -421,7 +405,8 @@ impl View<'_> {
         state: &State,
         view: &FrozenView,
     ) -> Result<bool, ViewLost> {
-        let gap_max = (u64::MAX / state.tree.root().count.max(1)).saturating_mul(ROWS_STEPPED_OVER);
+        let gap_max =
+            (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.rows_a_seek());
         let spans_end = reading.spans.len().min(reading.at.span + SPANS_A_LOCK);
         while reading.at.span < spans_end && reading.visits_left > 0 && reading.rows_left > 0 {
             let end = reading.neighbours_end(spans_end, gap_max, view);
