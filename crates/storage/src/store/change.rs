@@ -233,7 +233,13 @@ impl Store {
                 view.record(change.token, change.key.as_bytes(), before, after);
             }
         }
-        let seq = if writes > 0 { self.count(writes) } else { self.counted() };
+        let seq = match writes {
+            0 => self.counted(),
+            // A bulk load: its sender has it on disk, and a flush follows the last name. One in between would put its number into fjall's
+            // tables. Without it they do not overlap, and fjall keeps them as they are instead of merging them again and again.
+            _ if section.names_wait && self.has_waiting_names() => self.count_quietly(writes),
+            _ => self.count(writes),
+        };
         self.tell_changes(&section, writes, seq);
         section.expires.into_iter().for_each(|at| self.expiring.comes(at));
         // A step that fails stops the store. What was written is written: whoever waits for it is told so there.

@@ -201,9 +201,14 @@ impl Store {
 
     /// Gives numbers to so many writes that were just applied, and says the last of them. In the critical section.
     fn count(&self, writes: u64) -> Seq {
-        let last = self.written.fetch_add(writes, Ordering::SeqCst) + writes;
-        self.rest.ends();
-        Seq(last)
+        let last = self.count_quietly(writes);
+        self.rest.ends(last);
+        last
+    }
+
+    /// The same, but they are flushed only with a later write, or for somebody who waits.
+    fn count_quietly(&self, writes: u64) -> Seq {
+        Seq(self.written.fetch_add(writes, Ordering::SeqCst) + writes)
     }
 
     /// Whether the disk has kept up with the writes. Where it has not, the next one waits for it.
@@ -652,6 +657,8 @@ pub(crate) type OnWrite = Box<dyn Fn() + Send + Sync>;
 #[derive(Default)]
 pub(crate) struct Rest {
     awaited: AtomicBool,
+    /// The last write that is to be flushed although nobody waits for it.
+    due: AtomicU64,
     then: Mutex<Option<OnWrite>>,
 }
 
@@ -663,7 +670,8 @@ impl fmt::Debug for Rest {
 
 impl Rest {
     /// Something was written and has its number.
-    fn ends(&self) {
+    fn ends(&self, by: Seq) {
+        self.due.store(by.0, Ordering::SeqCst);
         if self.awaited.load(Ordering::SeqCst)
             && self.awaited.swap(false, Ordering::SeqCst)
             && let Some(then) = &*self.then.lock().unwrap_or_else(PoisonError::into_inner)
@@ -679,12 +687,12 @@ impl Store {
         *self.rest.then.lock().unwrap_or_else(PoisonError::into_inner) = Some(then);
     }
 
-    /// Whether every write is durable; then the next one makes the call.
+    /// Whether every write is durable that is due; then the next one makes the call.
     pub(crate) fn rests(&self) -> bool {
         // Before the look at the number, as a write gives itself one before it looks at this: one of the two sees the
         // other, in the one order that all of these have.
         self.rest.awaited.store(true, Ordering::SeqCst);
-        let rests = self.counted() <= self.durable();
+        let rests = Seq(self.rest.due.load(Ordering::SeqCst)) <= self.durable();
         if !rests {
             self.rest.awaited.store(false, Ordering::SeqCst);
         }
@@ -721,6 +729,29 @@ mod tests {
         let shared = SharedMarks::new(marks(5, 5));
         assert_eq!(shared.raise(marks(7, 3)), marks(7, 5));
         assert_eq!((shared.raise(marks(0, 9)), shared.get()), (marks(7, 9), marks(7, 9)));
+    }
+
+    #[test]
+    fn a_bulk_load_is_due_for_a_flush_with_another_write_or_its_last_name() {
+        let store =
+            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {})
+                .unwrap();
+        let (mut entry, dot) =
+            (Entry::default(), model::Dot { hlc: Hlc::new(1, 0), writer: model::WriterId(1) });
+        entry.write(
+            &Default::default(),
+            dot,
+            Some(model::Sibling::new(dot, "v".into(), None, model::Expiry::NEVER)),
+        );
+        let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
+        store.merge(&rows[1..500]).unwrap();
+        assert!(store.rests() && store.durable() < store.written());
+        store.merge(&rows[..1]).unwrap();
+        assert!(!store.rests());
+        store.flush().unwrap();
+        store.merge(&rows[500..]).unwrap();
+        while store.maintain().unwrap() {}
+        assert!(!store.rests());
     }
 
     #[test]

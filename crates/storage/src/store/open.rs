@@ -194,6 +194,7 @@ impl Store {
         while !self.advance(marks, ENTRIES_A_CALL)?.done {}
         self.make_durable(Seq(0))?;
         self.written.store(0, Ordering::SeqCst);
+        self.rest.due.store(0, Ordering::SeqCst);
         self.changes.clear();
         Ok(())
     }
