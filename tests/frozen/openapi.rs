@@ -28,6 +28,8 @@ impl<'a> Promised<'a> {
 
     fn operation(&mut self, at: &str, operation: &'a Value) {
         self.says(at.to_owned());
+        // Generated clients name their methods by it.
+        self.says(format!("{at} is called {}", text(&operation["operationId"])));
         let parameters = items(&operation["parameters"]);
         for parameter in parameters.clone() {
             let name = format!("{at} takes {} {}", text(&parameter["in"]), text(&parameter["name"]));
