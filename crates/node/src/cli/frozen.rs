@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use clap::{Arg, Command};
 
 use super::*;
+use crate::exit::{EXIT_INTERRUPTED, Fatal};
 use crate::lines;
 
 #[test]
@@ -13,9 +14,25 @@ fn every_command_and_flag_that_was_promised_is_there() {
     command.build();
     let mut today: BTreeSet<String> =
         EXIT_CODES.iter().map(|(code, _)| format!("exit code {code}")).collect();
+    today.extend(endings().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
     says(&command, "mangrove", &mut today);
     let broken = lines::broken("commands.txt", &today);
     assert!(broken.is_empty(), "{broken}");
+}
+
+/// Each way in which the program ends, and its exit code.
+fn endings() -> [(&'static str, u8); 8] {
+    let of_node = |fatal: Fatal| CliError::from(fatal).exit_code();
+    [
+        ("the reader of the output has gone", CliError::ReaderGone.exit_code()),
+        ("a command failed", CliError::Failed(String::new()).exit_code()),
+        ("what was compared differs", CliError::Differs.exit_code()),
+        ("a node failed", of_node(Fatal::Failed(String::new()))),
+        ("nothing was tried", CliError::Refused(String::new()).exit_code()),
+        ("a node may not start", of_node(Fatal::DataDirInUse { path: "data".into() })),
+        ("done in part", CliError::Part(String::new()).exit_code()),
+        ("stopped by a second signal", EXIT_INTERRUPTED),
+    ]
 }
 
 /// All that one may type: by its present names and by former ones that are still taken.
