@@ -34,7 +34,7 @@ const READY_WITHIN: Duration = Duration::from_secs(2);
 const NODE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The variable that holds an access token.
-const TOKEN: &str = "MANGROVE_TOKEN";
+pub(super) const TOKEN: &str = "MANGROVE_TOKEN";
 
 /// Which nodes to ask
 #[derive(Debug, Clone, Default, Args)]

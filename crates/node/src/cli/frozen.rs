@@ -15,6 +15,8 @@ fn every_command_and_flag_that_was_promised_is_there() {
     let mut today: BTreeSet<String> =
         EXIT_CODES.iter().map(|(code, _)| format!("exit code {code}")).collect();
     today.extend(endings().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
+    // No flag stands for it.
+    today.insert(format!("access token by {}", endpoint::TOKEN));
     says(&command, "mangrove", &mut today);
     let broken = lines::broken("commands.txt", &today);
     assert!(broken.is_empty(), "{broken}");
