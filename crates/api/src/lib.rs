@@ -8,6 +8,7 @@
 
 mod cluster;
 mod repairs;
+mod short;
 pub mod text;
 mod tokens;
 mod transfer;
@@ -20,6 +21,7 @@ pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,
 };
+pub use short::{CountView, Health, Ready, TokensView};
 pub use tokens::{AccessToken, NewAccessToken};
 pub use transfer::{CHANGES_MAX, Changed, Imported, Refused};
 pub use tree::{TreeEntry, TreePart};

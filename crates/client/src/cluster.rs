@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use api::{Drills, Leave, RepairBegun, Repairs, TreeEntry, TreePart, text};
+use api::{Drills, Health, Leave, Ready, RepairBegun, Repairs, TreeEntry, TreePart, text};
 use hyper::Method;
 use model::{ClusterId, NodeId, ShownHash};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use crate::send::Call;
 use crate::{Client, Error};
@@ -44,16 +45,6 @@ pub struct Readiness {
     pub reason: Option<String>,
 }
 
-#[derive(Deserialize)]
-struct ReadyForm {
-    ready: bool,
-}
-
-#[derive(Deserialize)]
-struct HealthForm {
-    healthy: bool,
-}
-
 impl Client {
     /// The cluster as the node sees it that answers.
     ///
@@ -79,7 +70,7 @@ impl Client {
     pub async fn ready(&self) -> Result<Readiness, Error> {
         match self.send_once(&Call::new(Method::GET, "/readyz")).await {
             Ok(answer) => {
-                let ReadyForm { ready } = answer.json()?;
+                let Ready::<IgnoredAny> { ready, .. } = answer.json()?;
                 Ok(Readiness { ready, reason: None })
             }
             Err(Error::Problem(problem)) if problem.status == 503 => {
@@ -94,7 +85,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn healthy(&self) -> Result<bool, Error> {
-        let HealthForm { healthy } = self.send_once(&Call::new(Method::GET, "/healthz")).await?.json()?;
+        let Health { healthy } = self.send_once(&Call::new(Method::GET, "/healthz")).await?.json()?;
         Ok(healthy)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use api::CountView;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
@@ -113,11 +114,6 @@ struct PageForm<Item> {
 #[derive(Deserialize)]
 struct PrefixForm(#[serde(with = "api::text::key")] Key);
 
-#[derive(Deserialize)]
-struct CountForm {
-    count: u64,
-}
-
 impl Client {
     /// The rows of a listing, fetched page by page, each from the next endpoint where one fails. It is not of one
     /// instant: a key written or deleted meanwhile may be there or not, all others are, once.
@@ -166,7 +162,7 @@ impl Client {
     /// Any [`Error`].
     pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
         let target = format!("/v1/kv?count=true&{}", range.query());
-        let CountForm { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
+        let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
         Ok(count)
     }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use api::TokensView;
 use hyper::Method;
-use serde::Deserialize;
 
 use crate::endpoint::encoded;
 use crate::send::Call;
@@ -27,18 +27,13 @@ pub type AccessToken = api::AccessToken<String>;
 /// A token that was just made. Its `token` is for [`crate::ClientOptions::token`]; nobody can ask for it again.
 pub type NewAccessToken = api::NewAccessToken<String>;
 
-#[derive(Deserialize)]
-struct Tokens {
-    tokens: Vec<AccessToken>,
-}
-
 impl Client {
     /// All access tokens that hold, by name.
     ///
     /// # Errors
     /// Any [`Error`].
     pub async fn tokens(&self) -> Result<Vec<AccessToken>, Error> {
-        let listed: Tokens = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
+        let listed: TokensView = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
         Ok(listed.tokens)
     }
 

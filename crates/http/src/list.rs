@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api::CountView;
 use axum::RequestExt;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -34,12 +35,6 @@ pub(crate) struct PageView<'a> {
     prefixes: Option<Vec<String>>,
     /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
     next: Option<String>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct CountView {
-    count: u64,
 }
 
 /// What a listing that is no stream answers with.

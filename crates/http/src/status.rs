@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use api::{AgreementView, WarningType};
+use api::{AgreementView, Health, Ready, WarningType};
 use axum::extract::State;
 use axum::response::Response;
-use serde::Serialize;
 
 use crate::app::{App, json};
 use crate::layers::Admitted;
 use crate::problem::{Problem, ProblemKind, sentence};
 use crate::service::Service;
 use crate::target::NoQuery;
-use crate::view::{ClusterView, Readiness, Warning};
+use crate::view::{ClusterView, Readiness};
 
 /// The cluster as this node sees it.
 pub(crate) async fn cluster<S: Service>(
@@ -32,25 +31,9 @@ pub(crate) async fn agreement<S: Service>(
     json(&AgreementView { node: node.name, converged_at, difference_age_ms, pairs: app.service.pairs() })
 }
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Health {
-    healthy: bool,
-}
-
 /// The program runs and answers.
 pub(crate) async fn health(_: NoQuery) -> Result<Response, Problem> {
     json(&Health { healthy: true })
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct Ready {
-    ready: bool,
-    /// What somebody should look into all the same; left out where there is nothing.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(test, schema(value_type = Vec<api::Warning>))]
-    warnings: Vec<Warning>,
 }
 
 /// The node serves reads and writes.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::TokensView;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::Response;
 use model::prefix_from_percent;
-use serde::Serialize;
 
 use crate::access::Rights;
 use crate::app::{App, json};
@@ -17,7 +17,6 @@ use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::service::Service;
 use crate::target::NoQuery;
 use crate::ttl::parse_ttl;
-use crate::view::AccessToken;
 
 /// The longest name of an access token, in bytes.
 pub const TOKEN_NAME_BYTES_MAX: usize = 63;
@@ -34,13 +33,6 @@ pub struct TokenRequest {
     pub rights: Rights,
     /// After how long it ends by itself. `None`: it does not.
     pub ttl: Option<Duration>,
-}
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct TokensView {
-    #[cfg_attr(test, schema(value_type = Vec<api::AccessToken>))]
-    tokens: Vec<AccessToken>,
 }
 
 /// Lists the access tokens that hold.
@@ -125,6 +117,7 @@ fn prefixes(fields: &mut Fields, name: &str) -> Result<Vec<Vec<u8>>, Problem> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::view::AccessToken;
     use crate::view::{Moment, NewAccessToken};
 
     fn read(body: &str) -> Result<TokenRequest, Problem> {

@@ -1,6 +1,6 @@
 //! Access tokens, where a node asks for them.
 
-use api::NewAccessToken;
+use api::{NewAccessToken, TokensView};
 use axum::http::StatusCode;
 use utoipa::openapi::HttpMethod::{Delete, Get, Post};
 use utoipa::openapi::schema::ArrayBuilder;
@@ -10,7 +10,7 @@ use super::many::object;
 use super::members::{FIELDS, VIEW};
 use super::parameters as take;
 use crate::problem::ProblemKind::*;
-use crate::tokens::{PREFIXES_MAX, TokensView};
+use crate::tokens::PREFIXES_MAX;
 
 /// Under which heading these stand.
 pub(super) const TAG: &str = "access tokens";

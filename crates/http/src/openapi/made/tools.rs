@@ -1,12 +1,12 @@
 //! For machines that look after nodes, and for these pages.
 
+use api::{Health, Ready};
 use axum::http::StatusCode;
 use utoipa::openapi::HttpMethod::Get;
 
 use super::describe::{At, Described, json_like, text};
 use super::parameters as take;
 use crate::problem::ProblemKind::{self, *};
-use crate::status::{Health, Ready};
 
 /// Under which heading these stand.
 pub(super) const TAG: &str = "tools";
