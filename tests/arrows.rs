@@ -11,7 +11,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mangrove-api", &["mangrove-model"]),
     ("mangrove-merkle", &[]),
     ("mangrove-storage", &["mangrove-model", "mangrove-merkle"]),
-    ("mangrove-gossip", &["mangrove-storage", "mangrove-merkle", "mangrove-model"]),
+    ("mangrove-gossip", &["mangrove-api", "mangrove-storage", "mangrove-merkle", "mangrove-model"]),
     ("mangrove-sim", &["mangrove-gossip", "mangrove-storage", "mangrove-merkle", "mangrove-model"]),
     ("mangrove-transport", &["mangrove-gossip", "mangrove-storage", "mangrove-model"]),
     ("mangrove-http", &["mangrove-api", "mangrove-model"]),

@@ -1,6 +1,7 @@
 //! What `/v1/repairs` and `/v1/drills` answer with.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use model::NodeId;
 use serde::{Deserialize, Serialize};
@@ -172,6 +173,12 @@ impl RepairMethod {
     }
 }
 
+impl fmt::Display for RepairMethod {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.name())
+    }
+}
+
 /// How a session ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
@@ -211,11 +218,12 @@ pub struct Governor {
 }
 
 /// What holds repair back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Brake {
     /// Nothing.
+    #[default]
     None,
     /// The cap of the settings.
     Cap,
@@ -228,6 +236,20 @@ pub enum Brake {
     /// A word of a later version.
     #[serde(other)]
     Unknown,
+}
+
+/// In words for people: [`Governor::reason`].
+impl fmt::Display for Brake {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Self::None => "nothing holds repair back",
+            Self::Cap => "the limit that was set",
+            Self::Foreground => "clients wait longer than they did lately",
+            Self::Recovering => "clients are served; repair speeds up step by step",
+            Self::Floor => "clients wait longer than they did lately, and repair goes no slower than this",
+            Self::Unknown => "?",
+        })
+    }
 }
 
 /// A repair that was asked for.

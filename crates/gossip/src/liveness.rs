@@ -34,16 +34,9 @@ use thiserror::Error;
 
 use crate::time::Now;
 
-/// Whether a member answers, as this node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum LivenessState {
-    /// It answers.
-    Alive,
-    /// It left a probe unanswered and has a short time to say otherwise. Still treated as alive.
-    Suspect,
-    /// It does not answer, said goodbye, or has not been heard of yet.
-    Down,
-}
+/// A member is `Alive`, `Suspect` or `Down` here, and nothing else. A suspect left a probe unanswered, and is treated as alive for the
+/// short time that it has to say otherwise. Down is also one that said goodbye, or has not been heard of yet.
+pub use api::Liveness as LivenessState;
 
 /// What this node knows of a member's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -188,23 +188,9 @@ pub struct ForgettingStatus {
     pub quarantined: u64,
 }
 
-/// Why the watermark has to wait for a member, as far as this node knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WaitsWhy {
-    /// It is down.
-    Down,
-    /// It holds less than it should, and says nothing until it has fetched that.
-    Behind,
-    /// It answers, and nothing that it said of what it holds counts: it does not forget deletes, or has not heard yet who
-    /// belongs.
-    Silent,
-    /// It has started, and no member that was there all along has met it since: its disk may be an old one.
-    Started,
-    /// What it said last is old beside what this node says: its clock is slow, or it is heard of seldom.
-    Slow,
-    /// What it holds of another member is old: the two have not been proven identical since.
-    Apart,
-}
+/// A member is `Silent` if it does not forget deletes or has not heard yet who belongs; the disk of one that has `Started` may be an
+/// old one; one is `Slow` if its clock is, or if it is seldom heard of. `Wire` is known to the driver alone.
+pub use api::WaitsWhy;
 
 /// A member whose times lie so many milliseconds under this node's is slow.
 const SLOW_MS: u64 = 60_000;

@@ -11,10 +11,10 @@
 
 mod control;
 
-use std::fmt;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+pub use api::Brake;
 use control::Control;
 
 /// Repair that is held back is done in slices of this many bytes: frames are cut to that, and the rows of one take a
@@ -45,34 +45,6 @@ pub struct Foreground {
     pub requests: u64,
     /// The 99th percentile of how long they took, in microseconds; 0 where there were none.
     pub p99_us: u64,
-}
-
-/// What holds repair back at the moment.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Brake {
-    /// Nothing.
-    #[default]
-    None,
-    /// The operator's limit.
-    Cap,
-    /// Clients wait longer than they did lately.
-    Foreground,
-    /// They do not any more, and repair speeds up step by step.
-    Recovering,
-    /// The same, and repair has been slowed down as far as it ever is.
-    Floor,
-}
-
-impl fmt::Display for Brake {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self {
-            Self::None => "nothing holds repair back",
-            Self::Cap => "the limit that was set",
-            Self::Foreground => "clients wait longer than they did lately",
-            Self::Recovering => "clients are served; repair speeds up step by step",
-            Self::Floor => "clients wait longer than they did lately, and repair goes no slower than this",
-        })
-    }
 }
 
 /// What people see of a governor.

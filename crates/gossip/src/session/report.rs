@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+pub use api::{RepairMethod as SessionMethod, RepairPhase as SessionPhase};
 use model::NodeId;
 
 use super::frames::{AbortReason, SessionFrame, SessionId};
@@ -13,32 +14,6 @@ use crate::time::Now;
 const RATE_OVER: Duration = Duration::from_secs(4);
 /// Counts of bytes within [`RATE_OVER`] are kept for slots of this length.
 const RATE_SLOT: Duration = Duration::from_millis(250);
-
-/// Where a session is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionPhase {
-    /// The opening is not answered yet.
-    Opening,
-    /// Looking for what differs.
-    Finding,
-    /// Naming it, and streaming what the other side lacks.
-    Exchanging,
-    /// All is exchanged; it is being made durable on both sides.
-    Closing,
-    /// Over.
-    Ended,
-}
-
-/// How a session finds what differs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SessionMethod {
-    /// By walking the tree.
-    Tree,
-    /// By the sketch.
-    Sketch,
-    /// Not at all: one side holds next to nothing, and is sent everything in order.
-    Bulk,
-}
 
 /// How a session ended, in short.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -237,28 +212,6 @@ impl Account {
         let bytes = recent.clone().map(|(_, bytes)| bytes).sum();
         let since = recent.map(|(slot, _)| *slot).next().unwrap_or(now);
         (bytes, now.saturating_sub(since).max(Duration::from_millis(1)))
-    }
-}
-
-impl fmt::Display for SessionPhase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Opening => "opening",
-            Self::Finding => "finding",
-            Self::Exchanging => "exchanging",
-            Self::Closing => "closing",
-            Self::Ended => "ended",
-        })
-    }
-}
-
-impl fmt::Display for SessionMethod {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Tree => "tree",
-            Self::Sketch => "sketch",
-            Self::Bulk => "bulk",
-        })
     }
 }
 

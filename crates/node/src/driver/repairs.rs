@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use api::{
-    Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs,
-};
+use api::{Drills, Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
 use gossip::core::{Event, RepairTotals, Serving, Status};
 use gossip::liveness::LivenessState;
-use gossip::pace::{self, GovernorStatus};
-use gossip::session::{Outcome, Report, SessionMethod, SessionPhase};
+use gossip::pace::GovernorStatus;
+use gossip::session::{Outcome, Report};
 use http_api::ServiceError;
 
 use super::clock::wall_ms;
@@ -126,20 +124,10 @@ fn session(report: &Report, status: &Status) -> RepairSession {
         started_ms: report.started_ms,
         elapsed_ms: report.elapsed_ms,
         elapsed_us: report.elapsed_us,
-        phase: match report.phase {
-            SessionPhase::Opening => RepairPhase::Opening,
-            SessionPhase::Finding => RepairPhase::Finding,
-            SessionPhase::Exchanging => RepairPhase::Exchanging,
-            SessionPhase::Closing => RepairPhase::Closing,
-            SessionPhase::Ended => RepairPhase::Ended,
-        },
+        phase: report.phase,
         outcome,
         failure: failure.flatten(),
-        method: report.method.map(|method| match method {
-            SessionMethod::Tree => RepairMethod::Tree,
-            SessionMethod::Sketch => RepairMethod::Sketch,
-            SessionMethod::Bulk => RepairMethod::Bulk,
-        }),
+        method: report.method,
         reason: report.reason.clone(),
         estimate: report.estimate,
         found: report.found,
@@ -174,13 +162,7 @@ fn outcome(outcome: &Outcome) -> (RepairOutcome, Option<String>) {
 fn governor(status: &GovernorStatus) -> Governor {
     Governor {
         limit_bytes_per_second: status.limit_bytes_per_second,
-        brake: match status.brake {
-            pace::Brake::None => Brake::None,
-            pace::Brake::Cap => Brake::Cap,
-            pace::Brake::Foreground => Brake::Foreground,
-            pace::Brake::Recovering => Brake::Recovering,
-            pace::Brake::Floor => Brake::Floor,
-        },
+        brake: status.brake,
         reason: status.brake.to_string(),
         rate_bytes_per_second: status.rate_bytes_per_second,
         p99_us: status.p99_us,

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use api::{Liveness, WaitingTombstones, WaitsWhy};
+use api::{WaitingTombstones, WaitsWhy};
 use gossip::core::{MemberStatus, RemovedStatus, Status};
-use gossip::liveness::LivenessState;
 use gossip::stability::Pair;
 use gossip::wire::WIRE_VERSION;
 use http_api::{
@@ -127,14 +126,9 @@ fn forgetting_view(status: &Status, waiting: Waiting, now_ms: u64, refusals: &Re
         id: waits.member,
         name: name(waits.member).unwrap_or_else(|| waits.member.to_string()),
         since: known(waits.since),
-        why: Some(match forgetting.why {
-            _ if refusals.of(waits.member).is_some() => WaitsWhy::Wire,
-            Some(gossip::core::WaitsWhy::Down) => WaitsWhy::Down,
-            Some(gossip::core::WaitsWhy::Behind) => WaitsWhy::Behind,
-            Some(gossip::core::WaitsWhy::Silent) => WaitsWhy::Silent,
-            Some(gossip::core::WaitsWhy::Started) => WaitsWhy::Started,
-            Some(gossip::core::WaitsWhy::Slow) => WaitsWhy::Slow,
-            Some(gossip::core::WaitsWhy::Apart) | None => WaitsWhy::Apart,
+        why: Some(match refusals.of(waits.member) {
+            Some(_) => WaitsWhy::Wire,
+            None => forgetting.why.unwrap_or(WaitsWhy::Apart),
         }),
     });
     // Where this node does not forget, a watermark that it has heard of holds nothing up.
@@ -162,11 +156,7 @@ fn member_view(member: &MemberStatus, status: &Status, own_root: &str, refusals:
     MemberView {
         id: member.id,
         name: member.name.clone(),
-        liveness: match member.state {
-            LivenessState::Alive => Liveness::Alive,
-            LivenessState::Suspect => Liveness::Suspect,
-            LivenessState::Down => Liveness::Down,
-        },
+        liveness: member.state,
         leaving: member.leaving,
         joined: member.joined_ms.map(Moment),
         root: if own { Some(own_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
@@ -195,7 +185,7 @@ mod tests {
         let member = |id: u64| MemberStatus {
             id: NodeId(id),
             name: format!("n{id}"),
-            state: LivenessState::Alive,
+            state: api::Liveness::Alive,
             unheard_since: None,
             leaving: false,
             joined_ms: Some(NOW - 7_000_000 - id),
@@ -251,7 +241,7 @@ mod tests {
         assert_eq!((view(&status).watermark, view(&status).watermark_lag_ms), (Some(Moment(4_000)), None));
         status.forgetting.on = true;
         status.forgetting.waits = Some(Waits { member: NodeId(2), since: Hlc::ZERO });
-        status.forgetting.why = Some(gossip::core::WaitsWhy::Silent);
+        status.forgetting.why = Some(WaitsWhy::Silent);
         let told = view(&status);
         assert_eq!(told.watermark_lag_ms, Some(5_000));
         assert_eq!(

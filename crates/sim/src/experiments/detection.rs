@@ -239,7 +239,7 @@ impl Hearts {
                 down_at.insert(node);
             }
             LivenessState::Suspect => self.suspicions += 1,
-            LivenessState::Alive => {}
+            _ => {}
         }
     }
 
