@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use client::TreeRange;
+use client::{Client, TreeRange};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::hex::hex;
@@ -101,7 +101,7 @@ async fn look(nodes: &[Node], keys: Vec<Key>) -> Result<Vec<Pending>, CliError> 
     let one = |key: Key| async move {
         let mut shown = Vec::with_capacity(nodes.len());
         for node in nodes {
-            shown.push(node.remote.tags(&key).await.map_err(|error| of(node, error))?);
+            shown.push(tags(&node.remote.client, &key).await.map_err(|error| of(node, error))?);
         }
         Ok::<_, CliError>(Difference { key, shown })
     };
@@ -320,6 +320,19 @@ async fn walk(nodes: &[Node], progress: &mut Progress) -> Result<Found, CliError
 /// How much of all there is a range is.
 fn size(path: &str) -> u64 {
     WHOLE.checked_shr(4 * path.len() as u32).unwrap_or(0)
+}
+
+/// The tags of all values that the node shows under a key, in order; none where it shows none.
+async fn tags(client: &Client, key: &Key) -> Result<Vec<String>, CliError> {
+    let headed = client.head(key).await?;
+    match headed.head {
+        None => Ok(Vec::new()),
+        Some(head) if headed.siblings < 2 => Ok(vec![head.etag]),
+        Some(_) => {
+            let all = client.get_siblings(key).await?;
+            Ok(all.siblings.into_iter().map(|sibling| sibling.etag).collect())
+        }
+    }
 }
 
 async fn ask(nodes: &[Node], path: &str) -> Result<Vec<TreeRange>, CliError> {

@@ -3,6 +3,7 @@
 mod back;
 mod outcome;
 mod restore;
+mod retry;
 mod walk;
 
 use std::collections::BTreeMap;
@@ -13,18 +14,19 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Args;
+use client::{Error, PutOptions};
+use command::why::{not_now, text};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
 pub(crate) use self::back::Run;
-use self::walk::{Found, ToWrite};
+pub(crate) use self::retry::Way;
+use self::walk::{Found, Outcome, PutError, Target, ToWrite};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys;
 use super::output::{self, Colour, Coloured, Screen, bytes_shown, counted, harmless};
-pub(crate) use crate::cli::import::walk::PutError;
-use crate::cli::import::walk::{Outcome, Target};
 
 /// How many failures are shown one by one.
 const FAILURES_SHOWN: usize = 10;
@@ -72,7 +74,7 @@ pub(crate) async fn run(arguments: Import) -> Result<(), CliError> {
     }
     let remote = arguments.endpoints.connect()?;
     let found = walk::walk(&arguments.dir.unwrap_or_default(), &prefix)?;
-    remote.answers().await?;
+    retry::answers(&remote.client).await?;
     let summary = import(&remote, found, usize::from(arguments.jobs)).await;
     if arguments.json {
         output::print_json(&summary.view())?;
@@ -209,11 +211,26 @@ impl Summary {
 
 impl Target for Remote {
     async fn put(&self, file: &ToWrite, value: Bytes, content_type: &str) -> Result<(), PutError> {
-        self.import(&file.key, value, content_type).await
+        let options = PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() };
+        match self.client.put_with(&file.key, value, &options).await {
+            Ok(_) => Ok(()),
+            Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
+            Err(error) if not_now(&error) => Err(PutError::NotNow(text(error, true))),
+            Err(error) => Err(PutError::Failed(text(error, true))),
+        }
     }
 
     async fn has(&self, file: &ToWrite, value: &Bytes, content_type: &str) -> bool {
-        self.has_just(&file.key, value, content_type).await
+        // Where that cannot be told a write says why.
+        let Ok(headed) = self.client.head(&file.key).await else { return false };
+        let alike = headed.head.is_some_and(|head| {
+            head.size == value.len() as u64 && head.content_type == content_type && head.expires.is_none()
+        });
+        if !alike || headed.siblings > 1 {
+            return false;
+        }
+        let there = self.client.get(&file.key).await.ok().and_then(|read| read.value);
+        there.is_some_and(|there| there.bytes == *value)
     }
 }
 

@@ -7,9 +7,9 @@ use client::ImportOptions;
 use model::{ExportEnd, ExportItem, RANGES, ShownHash};
 use serde::Serialize;
 
-use super::super::endpoint::{Endpoints, Remote, Way};
+use super::super::endpoint::{Endpoints, Remote};
 use super::super::error::CliError;
-use super::super::import::Run;
+use super::super::import::{Run, Way};
 use super::super::output::{self, Colour, Screen, bytes_shown, counted, is_read_once};
 use super::super::progress::Progress;
 use super::ExportFile;

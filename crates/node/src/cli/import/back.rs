@@ -8,13 +8,14 @@ use client::{ImportOptions, Refused};
 use http_api::IMPORT_BYTES_MAX;
 use model::{ExportHead, ExportItem, ExportWriter, Exported};
 
-use super::super::endpoint::{Endpoints, Remote, Way};
+use super::super::endpoint::{Endpoints, Remote};
 use super::super::error::CliError;
 use super::super::keys;
 use super::super::output::{self, Screen, bytes_shown, counted, is_read_once};
 use super::super::progress::Progress;
 use super::outcome::Outcome;
 use super::restore;
+use super::retry::{Way, import_part};
 use crate::cli::export::ExportFile;
 
 /// A request ends with the entry that brings it to this many bytes, or to so many entries.
@@ -220,7 +221,7 @@ impl Part {
             return Ok(());
         }
         self.writer.end(&Default::default(), &[], &mut self.bytes);
-        let imported = remote.import_part(self.bytes.into(), way).await.map_err(|error| {
+        let imported = import_part(&remote.client, self.bytes.into(), way).await.map_err(|error| {
             let why = error.message().unwrap_or_default();
             let (done, offset) = (outcome.done(way.is_dry()), self.offset);
             CliError::Failed(format!(

@@ -4,15 +4,16 @@ use std::collections::HashSet;
 use std::future::ready;
 use std::pin::pin;
 
-use client::{Changed, KeyRange, Listing, Show};
+use client::{Changed, Client, DeleteOptions, Error, KeyRange, Listing, Operation, Show};
+use command::why::explained_write;
 use futures_util::{StreamExt, TryStreamExt};
 use model::{Exported, Key, Token};
 
-use super::super::endpoint::Way;
 use super::super::error::CliError;
 use super::super::output;
 use super::back::{Back, Run};
 use super::outcome::{DELETED, Outcome};
+use super::retry::Way;
 
 /// Keys that are deleted at a time.
 const KEYS_A_BATCH: usize = 1_000;
@@ -55,9 +56,20 @@ async fn pass(run: &Run<'_>, delete_added: bool, dry_run: bool) -> Result<Outcom
                 let change = |key: &Key| Changed { key: key.to_percent(), change: DELETED.to_owned() };
                 outcome.name(keys.iter().map(change));
             } else {
-                run.remote.delete_all(&keys).await?;
+                delete_all(&run.remote.client, &keys).await?;
             }
         }
     }
     Ok(outcome)
+}
+
+/// Deletes keys, at most as many as a batch takes: all that the node holds of each.
+async fn delete_all(client: &Client, keys: &[Key]) -> Result<(), CliError> {
+    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
+    let all: Vec<Operation> = keys.iter().map(delete).collect();
+    let outcomes = client.batch(&all).await.map_err(explained_write)?;
+    match outcomes.into_iter().find_map(Result::err) {
+        Some(problem) => Err(explained_write(Error::Problem(Box::new(problem)))),
+        None => Ok(()),
+    }
 }
