@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use client::BatchOptions;
+use command::why::explained_write;
 use model::text::MARK;
 use serde::Deserialize;
 use serde_json::Value;
@@ -85,7 +86,8 @@ pub(crate) async fn run(arguments: Batch) -> Result<(), CliError> {
         }
         first = part.first + part.count;
         let last = first - 1;
-        let answers = remote.batch(Bytes::from(part.lines), options).await.map_err(|error| match error {
+        let answers = remote.client.batch_lines(Bytes::from(part.lines), options).await;
+        let answers = answers.map_err(|error| match explained_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
                 "{name}, in the lines {} to {last}, counted from there: {why}; {done} operations before them are done",
                 part.first

@@ -342,7 +342,7 @@ async fn ask(nodes: &[Node], path: &str) -> Result<Vec<TreeRange>, CliError> {
 
 impl Node {
     async fn tree(&self, path: &str) -> Result<TreeRange, CliError> {
-        self.remote.tree(path).await.map_err(|error| of(self, error))
+        self.remote.client.tree(path).await.map_err(|error| of(self, error.into()))
     }
 }
 

@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use clap::Args;
 use client::{DeleteOptions, KeyRange};
 use command::progress::Progress;
+use command::why::explained_write;
 use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
@@ -67,7 +68,7 @@ pub(crate) async fn run(arguments: Delete) -> Result<(), CliError> {
     let key = keys::key(arguments.key.as_deref().unwrap_or_default())?;
     let WriteTerms { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.terms;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remain = remote.delete(&key, &options).await?;
+    let remain = remote.client.delete_with(&key, &options).await.map_err(explained_write)?.siblings;
     if remain > 0 {
         output::say(&format!(
             "{key} still has {remain} values that the context token does not cover; see them with: \
@@ -83,7 +84,7 @@ async fn many(remote: &Remote, prefix: &OsStr, arguments: &Delete) -> Result<(),
         let text = "an empty --prefix stands for every key there is: say --all if that is meant";
         return Err(CliError::Refused(text.to_owned()));
     }
-    let total = remote.count(&range).await?;
+    let total = remote.client.count(&range).await?;
     if arguments.dry_run || total == 0 {
         return told(total, arguments);
     }
@@ -92,7 +93,8 @@ async fn many(remote: &Remote, prefix: &OsStr, arguments: &Delete) -> Result<(),
     let progress = Progress::new("deleting keys", total);
     let mut deleted = 0;
     loop {
-        let some = remote.delete_range(&range, arguments.all).await.map_err(|error| match error {
+        let some = remote.client.delete_range(&range, arguments.all).await;
+        let some = some.map_err(|error| match explained_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
                 "{deleted} of {total} keys are deleted, then: {why}; the same command goes on"
             )),

@@ -40,7 +40,7 @@ pub(crate) async fn run(arguments: Diff) -> Result<(), CliError> {
     let mut clusters = Vec::new();
     for wanted in [&arguments.one, &arguments.other] {
         let remote = find(&arguments.endpoints, wanted).await.map_err(CliError::cannot_tell)?;
-        let root = remote.tree("").await.map_err(CliError::cannot_tell)?;
+        let root = remote.client.tree("").await.map_err(|error| CliError::from(error).cannot_tell())?;
         clusters.push((root.cluster, root.node_id));
         nodes.push(Node { name: root.node, remote });
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use client::Drills;
+use command::why::explained_write;
 use http_api::{DRILL_TIME_MAX, DRILL_TIME_MIN};
 use jiff::Timestamp;
 
@@ -49,7 +50,7 @@ pub(crate) async fn run(arguments: Drill) -> Result<(), CliError> {
         return Err(CliError::Refused(format!("--for is 1s to 10m, not {given}")));
     }
     let node = arguments.endpoints.find(&arguments.node).await?;
-    let drills = node.drill_isolate(arguments.time).await?;
+    let drills = node.client.drill_isolate(arguments.time).await.map_err(explained_write)?;
     if arguments.json {
         return output::print_json(&drills);
     }

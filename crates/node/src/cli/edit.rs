@@ -6,9 +6,9 @@ use std::io::{Read, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::PathBuf;
 
-use bytes::Bytes;
 use clap::Args;
 use client::{PutOptions, ReadOptions, Sibling, Siblings, Written};
+use command::why::explained_write;
 use jiff::{SignedDuration, Timestamp};
 use model::Key;
 use serde::Serialize;
@@ -58,7 +58,7 @@ struct EditView {
 pub(crate) async fn run(arguments: Edit) -> Result<(), CliError> {
     let key = keys::key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
-    let offer = Offer::new(remote.siblings(&key, &ReadOptions::default()).await?);
+    let offer = Offer::new(remote.client.get_siblings_with(&key, &ReadOptions::default()).await?);
     if !arguments.force && !offer.is_text() {
         return Err(CliError::Refused(format!(
             "{key} is no text, and an editor may damage it: use mangrove get --output FILE and mangrove put --file FILE, or \
@@ -101,7 +101,7 @@ async fn change(
     let options = offer.options(Timestamp::now())?;
     // A Ctrl-C that came while the editor ran was the editor's; from now on it is ours.
     tokio::select! {
-        written = remote.put(key, Bytes::from(value), &options) => written.map(Some),
+        written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explained_write),
         () = draft.interrupted() => Err(CliError::Failed(
             "stopped by a signal; the value may have been written: look before you repeat it".to_owned(),
         )),

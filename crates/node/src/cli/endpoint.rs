@@ -6,18 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::{Args, ValueHint};
-use client::{
-    AccessToken, AccessTokenOptions, AgreementView, BatchOptions, Client, ClientOptions, ClusterView,
-    DeleteOptions, Drills, Evicted, KeyRange, Leave, Listing, MemberView, NewAccessToken, PutOptions,
-    RangeDeleted, Read, ReadOptions, RemovedView, RepairBegun, Repairs, Row, Siblings, TreeRange, WatchEvent,
-    WatchOptions, Written,
-};
-pub(crate) use command::why::OfValue;
-use command::why::{explained, explained_write, no_client};
-use futures_util::{Stream, TryStreamExt};
-use model::Key;
+use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
+use command::why::no_client;
 
 use super::error::CliError;
 use super::output::harmless;
@@ -106,14 +97,17 @@ impl Endpoints {
     }
 
     /// An answer of one of them; where there are several, one that hangs is given up for the next.
-    async fn in_turn<T>(&self, answer: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+    async fn in_turn<T, E: Into<CliError>>(
+        &self,
+        answer: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, CliError> {
         if self.endpoint.len() < 2 {
-            return answer.await;
+            return answer.await.map_err(E::into);
         }
         let late = || {
             CliError::Failed(format!("no node has answered within {:?}; see --next-after", self.next_after))
         };
-        tokio::time::timeout(self.next_after, answer).await.unwrap_or_else(|_| Err(late()))
+        tokio::time::timeout(self.next_after, answer).await.map_err(|_| late())?.map_err(E::into)
     }
 
     /// The first endpoint whose node serves, alone: for many requests that are to go to one node.
@@ -133,7 +127,7 @@ impl Endpoints {
         let mut other: Option<(Remote, ClusterView)> = None;
         let mut failed = CliError::Refused("no --endpoint is given".to_owned());
         for remote in self.each()? {
-            match self.in_turn(remote.cluster()).await {
+            match self.in_turn(remote.client.cluster()).await {
                 Ok(view) if view.members.iter().any(|member| member.id == view.node.id) => {
                     return Ok((remote, view));
                 }
@@ -149,7 +143,7 @@ impl Endpoints {
         let mut heard: Option<(Remote, ClusterView)> = None;
         let mut failed = CliError::Refused("no --endpoint is given".to_owned());
         for remote in self.each()? {
-            match self.in_turn(remote.cluster()).await {
+            match self.in_turn(remote.client.cluster()).await {
                 Ok(view) if is(&view, wanted) => return Ok(remote),
                 Ok(view) => heard = heard.or(Some((remote, view))),
                 Err(error) => failed = error,
@@ -159,7 +153,7 @@ impl Endpoints {
         let (member, address) = (member(&view, wanted)?, address(&view, wanted)?);
         let found = remote.beside(&address, NODE_WITHIN)?;
         // Where HTTP is on 127.0.0.1 of each machine, that address is another node's on each.
-        let answers = found.cluster().await?.node;
+        let answers = found.client.cluster().await?.node;
         if answers.id != member.id {
             let (name, other) = (harmless(&member.name), harmless(&answers.name));
             return Err(CliError::Failed(format!(
@@ -236,9 +230,11 @@ fn hasty(time: Duration) -> ClientOptions {
     ClientOptions { connect_time_max: time, request_time_max: time, ..impatient() }
 }
 
-/// The nodes as a command uses them: errors come as what to do next.
+/// A client, and what it takes to reach other nodes of its cluster in the same way.
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
+    /// `?` explains the error of a request that only asks. That of one that changes something goes through
+    /// [`command::why::explained_write`], which says that it may have been done.
     pub(crate) client: Client,
     options: ClientOptions,
 }
@@ -271,129 +267,9 @@ impl Remote {
         Self::with(&[address.to_owned()], hasty(time))
     }
 
-    pub(crate) async fn put(
-        &self,
-        key: &Key,
-        value: Bytes,
-        options: &PutOptions,
-    ) -> Result<Written, CliError> {
-        self.client.put_with(key, value, options).await.map_err(explained_write)
-    }
-
-    /// Writes one of several values, where others may be taken though this one is not.
-    pub(crate) async fn put_one(&self, key: &Key, value: Bytes, options: &PutOptions) -> Result<(), OfValue> {
-        let written = self.client.put_with(key, value, options).await;
-        written.map(drop).map_err(|error| OfValue::of(error, true))
-    }
-
-    /// Looks at one of several keys.
-    pub(crate) async fn siblings_of(&self, key: &Key) -> Result<Siblings, OfValue> {
-        self.client.get_siblings(key).await.map_err(|error| OfValue::of(error, false))
-    }
-
-    pub(crate) async fn get(&self, key: &Key, options: &ReadOptions) -> Result<Read, CliError> {
-        self.client.get_with(key, options).await.map_err(explained)
-    }
-
-    pub(crate) async fn siblings(&self, key: &Key, options: &ReadOptions) -> Result<Siblings, CliError> {
-        self.client.get_siblings_with(key, options).await.map_err(explained)
-    }
-
-    /// Deletes and gives back how many siblings remain, because the context did not cover them.
-    pub(crate) async fn delete(&self, key: &Key, options: &DeleteOptions) -> Result<usize, CliError> {
-        let deleted = self.client.delete_with(key, options).await.map_err(explained_write)?;
-        Ok(deleted.siblings)
-    }
-
-    /// The rows of a listing, page by page.
-    pub(crate) fn list(&self, listing: &Listing) -> impl Stream<Item = Result<Row, CliError>> + Send + use<> {
-        self.client.list_stream(listing).map_err(explained)
-    }
-
-    pub(crate) async fn count(&self, range: &KeyRange) -> Result<u64, CliError> {
-        self.client.count(range).await.map_err(explained)
-    }
-
-    /// Deletes keys of a range for some seconds; `everything` if all keys there are may be meant.
-    pub(crate) async fn delete_range(
-        &self,
-        range: &KeyRange,
-        everything: bool,
-    ) -> Result<RangeDeleted, CliError> {
-        self.client.delete_range(range, everything).await.map_err(explained_write)
-    }
-
-    /// Does operations, one JSON object a line, and gives their answers.
-    pub(crate) async fn batch(&self, lines: Bytes, options: BatchOptions) -> Result<Bytes, CliError> {
-        self.client.batch_lines(lines, options).await.map_err(explained_write)
-    }
-
-    /// Watches all keys under a prefix. An error of the stream is its last item.
-    pub(crate) async fn watch(
-        &self,
-        prefix: &[u8],
-        options: WatchOptions,
-    ) -> Result<impl Stream<Item = Result<WatchEvent, CliError>> + Unpin + use<>, CliError> {
-        let events = self.client.watch(prefix, options).await.map_err(explained)?;
-        Ok(events.map_err(explained))
-    }
-
-    pub(crate) async fn cluster(&self) -> Result<ClusterView, CliError> {
-        self.client.cluster().await.map_err(explained)
-    }
-
-    pub(crate) async fn agreement(&self) -> Result<AgreementView, CliError> {
-        self.client.agreement().await.map_err(explained)
-    }
-
-    pub(crate) async fn repairs(&self) -> Result<Repairs, CliError> {
-        self.client.repairs().await.map_err(explained)
-    }
-
-    /// Begins a session with a member of this name or id.
-    pub(crate) async fn repair(&self, peer: &str) -> Result<RepairBegun, CliError> {
-        self.client.repair(peer).await.map_err(explained_write)
-    }
-
-    /// How far the node is that leaves, or what it would leave behind.
-    pub(crate) async fn leaving(&self) -> Result<Leave, CliError> {
-        self.client.leaving().await.map_err(explained)
-    }
-
-    /// Has the node leave its cluster, or goes on with it.
-    pub(crate) async fn leave(&self, force: bool) -> Result<Leave, CliError> {
-        self.client.leave(force).await.map_err(explained_write)
-    }
-
-    /// Removes a member of this name or id for ever.
-    pub(crate) async fn evict(&self, member: &str, force: bool) -> Result<Evicted, CliError> {
-        self.client.evict(member, force).await.map_err(explained_write)
-    }
-
-    pub(crate) async fn tokens(&self) -> Result<Vec<AccessToken>, CliError> {
-        self.client.tokens().await.map_err(explained)
-    }
-
-    pub(crate) async fn make_token(
-        &self,
-        name: &str,
-        options: &AccessTokenOptions,
-    ) -> Result<NewAccessToken, CliError> {
-        self.client.make_token(name, options).await.map_err(explained_write)
-    }
-
-    pub(crate) async fn revoke_token(&self, name: &str) -> Result<(), CliError> {
-        self.client.revoke_token(name).await.map_err(explained_write)
-    }
-
-    /// Cuts the node off from the others for so long.
-    pub(crate) async fn drill_isolate(&self, time: Duration) -> Result<Drills, CliError> {
-        self.client.drill_isolate(time).await.map_err(explained_write)
-    }
-
     /// An error says why the node is not ready.
     pub(crate) async fn ready(&self) -> Result<(), CliError> {
-        let readiness = self.client.ready().await.map_err(explained)?;
+        let readiness = self.client.ready().await?;
         if readiness.ready {
             return Ok(());
         }
@@ -433,21 +309,6 @@ fn endpoint(settings: &Settings) -> String {
     let ip = if ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { ip };
     let scheme = if settings.http_cert.is_some() { "https" } else { "http" };
     format!("{scheme}://{}", SocketAddr::new(ip, settings.http.port()))
-}
-
-impl Remote {
-    /// What the node holds in a range of tokens.
-    pub(crate) async fn tree(&self, path: &str) -> Result<TreeRange, CliError> {
-        self.client.tree(path).await.map_err(explained)
-    }
-
-    /// All keys with this prefix, as an export.
-    pub(crate) async fn export(
-        &self,
-        prefix: &[u8],
-    ) -> Result<impl Stream<Item = Result<Bytes, CliError>> + use<>, CliError> {
-        Ok(self.client.export(prefix).await.map_err(explained)?.map_err(explained))
-    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use clap::Args;
 use client::{ClusterView, Evicted};
+use command::why::explained_write;
 use jiff::Timestamp;
 
 use super::endpoint::{self, Endpoints};
@@ -45,7 +46,7 @@ pub(crate) async fn run(arguments: Evict) -> Result<(), CliError> {
         }
         output::confirm(arguments.yes, arguments.force, &what)?;
     }
-    let evicted = remote.evict(&arguments.member, arguments.force).await?;
+    let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explained_write)?;
     if arguments.json {
         return output::print_json(&evicted);
     }

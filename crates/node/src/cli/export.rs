@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use command::why;
 use futures_util::StreamExt;
 use model::{ExportDamage, ExportHead, ExportItem, ExportReader};
 use serde::Serialize;
@@ -111,15 +112,15 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
 /// Hands on what the node streams, and reads it along the way: only what is whole is an export.
 async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> Result<Summary, CliError> {
     let began = Instant::now();
-    let whole = if prefix.is_empty() { remote.cluster().await?.keys } else { 0 };
+    let whole = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = Progress::new(whole, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut cluster) = (0, String::new());
-    let mut pieces = std::pin::pin!(remote.export(prefix).await?);
+    let mut pieces = std::pin::pin!(remote.client.export(prefix).await?);
     let again = "run the export again, or name another node with --endpoint";
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| {
-            let why = error.message().unwrap_or_default();
+            let why = why::text(error, false);
             CliError::Failed(format!("the export broke off after {} keys: {why}; {again}", reader.entries()))
         })?;
         reader.feed(&piece);

@@ -46,14 +46,15 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
     let terms = arguments.terms.into();
     let missing = || CliError::Failed(format!("{key} is not there"));
     if arguments.json || arguments.siblings {
-        let all = SiblingsView::new(&key, remote.siblings(&key, &terms).await?).ok_or_else(missing)?;
+        let all = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &terms).await?)
+            .ok_or_else(missing)?;
         return if arguments.json {
             output::print_json(&all)
         } else {
             output::print(text(Screen::stdout(), &all))
         };
     }
-    let got = remote.get(&key, &terms).await?;
+    let got = remote.client.get_with(&key, &terms).await?;
     let client::Value { bytes: value, expires, .. } = got.value.ok_or_else(missing)?;
     match arguments.output.filter(|path| !output::is_stdout(path)) {
         None => {

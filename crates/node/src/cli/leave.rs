@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Leave as Leaving, LeaveState};
+use command::why::explained_write;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
@@ -39,7 +40,7 @@ pub(crate) struct Leave {
 
 pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
     let remote = find(&arguments).await?;
-    let view = remote.cluster().await?;
+    let view = remote.client.cluster().await?;
     let name = harmless(&view.node.name);
     let lost = if arguments.force { lost(&remote).await } else { String::new() };
     let what = format!("{name} leaves the cluster for ever{lost}");
@@ -48,7 +49,7 @@ pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
     }
     output::confirm(arguments.yes, arguments.force, &what)?;
     let mut said = String::new();
-    let mut leaving = remote.leave(arguments.force).await?;
+    let mut leaving = remote.client.leave(arguments.force).await.map_err(explained_write)?;
     while leaving.state != LeaveState::Left {
         let line = told(&leaving);
         if line != said {
@@ -56,7 +57,7 @@ pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
             said = line;
         }
         tokio::time::sleep(LOOK_EVERY).await;
-        leaving = match remote.leave(false).await {
+        leaving = match remote.client.leave(false).await.map_err(explained_write) {
             Ok(leaving) => leaving,
             // Its last answer was lost with it, or somebody has stopped it.
             Err(error) => return gone(&remote, &name, error).await,
@@ -70,7 +71,7 @@ pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
 
 /// What is lost to the others, as a sentence's end. A node that cannot count it may be left all the same.
 async fn lost(remote: &Remote) -> String {
-    let keys = remote.leaving().await.ok().and_then(|leaving| leaving.keys_alone);
+    let keys = remote.client.leaving().await.ok().and_then(|leaving| leaving.keys_alone);
     let alone = match keys {
         Some(0) => "as far as it knows, all that it holds is held by others, too".to_owned(),
         Some(keys) => format!(
@@ -97,7 +98,7 @@ async fn find(arguments: &Leave) -> Result<Remote, CliError> {
 }
 
 async fn gone(remote: &Remote, name: &str, error: CliError) -> Result<(), CliError> {
-    if remote.cluster().await.is_ok() {
+    if remote.client.cluster().await.is_ok() {
         return Err(error);
     }
     Err(CliError::Failed(format!(

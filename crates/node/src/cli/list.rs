@@ -159,7 +159,7 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
     let listing = arguments.listing()?;
     let remote = arguments.endpoints.connect()?;
     if arguments.count {
-        let count = remote.count(&listing.range).await?;
+        let count = remote.client.count(&listing.range).await?;
         return if arguments.json {
             output::print_json(&Count { count })
         } else {
@@ -168,7 +168,7 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
     }
     let screen = Screen::stdout();
     let mut tree = Tree::below(&listing.range.prefix);
-    let mut rows = pin!(remote.list(&listing).ready_chunks(ROWS_A_PRINT));
+    let mut rows = pin!(remote.client.list_stream(&listing).ready_chunks(ROWS_A_PRINT));
     while let Some(some) = rows.next().await {
         // What came before an error is printed before it is told.
         let (mut good, mut failed) = (Vec::with_capacity(some.len()), None);
@@ -184,7 +184,7 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
             output::print(shown(screen, good.into_iter().map(Shown::of).collect(), &arguments)?)?;
         }
         if let Some(error) = failed {
-            return Err(error);
+            return Err(error.into());
         }
     }
     Ok(())

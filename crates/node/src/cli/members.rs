@@ -44,7 +44,7 @@ struct Line {
 
 pub(crate) async fn run(arguments: Members) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let view = remote.cluster().await?;
+    let view = remote.client.cluster().await?;
     let (rows, heard) = heard(&remote, &view).await;
     if arguments.json {
         let line = |member: MemberView| {

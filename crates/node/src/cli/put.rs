@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueHint};
 use client::PutOptions;
+use command::why::explained_write;
 use serde::Serialize;
 
 use super::endpoint::Endpoints;
@@ -80,7 +81,7 @@ pub(crate) async fn run(arguments: Put) -> Result<(), CliError> {
     let (context, ttl) = (arguments.context, arguments.ttl);
     let WriteTerms { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.terms;
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
-    let written = remote.put(&key, value, &options).await?;
+    let written = remote.client.put_with(&key, value, &options).await.map_err(explained_write)?;
     if arguments.json {
         let client::Written { etag, siblings, expires, .. } = written;
         return output::print_json(&PutView { key: key.to_percent(), bytes, etag, siblings, expires });

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::{RepairBegun, RepairOutcome, RepairSession, Repairs};
+use command::why::explained_write;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
@@ -41,8 +42,8 @@ pub(crate) struct Repair {
 
 pub(crate) async fn run(arguments: Repair) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let before = remote.repairs().await?;
-    let begun = remote.repair(&arguments.peer).await?;
+    let before = remote.client.repairs().await?;
+    let begun = remote.client.repair(&arguments.peer).await.map_err(explained_write)?;
     let running = before.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running: BTreeSet<String> = running.map(|session| session.id).collect();
     let mut follow = Follow::new(&begun, before.node_id, running);
@@ -71,7 +72,7 @@ async fn to_the_end(
     let mut quiet_since = Instant::now();
     let mut asked = quiet_since;
     loop {
-        match remote.repairs().await {
+        match remote.client.repairs().await {
             Ok(view) => match follow.look(&view) {
                 State::Ended(summary) => return Ok(*summary),
                 State::Running(session) => {
@@ -88,7 +89,7 @@ async fn to_the_end(
                     return Err(CliError::Failed(why.to_owned()));
                 }
             },
-            Err(error) if quiet_since.elapsed() >= PATIENCE => return Err(error),
+            Err(error) if quiet_since.elapsed() >= PATIENCE => return Err(error.into()),
             Err(_) => {}
         }
         if quiet_since.elapsed() >= PATIENCE {
@@ -102,7 +103,7 @@ async fn to_the_end(
         // The wish ends with the peer's liveness, and with the node's run. Asking again says what is the matter.
         if quiet_since.elapsed() >= ASK_EVERY && asked.elapsed() >= ASK_EVERY {
             asked = Instant::now();
-            remote.repair(&begun.peer_id.to_string()).await?;
+            remote.client.repair(&begun.peer_id.to_string()).await.map_err(explained_write)?;
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }

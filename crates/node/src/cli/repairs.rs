@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::Repairs as View;
+use command::why;
 
 use self::changes::Changes;
 #[cfg(test)]
@@ -42,7 +43,7 @@ pub(crate) struct Repairs {
 pub(crate) async fn run(arguments: Repairs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let screen = Screen::stdout();
-    let view = remote.repairs().await?;
+    let view = remote.client.repairs().await?;
     match (arguments.watch, arguments.json) {
         (false, true) => output::print_json(&view),
         (false, false) => output::print(table::text(screen, &view)),
@@ -57,9 +58,9 @@ async fn pictures(remote: &Remote, screen: Screen, first: View) -> Result<(), Cl
     loop {
         output::print(format!("{CLEAR}{text}"))?;
         tokio::time::sleep(LOOK_EVERY).await;
-        text = match remote.repairs().await {
+        text = match remote.client.repairs().await {
             Ok(view) => table::text(screen, &view),
-            Err(error) => screen.paint(Colour::Red, &error.message().unwrap_or_default()) + "\n",
+            Err(error) => screen.paint(Colour::Red, &why::text(error, false)) + "\n",
         };
     }
 }
@@ -74,10 +75,10 @@ async fn lines(remote: &Remote, first: View, json: bool) -> Result<(), CliError>
     }
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        let view = match remote.repairs().await {
+        let view = match remote.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
-                output::say(&error.message().unwrap_or_default());
+                output::say(&why::text(error, false));
                 continue;
             }
         };

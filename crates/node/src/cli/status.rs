@@ -60,7 +60,7 @@ pub(crate) async fn run(arguments: Status) -> Result<(), CliError> {
 /// Asks one node for the members, then every member for its own keys and root. Each root is as of the moment
 /// its node answered: under writes they differ although all is well.
 async fn report(remote: &Remote) -> Result<Report, CliError> {
-    let view = remote.cluster().await?;
+    let view = remote.client.cluster().await?;
     let (mut rows, _) = heard(remote, &view).await;
     if rows.iter().any(|row| row.repair.is_some()) {
         show_progress(remote, &view, &mut rows).await;
@@ -84,7 +84,7 @@ async fn words(remote: &Remote, rows: &[Row]) -> BTreeMap<String, ClusterView> {
     let others = rows.iter().filter(|row| !row.asked).filter_map(|row| row.http.clone());
     futures_util::stream::iter(others)
         .map(|address| async move {
-            let word = remote.beside(&address, MEMBER_WITHIN).ok()?.cluster().await.ok()?;
+            let word = remote.beside(&address, MEMBER_WITHIN).ok()?.client.cluster().await.ok()?;
             Some((word.node.id.to_string(), word))
         })
         .buffer_unordered(ASKED_AT_ONCE)
@@ -105,7 +105,7 @@ fn take_words(rows: &mut [Row], words: &BTreeMap<String, ClusterView>) {
 
 /// How, and how far, the asked node's running sessions are. Without an answer nothing more is shown.
 async fn show_progress(remote: &Remote, view: &ClusterView, rows: &mut [Row]) {
-    let Ok(repairs) = remote.repairs().await else { return };
+    let Ok(repairs) = remote.client.repairs().await else { return };
     if repairs.node_id != view.node.id {
         return;
     }
@@ -417,11 +417,11 @@ async fn pictures(remote: &Remote, screen: Screen) -> Result<(), CliError> {
 
 async fn picture(remote: &Remote, screen: Screen) -> Result<String, CliError> {
     let mut text = report(remote).await?.text(screen, Timestamp::now());
-    let agreement = remote.agreement().await?;
+    let agreement = remote.client.agreement().await?;
     if let Some(table) = pairs(screen, &agreement, Timestamp::now()) {
         text += &format!("\nlast proven identical, each two of them\n{table}");
     }
-    let repairs = remote.repairs().await?;
+    let repairs = remote.client.repairs().await?;
     if repairs.repairs.iter().any(|session| session.outcome.is_none()) {
         text += &format!("\n{}", repairs::running(screen, &repairs));
     }

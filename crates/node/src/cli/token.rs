@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use client::{AccessToken, AccessTokenOptions};
+use command::why::explained_write;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
@@ -111,7 +112,7 @@ pub(crate) async fn run(arguments: TokenCommand) -> Result<(), CliError> {
         What::Revoke(Revoke { name, endpoints }) => {
             // Who has the token, and nothing else of it, means that one.
             let name = Token::parse(&name).map_or(name, |token| token.name);
-            endpoints.connect()?.revoke_token(&name).await?;
+            endpoints.connect()?.client.revoke_token(&name).await.map_err(explained_write)?;
             output::say(&format!(
                 "revoked {name}; a node that does not answer now refuses it once it is back and repaired"
             ));
@@ -124,7 +125,7 @@ pub(crate) async fn run(arguments: TokenCommand) -> Result<(), CliError> {
 async fn new(arguments: New) -> Result<(), CliError> {
     let New { name, read, write, admin, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let made = endpoints.connect()?.make_token(&name, &options).await?;
+    let made = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explained_write)?;
     if json {
         return output::print_json(&made);
     }
@@ -134,7 +135,7 @@ async fn new(arguments: New) -> Result<(), CliError> {
 }
 
 async fn list(arguments: List) -> Result<(), CliError> {
-    let tokens = arguments.endpoints.connect()?.tokens().await?;
+    let tokens = arguments.endpoints.connect()?.client.tokens().await?;
     if arguments.json {
         return output::print_json(&tokens);
     }

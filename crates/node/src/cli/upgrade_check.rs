@@ -55,7 +55,7 @@ struct Line {
 
 pub(crate) async fn run(arguments: UpgradeCheck) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
-    let view = remote.cluster().await?;
+    let view = remote.client.cluster().await?;
     if view.cluster.is_none() {
         let asked = harmless(&view.node.name);
         return Err(CliError::Failed(format!("{asked} is not a member of a cluster yet: wait until it is")));

@@ -61,7 +61,7 @@ async fn reach(any: &Remote, member: &MemberView) -> Result<Node, CliError> {
     let address = member.http.as_ref();
     let address = address.ok_or_else(|| CliError::Failed("nobody knows its HTTP address".to_owned()))?;
     let remote = any.beside(address, ANSWER_WITHIN)?;
-    let root = remote.tree("").await?;
+    let root = remote.client.tree("").await?;
     if root.node_id != member.id {
         return Err(CliError::Failed(format!("at {address} another node answers, {}", root.node_id)));
     }

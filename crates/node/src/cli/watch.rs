@@ -91,7 +91,7 @@ async fn follow(arguments: &Watch) -> Result<(), CliError> {
         None => keys::prefix(&arguments.prefix)?,
     };
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
-    let mut events = arguments.endpoints.connect()?.watch(&prefix, options).await?;
+    let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
     let screen = Screen::stdout();
     // From here on nothing is missed: whoever starts a write behind it waits for this line.
     if !arguments.json {

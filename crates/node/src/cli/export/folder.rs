@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 
 use client::{KeyRange, Listed, Listing, Row, Show};
+use command::why;
 use futures_util::StreamExt;
 use serde::Serialize;
 
@@ -43,10 +44,10 @@ pub(super) async fn run(folder: &Path, prefix: &[u8], json: bool, from: &Endpoin
     let mut files = Files { folder, written: HashSet::new() };
     let (mut summary, mut left, mut progress) = (Summary::default(), Vec::new(), Progress::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
-    let mut rows = pin!(remote.list(&listing));
+    let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
-            let (why, files) = (error.message().unwrap_or_default(), summary.files);
+            let (why, files) = (why::text(error, false), summary.files);
             CliError::Failed(format!("it broke off after {files} files: {why}; run the same export again"))
         })?;
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };

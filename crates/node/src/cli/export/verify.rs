@@ -55,7 +55,7 @@ pub(super) async fn run(path: &Path, json: bool, endpoints: &Endpoints) -> Resul
 
 async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, CliError> {
     let (of_prefix, cluster, end) = read(path, json)?;
-    let root = remote.tree("").await?;
+    let root = remote.client.tree("").await?;
     let is_ours = root.cluster == cluster;
     if is_ours && !of_prefix && (root.hash, root.count) == (end.hash, end.entries) {
         let keys_now = Some(end.entries);
@@ -66,7 +66,7 @@ async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, Cli
     let wanted = |token: u64| differs.get((token >> 56) as usize).is_none_or(|differs| *differs);
     let run = Run { remote, file: path, from: None, prefix: &[], json };
     let outcome = run.all(way, |one| wanted(one.key.token().0)).await?;
-    let keys_now = if of_prefix { None } else { Some(remote.cluster().await?.keys) };
+    let keys_now = if of_prefix { None } else { Some(remote.client.cluster().await?.keys) };
     let values = outcome.values;
     let mut report = Report {
         keys: end.entries,
@@ -105,7 +105,7 @@ async fn ranges(remote: &Remote, were: &[ShownHash]) -> Result<Vec<bool>, CliErr
     }
     let mut differs = Vec::with_capacity(RANGES);
     for digit in 0..16 {
-        let now = remote.tree(&format!("{digit:x}")).await?;
+        let now = remote.client.tree(&format!("{digit:x}")).await?;
         differs.extend(now.parts.iter().map(|part| part.hash));
     }
     Ok(differs.iter().zip(were).map(|(now, was)| now != was).collect())

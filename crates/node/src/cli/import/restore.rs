@@ -46,7 +46,7 @@ async fn pass(run: &Run<'_>, delete_added: bool, dry_run: bool) -> Result<Outcom
     if delete_added {
         let listing =
             Listing { range: KeyRange::prefix(outcome.of.clone()), show: Show::Keys, ..Listing::default() };
-        let rows = run.remote.list(&listing).map_ok(|row| row.name().clone());
+        let rows = run.remote.client.list_stream(&listing).map_ok(|row| row.name().clone());
         let since = rows.try_filter(|key| ready(!exported.contains(&key.token())));
         let mut since = pin!(since.try_chunks(KEYS_A_BATCH));
         while let Some(keys) = since.next().await {

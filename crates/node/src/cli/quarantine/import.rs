@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{PutOptions, Sibling, Siblings};
+use command::why::OfValue;
 use jiff::Timestamp;
 use model::ClusterId;
 use serde::Serialize;
 
-use super::super::endpoint::{Endpoints, OfValue, Remote};
+use super::super::endpoint::{Endpoints, Remote};
 use super::super::error::CliError;
 use super::super::output::{self, Coloured, Screen, bytes_shown};
 use super::{Aside, From, Told, read, row};
@@ -141,7 +142,8 @@ pub(super) async fn run(arguments: Import) -> Result<(), CliError> {
 /// What becomes of one value, by what its key has now.
 async fn look_at(remote: &Remote, aside: &Aside) -> Result<Line, CliError> {
     let shown = row(aside);
-    let (fate, beside, why) = match remote.siblings_of(&aside.key).await {
+    let held = remote.client.get_siblings(&aside.key).await;
+    let (fate, beside, why) = match held.map_err(|error| OfValue::of(error, false)) {
         Ok(held) => (fate(aside, &held), held.siblings.len(), None),
         Err(OfValue::Refused(why)) => {
             output::say(&format!("{} cannot be looked at: {why}", shown.key));
@@ -170,7 +172,7 @@ async fn add_all(remote: &Remote, all: &[Aside], mut lines: Vec<Line>) -> Result
 
 /// What was written in one cluster means nothing in another.
 async fn same_cluster(remote: &Remote, cluster: ClusterId) -> Result<(), CliError> {
-    match remote.cluster().await?.cluster {
+    match remote.client.cluster().await?.cluster {
         Some(theirs) if theirs != cluster => Err(CliError::Refused(format!(
             "the file is of cluster {cluster}, and the node asked is of cluster {theirs}: name a node of the former with \
              --endpoint, or say --force"
@@ -225,7 +227,8 @@ async fn add(remote: &Remote, aside: &Aside) -> Result<(), OfValue> {
         add: true,
         ..PutOptions::default()
     };
-    remote.put_one(&aside.key, aside.sibling.value().clone(), &options).await
+    let written = remote.client.put_with(&aside.key, aside.sibling.value().clone(), &options).await;
+    written.map(drop).map_err(|error| OfValue::of(error, true))
 }
 
 fn table(screen: Screen, lines: &[Line]) -> String {
