@@ -18,7 +18,7 @@ use transport::Transport;
 use super::at_disk::AtDisk;
 use super::clock::{IncarnationClock, Timeline};
 use super::damage::Damage;
-use super::drill::{DrillRefused, Drills};
+use super::drill::Drills;
 use super::files::NodeFiles;
 use super::history::History;
 use super::measures::Measuring;
@@ -175,8 +175,9 @@ pub struct Present {
     pub space: Space,
     /// Where spans go, if anywhere.
     pub traces: Option<Arc<Traces>>,
+    /// Holds it apart from the others, where that is allowed.
+    pub drills: Drills,
     transport: Transport,
-    drills: Drills,
     phase: RwLock<Phase>,
 }
 
@@ -215,24 +216,6 @@ impl Present {
             drills,
             phase,
         }
-    }
-
-    /// Whether this node may be told to hold itself apart ([`Present::drill_isolate`]).
-    pub fn may_drill(&self) -> bool {
-        self.drills.may()
-    }
-
-    /// Holds this node apart from all others for this long; HTTP goes on. Says until when, in milliseconds since 1970.
-    ///
-    /// # Errors
-    /// [`DrillRefused`]: not allowed, or not 1 s to 10 min.
-    pub fn drill_isolate(&self, how_long: Duration) -> Result<u64, DrillRefused> {
-        self.drills.isolate(how_long)
-    }
-
-    /// Until when the drill lasts that runs now, in milliseconds since 1970.
-    pub fn drill(&self) -> Option<u64> {
-        self.drills.until_ms()
     }
 
     /// Hashes of the access tokens that follow from the cluster's secrets.

@@ -28,7 +28,7 @@
 //! | `limits` | connections, by the files that may be open |
 //! | `readiness` | why it does not serve clients; what somebody should look into although the node serves |
 //! | `reread` | files that may change while the node runs |
-//! | `repairs` | what people see and ask of repair, and drills |
+//! | `repairs` | what people see and ask of repair |
 //! | `quorum` | reads and writes that several members take part in |
 //! | `replies` | requests that wait for the protocol's answer |
 //! | `removed` | what a node says of itself that was removed |
@@ -179,7 +179,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let tls = https.map(|https| https.config);
     let bound = transport.local_address();
     let (gossip, http_address) = (settings.gossip_advertised(bound), settings.http_advertised(http, bound));
-    let drills = drill::Drills::new(settings.allow_drills, transport.clone());
+    let drills = drill::Drills::new(name.clone(), settings.allow_drills, transport.clone());
     let reached = (http_address.clone(), gossip.clone());
     let measuring = measures::Measuring::new(&settings.data_dir, transport.clone(), certificate);
     let (traces, sending) = traces::begin(&settings, &name)?.unzip();

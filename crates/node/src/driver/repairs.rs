@@ -1,8 +1,8 @@
-//! What people see of repair and drills, and how they begin them.
+//! What people see of repair, and how they begin one.
 
 use std::time::Duration;
 
-use api::{Drills, Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
+use api::{Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
 use gossip::core::{Event, RepairTotals, Serving, Status};
 use gossip::liveness::LivenessState;
 use gossip::pace::GovernorStatus;
@@ -10,7 +10,6 @@ use gossip::session::{Outcome, Report};
 use http_api::ServiceError;
 
 use super::clock::wall_ms;
-use super::drill::DrillRefused;
 use super::leave_evict::no_such_member;
 use super::member::{Member, Present};
 use crate::named::named;
@@ -41,29 +40,6 @@ impl Present {
             view.governor = Some(governor(&status.governor));
         }
         view
-    }
-
-    /// What a drill has done to this node.
-    pub fn drills_view(&self) -> Drills {
-        let until_ms = self.drill();
-        Drills {
-            node: self.name.clone(),
-            allowed: self.may_drill(),
-            isolated_until_ms: until_ms,
-            remaining_ms: until_ms.map(|until_ms| until_ms.saturating_sub(wall_ms())),
-        }
-    }
-
-    /// Cuts this node off from the others for so long.
-    pub fn isolate(&self, time: Duration) -> Result<Drills, ServiceError> {
-        match self.drill_isolate(time) {
-            Ok(_) => Ok(self.drills_view()),
-            Err(DrillRefused::NotAllowed) => Err(ServiceError::DrillsNotAllowed),
-            // The API lets no other time through.
-            Err(refused @ DrillRefused::TimeOutOfRange) => {
-                Err(ServiceError::Internal { reason: refused.to_string() })
-            }
-        }
     }
 }
 

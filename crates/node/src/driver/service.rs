@@ -349,11 +349,11 @@ impl Service for NodeService {
     }
 
     fn drills(&self) -> Drills {
-        self.present.drills_view()
+        self.present.drills.view()
     }
 
     fn isolate(&self, time: Duration) -> Result<Drills, ServiceError> {
-        self.present.isolate(time)
+        self.present.drills.isolate(time)
     }
 
     fn agreed(&self) -> Option<u64> {
