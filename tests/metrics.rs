@@ -108,6 +108,9 @@ fn a_node_serves_the_metrics_of_the_table() {
             Err(format!("missing {missing:?} in {text}"))
         }
     });
+    for name in &table {
+        assert_eq!(metrics.matches(&format!("# TYPE {name} ")).count(), 1, "{name}");
+    }
     let value = |series: &str| -> f64 {
         let line = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {series} in {metrics}")).parse().unwrap()

@@ -28,7 +28,6 @@ mod kv;
 mod layers;
 mod list;
 mod many;
-mod measures;
 mod membership;
 mod metrics;
 mod multipart;
@@ -61,8 +60,7 @@ pub use many::{
     BatchRequest, Got, KeyRange, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes,
     RangeDeleted, Show,
 };
-pub use measures::{DiskMeasured, Measures, ProcessMeasured, SpansMeasured, WatchesMeasured, WireMeasured};
-pub use metrics::{Histogram, METRICS, Metric, MetricGroup, MetricKind};
+pub use metrics::{Histogram, METRICS, Metric, MetricGroup, MetricKind, Number, Page, table as metric};
 pub use problem::{PROBLEM_TYPE_PREFIX, ProblemKind, sentence};
 pub use server::{ServeOptions, serve};
 pub use service::{DeleteRequest, Deleted, Limits, PutRequest, Read, Service, Version, Written};

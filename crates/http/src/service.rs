@@ -14,7 +14,7 @@ use crate::access::Access;
 use crate::error::ServiceError;
 use crate::history::SampleView;
 use crate::many::{BatchRequest, KeyRange, ListPage, ListRequest, Outcomes, RangeDeleted};
-use crate::measures::Measures;
+use crate::metrics::Page;
 use crate::terms::{ReadTerms, WriteTerms};
 use crate::tokens::TokenRequest;
 use crate::traced::TracedRequest;
@@ -167,8 +167,8 @@ pub trait Service: Send + Sync + 'static {
     /// What repair does and did. Answers also while the node is not ready.
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 
-    /// What this node measures of itself. Answers also while the node is not ready, and in time where its disk does not.
-    fn measures(&self) -> impl Future<Output = Measures> + Send;
+    /// Writes down what this node measures of itself. Answers also while the node is not ready, and in time where its disk does not.
+    fn measure(&self, page: &mut Page) -> impl Future<Output = ()> + Send;
 
     /// Begins a session with a member of this name or id, and answers before it is done. Where one
     /// with it is running already, that one does.

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `table` | every metric, with its help |
 //! | `state` | the node, read off what people are shown, too |
-//! | `measured` | the node, as it measures itself |
+//!
+//! What the node measures of itself it writes on the page itself: [`Service::measure`].
 //!
 //! But for requests and flushes nothing is kept here: each scrape asks the service and writes down what is so then. So no
 //! label of a member that is gone outlives it, and what Prometheus is told never disagrees with what people are.
@@ -13,9 +14,8 @@
 //! described a second time. Requests are counted in arrays of atomics, without a lock or a look-up: about one in a hundred of the
 //! instructions that the router takes for a GET (`examples/requests.rs`).
 
-mod measured;
 mod state;
-mod table;
+pub mod table;
 
 use std::fmt::{Display, Write};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use axum::response::Response;
 pub use table::{METRICS, Metric, MetricGroup, MetricKind};
 
 use crate::app::App;
-use crate::metrics::table::{PROBLEMS, REQUEST_DURATION, REQUESTS};
+use crate::metrics::table::{PLACES, PROBLEMS, REQUEST_DURATION, REQUESTS, UNDER_WAY};
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::NoQuery;
@@ -42,11 +42,13 @@ pub(crate) async fn metrics<S: Service>(
     State(app): State<Arc<App<S>>>,
 ) -> Result<Response, Problem> {
     let (cluster, repairs) = (app.service.cluster().await, app.service.repairs().await);
-    let measures = app.service.measures().await;
     let mut page = Page::default();
     state::show(&mut page, &cluster, &repairs);
     app.metrics.show(&mut page);
-    measured::show(&mut page, &measures, app.places());
+    let (taken, places) = app.places();
+    page.one(&UNDER_WAY, taken);
+    page.one(&PLACES, places);
+    app.service.measure(&mut page).await;
     let mut response = Response::new(Body::from(page.text()));
     response.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     Ok(response)
@@ -177,7 +179,7 @@ impl Drop for Measured<'_> {
 
 /// A page of metrics that is being written.
 #[derive(Debug, Default)]
-pub(crate) struct Page(String);
+pub struct Page(String);
 
 impl Page {
     /// The whole text.
@@ -267,7 +269,7 @@ impl Page {
 
 /// The value of a series.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) enum Number {
+pub enum Number {
     /// A count, exact however great.
     Whole(u64),
     /// A measure.

@@ -49,7 +49,7 @@ pub struct MetricGroup {
 
 macro_rules! table {
     ($($title:literal { $($const:ident $kind:ident $name:literal [$($label:literal),*] $help:literal;)* })*) => {
-        $($(pub(super) const $const: Metric = Metric {
+        $($(#[doc = $help] pub const $const: Metric = Metric {
             name: $name,
             kind: MetricKind::$kind,
             labels: &[$($label),*],

@@ -14,7 +14,7 @@ use gossip::core::Serving;
 use gossip::driver::requests::{self, Basis, Change, Intent, Unwritten};
 use http_api::{
     Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Evicted,
-    ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, Measures, NewAccessToken, Outcomes,
+    ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, Page,
     PairView, PutRequest, RangeDeleted, Read, ReadTerms, Readiness, SampleView, Service, ServiceError,
     TokenRequest, TracedRequest, TreePath, TreeView, Watch, WatchRequest, WriteTerms, Written,
 };
@@ -316,8 +316,8 @@ impl Service for NodeService {
         std::future::ready(self.present.repairs_view())
     }
 
-    async fn measures(&self) -> Measures {
-        self.present.measures().await
+    async fn measure(&self, page: &mut Page) {
+        self.present.measure(page).await;
     }
 
     async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

@@ -17,15 +17,15 @@ use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::{
     Access, AccessToken, ActRefused, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted,
-    Evicted, ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, Measures, Moment,
-    NewAccessToken, Outcomes, PairView, PutRequest, RangeDeleted, Read, ReadTerms, Readiness, Rights,
-    SampleView, Service, ServiceError, TokenRequest, TracedRequest, TreePath, TreeView, Version, Watch,
-    WatchRequest, WriteTerms, Written,
+    Evicted, ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, Moment, NewAccessToken,
+    Outcomes, Page, PairView, PutRequest, RangeDeleted, Read, ReadTerms, Readiness, Rights, SampleView,
+    Service, ServiceError, TokenRequest, TracedRequest, TreePath, TreeView, Version, Watch, WatchRequest,
+    WriteTerms, Written, metric,
 };
 use model::{Conditions, Dot, Hlc, HowMany, Key, NodeId, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
 
-use super::sessions::{ended, measures, running};
+use super::sessions::{ended, running};
 use super::transfer;
 use members::members;
 
@@ -354,8 +354,8 @@ impl Service for Fake {
         }
     }
 
-    async fn measures(&self) -> Measures {
-        measures()
+    async fn measure(&self, page: &mut Page) {
+        page.one(&metric::FLUSH_AGE, 1.5);
     }
 
     async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {

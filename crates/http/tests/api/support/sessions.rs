@@ -1,13 +1,7 @@
 //! What the service in memory tells of sessions, and of deletes that wait.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use api::{RepairMethod, RepairOutcome, RepairPhase, RepairSession, WaitingTombstones, WaitsWhy};
-use http_api::{
-    DiskMeasured, Forgetting, Histogram, Measures, Moment, ProcessMeasured, SpansMeasured, WaitsFor,
-    WatchesMeasured, WireMeasured,
-};
+use http_api::{Forgetting, Moment, WaitsFor};
 use model::NodeId;
 
 pub fn running() -> RepairSession {
@@ -54,38 +48,6 @@ pub fn ended() -> RepairSession {
         rate_bytes_per_second: 0,
         remaining_ms: None,
         ..running()
-    }
-}
-
-/// Of a node that has all there is to measure.
-pub fn measures() -> Measures {
-    let flushes = Histogram::default();
-    flushes.took(Duration::from_millis(3));
-    Measures {
-        writes_stopped: false,
-        disk_nearly_full: false,
-        flushes: Arc::new(flushes),
-        flush_runs: Some(Duration::from_millis(1_500)),
-        watches: WatchesMeasured { open: 2, max: 512, waiting_bytes: 77 },
-        wire: WireMeasured {
-            sent_bytes: 100,
-            received_bytes: 200,
-            dropped: vec![("queue_full", 1)],
-            refused: vec![("cluster", 3)],
-            ..WireMeasured::default()
-        },
-        certificates: vec![("clients", 1_800_000_000)],
-        log_lines_dropped: 9,
-        spans: SpansMeasured { sent: 8, lost: 1 },
-        disk: Some(DiskMeasured { free: 1_000, size: 4_000, engine: 300, aside: 20 }),
-        process: Some(ProcessMeasured {
-            cpu_seconds: 1.25,
-            resident_bytes: 5_000,
-            virtual_bytes: 6_000,
-            started_seconds: 1_700_000_000.5,
-            open_files: 30,
-            open_files_max: Some(1_024),
-        }),
     }
 }
 

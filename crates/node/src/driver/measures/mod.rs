@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use http_api::{DiskMeasured, Histogram, Measures, ProcessMeasured, WireMeasured};
+use http_api::{Histogram, Page, metric};
 use storage::{FlushStep, Store};
 use tokio::sync::Semaphore;
 use transport::{Snapshot, Transport};
 use walkdir::WalkDir;
 
+use self::process::ProcessMeasured;
 use super::https::Shown;
 use super::member::Present;
 
@@ -32,7 +33,7 @@ pub struct Measuring {
 /// The flushes of all runs in this process.
 #[derive(Default)]
 struct Flushes {
-    times: Arc<Histogram>,
+    times: Histogram,
     /// When the one began that runs now.
     began: Mutex<Option<Instant>>,
 }
@@ -95,39 +96,45 @@ impl Measuring {
 }
 
 impl Present {
-    /// All of it, as it is now.
-    pub(super) async fn measures(&self) -> Measures {
-        let member = self.member();
+    /// Writes down all of it, as it is now.
+    pub(super) async fn measure(&self, page: &mut Page) {
+        let (member, measuring) = (self.member(), &self.measuring);
         let member = member.as_ref();
-        let (disk, process) = self.measuring.look().await;
-        Measures {
-            writes_stopped: member.is_some_and(|member| member.store.failure().is_some()),
-            disk_nearly_full: self.space.room().is_err(),
-            flushes: Arc::clone(&self.measuring.flushes.times),
-            flush_runs: self.measuring.flushes.runs(),
-            watches: member.map(|member| member.watches.measured()).unwrap_or_default(),
-            wire: wire(&self.measuring.transport.counters().snapshot()),
-            certificates: self.measuring.certificates(),
-            log_lines_dropped: crate::logging::dropped(),
-            spans: self.traces.as_ref().map(|traces| traces.measured()).unwrap_or_default(),
-            disk,
-            process,
+        let (disk, process) = measuring.look().await;
+        page.one(&metric::WRITES_STOPPED, member.is_some_and(|member| member.store.failure().is_some()));
+        page.one(&metric::DISK_NEARLY_FULL, self.space.room().is_err());
+        let watches = member.map(|member| member.watches.measured()).unwrap_or_default();
+        page.one(&metric::WATCHES, watches.open);
+        page.one(&metric::WATCHES_MAX, watches.max);
+        page.one(&metric::WATCH_WAITING, watches.waiting_bytes);
+        page.times(&metric::FLUSH_DURATION, [([], &measuring.flushes.times)]);
+        page.one(&metric::FLUSH_AGE, measuring.flushes.runs().unwrap_or_default().as_secs_f64());
+        page.known(&metric::DISK_FREE, disk.map(|disk| disk.free));
+        page.known(&metric::DISK_SIZE, disk.map(|disk| disk.size));
+        let parts = |disk: DiskMeasured| [(["engine"], disk.engine), (["aside"], disk.aside)];
+        page.each(&metric::DATA, disk.into_iter().flat_map(parts));
+        wire(page, &measuring.transport.counters().snapshot());
+        page.each(&metric::CERTIFICATE_ENDS, measuring.certificates().into_iter().map(|(of, at)| ([of], at)));
+        page.one(&metric::LOG_DROPPED, crate::logging::dropped());
+        let spans = self.traces.as_ref().map(|traces| traces.measured()).unwrap_or_default();
+        page.each(&metric::SPANS, [(["sent"], spans.sent), (["lost"], spans.lost)]);
+        if let Some(process) = process {
+            process.show(page);
         }
     }
 }
 
-fn wire(counted: &Snapshot) -> WireMeasured {
-    let refused = |(name, count): (&'static str, u64)| Some((name.strip_prefix("bad_")?, count));
-    WireMeasured {
-        sent_bytes: counted.bytes_out,
-        received_bytes: counted.bytes_in,
-        dial_failures: counted.dial_failures,
-        dropped: vec![("queue_full", counted.queue_full), ("connection", counted.frames_dropped)],
-        refused: counted.named().into_iter().filter_map(refused).collect(),
-        heartbeats_sent: counted.datagrams_out,
-        heartbeats_received: counted.datagrams_in,
-        heartbeats_dropped: counted.datagrams_dropped,
-    }
+fn wire(page: &mut Page, counted: &Snapshot) {
+    page.one(&metric::PEER_SENT, counted.bytes_out);
+    page.one(&metric::PEER_RECEIVED, counted.bytes_in);
+    page.one(&metric::PEER_DIAL_FAILURES, counted.dial_failures);
+    let dropped = [(["queue_full"], counted.queue_full), (["connection"], counted.frames_dropped)];
+    page.each(&metric::PEER_DROPPED, dropped);
+    let refused = |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
+    page.each(&metric::PEER_REFUSED, counted.named().into_iter().filter_map(refused));
+    page.one(&metric::HEARTBEATS_SENT, counted.datagrams_out);
+    page.one(&metric::HEARTBEATS_RECEIVED, counted.datagrams_in);
+    page.one(&metric::HEARTBEATS_DROPPED, counted.datagrams_dropped);
 }
 
 // The data directory, and the disk that it lies on.
@@ -137,6 +144,19 @@ const FILES_MAX: usize = 10_000;
 /// How the names of what a node puts aside begin.
 const ASIDE: [&str; 3] = ["engine.damaged", "damaged", "quarantine"];
 
+/// The data directory and its disk, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct DiskMeasured {
+    /// What is left to the node.
+    free: u64,
+    /// The whole disk.
+    size: u64,
+    /// What the engine's folder takes.
+    engine: u64,
+    /// What was put aside takes: damaged folders and records, quarantine.
+    aside: u64,
+}
+
 /// What is free of the disk under a folder, and how large it is, in bytes. None where the system does not say.
 pub fn room(folder: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(folder).ok()?;
@@ -144,7 +164,7 @@ pub fn room(folder: &Path) -> Option<(u64, u64)> {
 }
 
 /// None where the system does not say.
-pub fn measured(data_dir: &Path) -> Option<DiskMeasured> {
+fn measured(data_dir: &Path) -> Option<DiskMeasured> {
     let (free, size) = room(data_dir)?;
     let aside = std::fs::read_dir(data_dir).ok()?.flatten().filter(|entry| {
         let name = entry.file_name();
@@ -184,9 +204,16 @@ mod tests {
     #[test]
     fn whatever_the_transport_refuses_is_told_by_its_reason() {
         let counted = Snapshot { bad_cluster: 3, queue_full: 2, ..Snapshot::default() };
-        let wire = wire(&counted);
-        assert!(wire.refused.contains(&("cluster", 3)), "{wire:?}");
-        assert_eq!(wire.dropped, [("queue_full", 2), ("connection", 0)]);
+        let mut page = Page::default();
+        wire(&mut page, &counted);
+        let text = page.text();
+        for series in [
+            r#"mangrove_peer_refused_total{reason="cluster"} 3"#,
+            r#"mangrove_peer_frames_dropped_total{reason="queue_full"} 2"#,
+            r#"mangrove_peer_frames_dropped_total{reason="connection"} 0"#,
+        ] {
+            assert!(text.lines().any(|line| line == series), "{series}\n{text}");
+        }
     }
 
     #[test]

@@ -3,13 +3,42 @@
 use std::fs;
 use std::sync::OnceLock;
 
-use http_api::ProcessMeasured;
+use http_api::{Page, metric};
 
 use crate::driver::limits;
 
 /// When this process began, as it was first reckoned. The system gives the time of its own start by the wall clock as that is
 /// now: each time the clock is set the process would seem to have started again.
 static STARTED: OnceLock<f64> = OnceLock::new();
+
+/// The process, as the system sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct ProcessMeasured {
+    /// Processor time used, in seconds.
+    cpu_seconds: f64,
+    /// Memory that it has, in bytes.
+    resident_bytes: u64,
+    /// Memory that it has asked for, in bytes.
+    virtual_bytes: u64,
+    /// When it began, in seconds since 1970; the same at each look.
+    started_seconds: f64,
+    /// Files and connections that are open.
+    open_files: u64,
+    /// How many may be; none without a limit.
+    open_files_max: Option<u64>,
+}
+
+impl ProcessMeasured {
+    /// Writes its metrics.
+    pub fn show(&self, page: &mut Page) {
+        page.one(&metric::CPU, self.cpu_seconds);
+        page.one(&metric::RESIDENT, self.resident_bytes);
+        page.one(&metric::VIRTUAL, self.virtual_bytes);
+        page.one(&metric::STARTED, self.started_seconds);
+        page.one(&metric::FILES, self.open_files);
+        page.known(&metric::FILES_MAX, self.open_files_max);
+    }
+}
 
 /// None where there is no `/proc`.
 pub fn measured() -> Option<ProcessMeasured> {

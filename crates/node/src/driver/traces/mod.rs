@@ -17,7 +17,7 @@ use gossip::core::Status as Node;
 use gossip::quorum::{Ask, KeyAsk};
 use gossip::session::{Outcome, Report, SessionId};
 use gossip::wire::Frame;
-use http_api::{SpansMeasured, TracedRequest};
+use http_api::TracedRequest;
 use model::{NodeId, SpanRef, TraceParent};
 pub use sending::{begin, finish};
 use storage::{Flusher, Seq};
@@ -126,6 +126,15 @@ impl Traces {
         let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         SpansMeasured { sent: read(&self.counts.sent), lost: read(&self.counts.lost) }
     }
+}
+
+/// Spans, since the process began.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SpansMeasured {
+    /// Taken by the collector.
+    pub sent: u64,
+    /// Not taken, or never sent for want of room.
+    pub lost: u64,
 }
 
 fn is_common(method: &str) -> bool {
@@ -271,7 +280,6 @@ fn span(report: &Report, outcome: &Outcome, node: &Node) -> Option<Span> {
 mod tests {
     use gossip::quorum::KeyAnswer;
     use gossip::session::SessionPhase;
-    use http_api::SpansMeasured;
     use model::{Hlc, Key, NodeId};
     use tokio::sync::mpsc::{Receiver, channel};
 

@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gossip::core::Serving;
-use http_api::{CutReason, EventId, ResetReason, WatchesMeasured, cut_event, reset_event};
+use http_api::{CutReason, EventId, ResetReason, cut_event, reset_event};
 use line::Line;
 use model::{Key, RESERVED_PREFIX, WriterId};
 pub use reader::{bell, watch};
@@ -107,6 +107,17 @@ impl Drop for Seated {
 /// Whether a member tells changes: it is neither behind nor stopped.
 fn serves(member: &Member) -> bool {
     matches!(member.status.borrow().serving, Serving::Yes | Serving::Leaving)
+}
+
+/// Watches and waiting reads.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct WatchesMeasured {
+    /// How many are open.
+    pub open: usize,
+    /// How many may be.
+    pub max: usize,
+    /// Bytes of events that they have not read yet.
+    pub waiting_bytes: usize,
 }
 
 impl Watches {
