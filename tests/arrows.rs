@@ -68,6 +68,9 @@ const IMPURE_WORDS: &[&str] =
 /// Pages that say where things are in the source.
 const MAPS: &[&str] = &["ARCHITECTURE.md", "docs/internals"];
 
+/// How rows of "Where to change what" begin, and how many source files each may name. A folder stands for one file in it.
+const FILES_MAX: &[(&str, usize)] = &[("a request", 7), ("a metric", 2), ("a setting", 2), ("a command", 3)];
+
 fn metadata() -> Value {
     let output = Command::new(env!("CARGO"))
         .args(["metadata", "--offline", "--no-deps", "--format-version", "1"])
@@ -168,6 +171,22 @@ fn changes(page: &str) -> Vec<&str> {
     section.unwrap_or_default().lines().filter(|line| line.starts_with("| ")).skip(1).collect()
 }
 
+/// The changes of [`FILES_MAX`] that take more source files than they may, or have no row.
+fn too_scattered(rows: &[&str]) -> Vec<&'static str> {
+    let files = |row: &&str| paths(row).filter(|path| path.contains("/src/")).count();
+    let most =
+        |change: &str| rows.iter().filter(|row| row.starts_with(&format!("| {change} "))).map(files).max();
+    let over = FILES_MAX.iter().filter(|(change, max)| most(change).is_none_or(|files| files > *max));
+    over.map(|(change, _)| *change).collect()
+}
+
+#[test]
+fn common_changes_take_few_files() {
+    let page = text_files(&["ARCHITECTURE.md"]).remove(0);
+    let wrong = too_scattered(&changes(&page.text));
+    assert!(wrong.is_empty(), "no row, or more files than FILES_MAX allows: {wrong:?}");
+}
+
 #[test]
 fn every_file_that_the_map_names_exists() {
     let exists = |path: &str| repo_root().join(path).exists();
@@ -231,6 +250,17 @@ fn a_file_that_is_gone_is_found() {
     let page = Source { path: "MAP.md".to_owned(), text: text.to_owned() };
     assert_eq!(gone(&page, |path| path == "a/b.rs"), ["MAP.md: e/"]);
     assert_eq!(changes(text), ["| one | `a/b.rs` |"]);
+}
+
+#[test]
+fn a_change_with_too_many_files_or_no_row_is_found() {
+    let rows = [
+        "| a request | `a/src/b.rs` |",
+        "| a metric | `a/src/b.rs` |",
+        "| a metric of another kind | `a/src/b.rs`, `a/src/c.rs`, `a/src/d/` |",
+        "| a setting | `a/src/b.rs`, `a/src/c.rs`, `a/tests/d.rs` |",
+    ];
+    assert_eq!(too_scattered(&rows), ["a metric", "a command"]);
 }
 
 #[test]
