@@ -16,6 +16,9 @@ use std::time::Duration;
 /// Within this, a converged cluster shows one root again. Repair runs every second.
 const CONVERGED_WITHIN: Duration = SOON;
 
+/// The watermark lags by 20 to 40 seconds while all members answer.
+const FORGOTTEN_WITHIN: Duration = Duration::from_secs(180);
+
 fn urls(cluster: &Cluster) -> Vec<String> {
     NODES.map(|node| cluster.url(node)).to_vec()
 }
@@ -73,13 +76,16 @@ fn a_node_cut_off_and_healed_agrees_again_and_deletes_stay_deleted() {
 
     cluster.cut("n3");
     write_on_both_sides(&cluster, &http, &nodes[0], &nodes[1]);
+    let deleted = Timestamp::now();
     assert_eq!(cluster.inside("n3", &["get", "over-here"]), "before", "the cut must cut");
     cluster.heal("n3");
 
     http.wait_equal_roots(&nodes, CONVERGED_WITHIN);
     assert_after_healing(&http, &nodes);
-    // Deletes stay deleted, also while they are forgotten.
-    std::thread::sleep(Duration::from_secs(5));
+    // Deletes stay deleted, also once they are forgotten.
+    for node in &nodes {
+        http.wait_watermark(node, deleted, FORGOTTEN_WITHIN);
+    }
     http.wait_equal_roots(&nodes, CONVERGED_WITHIN);
     assert_after_healing(&http, &nodes);
 }

@@ -79,6 +79,15 @@ impl Http {
         })
     }
 
+    /// Waits until a node has forgotten the deletes from before `since`.
+    pub fn wait_watermark(&self, node: &str, since: Timestamp, at_most: Duration) {
+        until(format!("a watermark past {since}"), at_most, || {
+            let view = self.cluster(node).unwrap_or_default();
+            let at = view["forgetting"]["watermark"].as_str().and_then(|at| at.parse::<Timestamp>().ok());
+            if at.is_some_and(|at| at > since) { Ok(()) } else { Err(format!("{view:#}")) }
+        });
+    }
+
     /// Waits until a node says that it was proven identical with the member of this name later than `since`.
     pub fn wait_identical(&self, node: &str, member: &str, since: Timestamp, at_most: Duration) {
         until(format!("proven identical with {member} since {since}"), at_most, || {
