@@ -4,7 +4,6 @@ use std::fs;
 use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
-use std::time::Duration;
 
 use crate::operator::{Made, Operator};
 use crate::support::{
@@ -74,7 +73,7 @@ fn a_token_made_at_one_node_opens_its_keys_at_all_until_it_is_revoked() {
 fn an_admins_act_is_logged_though_the_client_hangs_up() {
     let (cluster, file) = asking(2);
     let operator = operators_token(&file);
-    by(&operator, cluster.api(0), &["token", "new", "web", "--read"]).expect(0);
+    let web = by(&operator, cluster.api(0), &["token", "new", "web", "--read"]).expect(0).text();
     // It would wait for the other node to have it, too.
     cluster.nodes[1].pause();
     let mut client = TcpStream::connect(cluster.nodes[0].http).unwrap();
@@ -83,7 +82,12 @@ fn an_admins_act_is_logged_though_the_client_hangs_up() {
         "DELETE /v1/tokens/web HTTP/1.1\r\nHost: 127.0.0.1\r\nAuthorization: Bearer {operator}\r\n\r\n"
     )
     .unwrap();
-    std::thread::sleep(Duration::from_millis(300));
+    until("it is revoked at this node", SOON, || {
+        match status(cluster.api(0), web.trim(), Method::GET, "/v1/kv/a") {
+            401 => Ok(()),
+            status => Err(status.to_string()),
+        }
+    });
     drop(client);
     until("the act is logged", SOON, || {
         let log = cluster.nodes[0].log();

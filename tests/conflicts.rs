@@ -1,9 +1,10 @@
 //! Writes and deletes on sides that do not see each other.
 
 use std::collections::BTreeSet;
-use std::thread;
+use std::io::{self, Write};
+use std::net::TcpStream;
 
-use crate::support::{Cluster, QUICK, signal};
+use crate::support::{Cluster, QUICK, SOON};
 use jiff::Timestamp;
 
 /// What `first` does at n1 while n2 and n3 are down, and what `second` does at n2 while n1 is down. All run
@@ -126,11 +127,13 @@ fn a_paused_node_catches_up_and_deletes_stay_deleted() {
     change(45..90);
     cluster.api(0).put("clash", "of those who went on");
     // A client that has sent its write to the paused node: that takes it when it wakes.
-    let (api, pid) = (cluster.api(2), cluster.nodes[2].pid());
-    let client = thread::spawn(move || api.try_put("clash", "of the paused"));
-    thread::sleep(std::time::Duration::from_millis(200));
-    assert!(signal(pid, "CONT"));
-    assert!(client.join().unwrap().unwrap().is_success());
+    let mut client = TcpStream::connect(cluster.nodes[2].http).unwrap();
+    client.set_read_timeout(Some(SOON)).unwrap();
+    let head = "PUT /v1/kv/clash HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: 13";
+    write!(client, "{head}\r\n\r\nof the paused").unwrap();
+    cluster.nodes[2].resume();
+    let answer = io::read_to_string(client).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 2"), "{answer}");
     let awake = Timestamp::now();
 
     cluster.wait_proven(awake);

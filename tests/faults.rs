@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Cluster, QUICK, SmallDisk, Workload, noise};
+use crate::support::{Cluster, QUICK, SOON, SmallDisk, Workload, noise, until};
 use hyper::Method;
 use jiff::Timestamp;
 use rand::rngs::StdRng;
@@ -243,7 +243,12 @@ fn members_cut_off_in_turn_keep_to_what_they_acknowledged() {
         }
         // Both sides go on meanwhile.
         workload.wait_more(&all, 40);
-        sleep(Duration::from_secs(seconds));
+        for api in &all {
+            until("the drill is over", SOON, || {
+                let drills = api.fetch("/v1/drills")?.json();
+                if drills["isolated_until_ms"].is_null() { Ok(()) } else { Err(drills.to_string()) }
+            });
+        }
         workload.wait_more(&all, 10);
     }
     let ledger = workload.finish();

@@ -212,13 +212,19 @@ fn changes_are_told_a_line_each_where_output_is_piped() {
     let cluster = Cluster::start(2, STILL);
     let (one, two) = (cluster.api(0), cluster.api(1));
     write(one, "k", 50, b"value");
+    let looks = || {
+        let series = r#"mangrove_http_requests_total{call="cluster",status="2xx"}"#;
+        let metrics = two.fetch("/metrics").unwrap().text();
+        metrics.lines().find(|line| line.starts_with(series)).unwrap().to_owned()
+    };
+    let before = looks();
     let mut watch = mangrove();
     watch.args(["repairs", "--watch", "--endpoint", &format!("http://{}", two.address)]);
     let out = cluster.home().join("watched");
     let mut running =
         crate::support::Killed(watch.stdout(std::fs::File::create(&out).unwrap()).spawn().unwrap());
-    // The watcher tells changes since its first look.
-    thread::sleep(std::time::Duration::from_secs(1));
+    // The watcher tells changes since its first look, and prints nothing of that one.
+    until("the watcher has looked", SOON, || if looks() == before { Err(before.clone()) } else { Ok(()) });
     ask(one, &["repair", "--peer", "n2"]).expect(0);
     until("a line for the session that ended", SOON, || {
         let text = std::fs::read_to_string(&out).unwrap();

@@ -178,8 +178,9 @@ async fn shutdown_lets_requests_end_and_takes_no_more() {
     let server = Server::plain().await;
     let mut idle = server.connect().await;
     let mut busy = server.connect().await;
-    busy.send(put("a", 5) + "hel").await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    busy.send(put("a", 5).replace("\r\n\r\n", "\r\nExpect: 100-continue\r\n\r\n")).await;
+    assert_eq!(busy.answer().await.unwrap().status, 100, "the request is under way");
+    busy.send("hel").await;
     server.stop.send(()).unwrap();
     assert!(idle.closes_within(SOON).await);
     assert!(TcpStream::connect(server.address).await.is_err());
@@ -196,7 +197,12 @@ async fn shutdown_cuts_off_what_does_not_end() {
     server.fake.fail(Failure::Hang);
     let mut stuck = server.connect().await;
     stuck.send(put("a", 1) + "v").await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    let reached = async {
+        while server.fake.calls.load(Ordering::SeqCst) == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SOON, reached).await.unwrap();
     let begun = Instant::now();
     server.stop.send(()).unwrap();
     assert_eq!(server.ended.await.unwrap(), 1);
