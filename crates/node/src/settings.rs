@@ -6,6 +6,7 @@
 
 pub(crate) mod commented;
 mod layers;
+mod memory;
 pub(crate) mod nearest;
 pub(crate) mod setting;
 pub(crate) mod table;
@@ -230,9 +231,9 @@ impl Default for Settings {
             connections_idle_max: Duration::from_secs(180),
             requests_max: 1_024,
             watches_max: None,
-            body_memory_max: values::for_bodies(),
+            body_memory_max: memory::for_bodies(),
             engine: None,
-            cache_memory: values::for_cache(),
+            cache_memory: memory::for_cache(),
             fanout: usize::from(FANOUT),
             durability: Durability::Fsync,
             repair_max_bytes_per_second: None,

@@ -18,7 +18,8 @@ use super::values::{
 };
 use super::{DURABILITIES, ENGINES, GOSSIP_PORT, LOG_FORMATS, LOG_LEVELS, REPAIR_METHODS, VALUE_BYTES_LIMIT};
 use crate::secret::Secrets;
-use crate::settings::values::{BODY_BYTES_MIN, CACHE_BYTES_MIN, PATH, meant};
+use crate::settings::memory::{BODY_BYTES_MIN, CACHE_BYTES_MIN};
+use crate::settings::values::{PATH, meant};
 
 const MS: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
