@@ -2,7 +2,8 @@
 //!
 //! | module | what it holds |
 //! |---|---|
-//! | `output` | tables, colour, plain lines where output is piped, numbers for people, and files that commands write |
+//! | `output` | tables, colour, plain lines where output is piped, numbers for people |
+//! | `outlet` | files that commands write |
 //! | `progress` | how far long work is |
 //! | `error`, `exit` | why a command failed, what to do next, and the exit code |
 //! | `why` | what to say where a node does not answer as hoped |
@@ -13,6 +14,7 @@ pub mod child;
 pub mod error;
 pub mod exit;
 pub mod logs;
+pub mod outlet;
 pub mod output;
 pub mod progress;
 pub mod signals;

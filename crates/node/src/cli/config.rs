@@ -4,10 +4,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
+use command::outlet::{Outlet, is_stdout};
 use serde::Serialize;
 
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Outlet, Screen, harmless};
+use super::output::{self, Colour, Coloured, Screen, harmless};
 use crate::settings::setting::Setting;
 use crate::settings::{Loaded, commented, table};
 
@@ -72,7 +73,7 @@ pub(crate) struct Init {
 
 pub(crate) fn init(arguments: &Init) -> Result<(), CliError> {
     let path = &arguments.file;
-    if output::is_stdout(path) {
+    if is_stdout(path) {
         return output::print(commented::file());
     }
     write(path, arguments.force)?;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use clap::Args;
+use command::outlet::{Outlet, is_stdout};
 use command::why;
 use futures_util::StreamExt;
 use model::{ExportDamage, ExportHead, ExportItem, ExportReader};
@@ -18,7 +19,7 @@ use serde::Serialize;
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys;
-use super::output::{self, Colour, Outlet, Screen, bytes_shown, counted};
+use super::output::{self, Colour, Screen, bytes_shown, counted};
 use super::progress::Progress;
 use super::signals::StopSignals;
 
@@ -70,7 +71,7 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
     if arguments.dir {
         return folder::run(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
     }
-    let to_stdout = output::is_stdout(&arguments.file);
+    let to_stdout = is_stdout(&arguments.file);
     if to_stdout && arguments.json {
         return Err(CliError::Refused(
             "the export goes to stdout, and so would the JSON: name a file".to_owned(),

@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use command::outlet::{Outlet, is_stdout};
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys;
-use super::output::{self, Coloured, Outlet, Screen, bytes_shown, harmless};
+use super::output::{self, Coloured, Screen, bytes_shown, harmless};
 use super::siblings::{SiblingRow, SiblingsView};
 use super::terms::ReadTerms;
 use super::text::Text;
@@ -56,7 +57,7 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
     }
     let got = remote.client.get_with(&key, &terms).await?;
     let client::Value { bytes: value, expires, .. } = got.value.ok_or_else(missing)?;
-    match arguments.output.filter(|path| !output::is_stdout(path)) {
+    match arguments.output.filter(|path| !is_stdout(path)) {
         None => {
             output::print(&value)?;
             // A person's prompt should not stick to the value; a program gets it byte for byte.

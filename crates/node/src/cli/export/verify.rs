@@ -4,13 +4,14 @@
 use std::path::Path;
 
 use client::ImportOptions;
+use command::outlet::is_read_once;
 use model::{ExportEnd, ExportItem, RANGES, ShownHash};
 use serde::Serialize;
 
 use super::super::endpoint::{Endpoints, Remote};
 use super::super::error::CliError;
 use super::super::import::{Run, Way};
-use super::super::output::{self, Colour, Screen, bytes_shown, counted, is_read_once};
+use super::super::output::{self, Colour, Screen, bytes_shown, counted};
 use super::super::progress::Progress;
 use super::ExportFile;
 

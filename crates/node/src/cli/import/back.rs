@@ -5,13 +5,14 @@ use std::path::Path;
 
 use clap::Args;
 use client::{ImportOptions, Refused};
+use command::outlet::is_read_once;
 use http_api::IMPORT_BYTES_MAX;
 use model::{ExportHead, ExportItem, ExportWriter, Exported};
 
 use super::super::endpoint::{Endpoints, Remote};
 use super::super::error::CliError;
 use super::super::keys;
-use super::super::output::{self, Screen, bytes_shown, counted, is_read_once};
+use super::super::output::{self, Screen, bytes_shown, counted};
 use super::super::progress::Progress;
 use super::outcome::Outcome;
 use super::restore;
