@@ -11,7 +11,8 @@ use axum::response::Response;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::{self, Access, AuditLog, Required};
-use crate::body::{BodyBudget, BodyLimits, BudgetShare, Inbound};
+use crate::body::{BodyLimits, Inbound};
+use crate::budget::{BodyBudget, BudgetShare};
 use crate::error::ServiceError;
 use crate::hosts::Hosts;
 use crate::layers::RefusalLog;

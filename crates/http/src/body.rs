@@ -6,20 +6,16 @@ use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::empty;
-use hyper::body::{Frame, SizeHint};
 use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::address_limits::{AddressCount, AddressLimits};
 use crate::layers::Admitted;
 use crate::problem::{Problem, ProblemKind, overloaded, too_large};
 
@@ -259,146 +255,7 @@ fn broken(error: &axum::Error) -> Problem {
     )
 }
 
-// BodyBudget that requests share: each takes what it needs, and is refused where nothing is left.
-
-/// The unit in which it is handed out, in bytes.
-const UNIT_BYTES: usize = 1_024;
-
-/// So many bytes for all requests together; three quarters of them for those of one address.
-#[derive(Debug)]
-pub(crate) struct BodyBudget {
-    free: Arc<Semaphore>,
-    units: usize,
-    addresses: AddressLimits,
-}
-
-/// A part of it, given back when dropped.
-#[derive(Debug)]
-pub(crate) struct BudgetShare {
-    units: Option<OwnedSemaphorePermit>,
-    counted: Option<AddressCount>,
-}
-
-impl BodyBudget {
-    pub fn new(bytes: usize) -> BodyBudget {
-        let most = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
-        let units = bytes.div_ceil(UNIT_BYTES).clamp(1, most);
-        BodyBudget {
-            free: Arc::new(Semaphore::new(units)),
-            units,
-            addresses: AddressLimits::new(units - units / 4),
-        }
-    }
-
-    /// A share of nothing yet, for a request of this address.
-    pub fn share(&self, caller: Option<IpAddr>) -> BudgetShare {
-        BudgetShare { units: None, counted: caller.map(|address| self.addresses.none_yet(address)) }
-    }
-
-    /// Makes a share one for so many bytes; for more than there are, all of them.
-    pub fn grow(&self, share: &mut BudgetShare, bytes: usize) -> Result<(), Problem> {
-        let held = share.units.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let more = bytes.div_ceil(UNIT_BYTES).min(self.units).saturating_sub(held);
-        if more == 0 {
-            return Ok(());
-        }
-        let wanted = u32::try_from(more).unwrap_or(u32::MAX);
-        let units = Arc::clone(&self.free).try_acquire_many_owned(wanted).map_err(|_| overloaded())?;
-        if share.counted.as_mut().is_some_and(|counted| !counted.add(more)) {
-            return Err(overloaded());
-        }
-        match &mut share.units {
-            Some(held) => held.merge(units),
-            None => share.units = Some(units),
-        }
-        Ok(())
-    }
-}
-
-// Answers on their way to slow readers: their memory is bounded, as that of bodies on their way in is.
-
-/// Shorter answers are not counted: the connection's own buffers take more.
-const COUNTED_BYTES_MIN: usize = 64 * 1024;
-
-/// Counts a long answer to this address until it was written or thrown away, or refuses it. Streams have places of their own.
-pub(crate) fn counted(
-    response: Response,
-    caller: Option<IpAddr>,
-    memory: &BodyBudget,
-) -> Result<Response, Problem> {
-    let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
-    let Some(length) = length.filter(|length| *length >= COUNTED_BYTES_MIN) else { return Ok(response) };
-    let mut share = memory.share(caller);
-    memory.grow(&mut share, length)?;
-    Ok(response.map(|body| Body::new(Outbound { body, share: Arc::new(share) })))
-}
-
 /// No body, and no word of how long the one of a GET would be: a HEAD and a 304 must not say another length than that.
 pub(crate) fn unmeasured() -> Body {
     Body::from_stream(empty::<Result<Bytes, Infallible>>())
-}
-
-/// A body whose bytes hold a share of the memory for answers.
-struct Outbound {
-    body: Body,
-    share: Arc<BudgetShare>,
-}
-
-impl HttpBody for Outbound {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let share = Arc::clone(&self.share);
-        Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| {
-            // The connection keeps these bytes longer than the body.
-            frame.map_data(|data| Bytes::from_owner(Held { data, _share: share }))
-        })
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
-}
-
-struct Held {
-    data: Bytes,
-    _share: Arc<BudgetShare>,
-}
-
-impl AsRef<[u8]> for Held {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_taken_is_missing_until_it_is_given_back() {
-        let memory = BodyBudget::new(8 * UNIT_BYTES);
-        let take = |caller: Option<u8>, units: usize| {
-            let mut share = memory.share(caller.map(|last| [10, 0, 0, last].into()));
-            memory.grow(&mut share, units * UNIT_BYTES).map(|()| share)
-        };
-        let mut share = take(None, 1).unwrap();
-        memory.grow(&mut share, 5 * UNIT_BYTES - 1).unwrap();
-        memory.grow(&mut share, UNIT_BYTES).unwrap();
-        assert!(take(None, 4).is_err() && take(None, 3).is_ok());
-        drop(share);
-        let of_one = take(Some(1), 5).unwrap();
-        assert!(take(Some(1), 2).is_err(), "three quarters are for one address");
-        assert!(take(Some(2), 3).is_ok() && take(Some(1), 1).is_ok());
-        drop(of_one);
-        assert!(take(Some(1), 100).is_ok(), "more than there is takes all there is");
-    }
 }

@@ -18,7 +18,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::{self, Access, AuditEntry, Required};
 use crate::app::App;
-use crate::body::{SharedBody, counted};
+use crate::body::SharedBody;
+use crate::budget::counted;
 use crate::dashboard;
 use crate::hosts;
 use crate::metrics::Kind;

@@ -17,7 +17,7 @@ mod agreement;
 mod app;
 mod batch;
 mod body;
-
+mod budget;
 mod dashboard;
 mod drills;
 mod error;
