@@ -16,7 +16,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mangrove-transport", &["mangrove-gossip", "mangrove-storage", "mangrove-model"]),
     ("mangrove-http", &["mangrove-api", "mangrove-model"]),
     ("mangrove-client", &["mangrove-api", "mangrove-model"]),
-    ("mangrove-command", &["mangrove-client"]),
+    ("mangrove-command", &["mangrove-api", "mangrove-client"]),
     (
         "mangrove-bench",
         &["mangrove-sim", "mangrove-gossip", "mangrove-client", "mangrove-command", "mangrove-model"],

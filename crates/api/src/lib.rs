@@ -7,6 +7,7 @@
 //! JSON has a moment as RFC 3339, and so has a client. A node counts with moments until it sends them: so `Time` is its own type there.
 
 mod cluster;
+pub mod format;
 mod repairs;
 mod short;
 pub mod text;

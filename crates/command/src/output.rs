@@ -4,6 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::iter;
 
 use anstream::{AutoStream, ColorChoice};
+pub use api::format::{bytes_shown, grouped};
 use serde::Serialize;
 use terminal_size::Width;
 use unicode_width::UnicodeWidthStr;
@@ -203,22 +204,6 @@ pub fn confirm(yes: bool, must_say: bool, what: &str) -> Result<(), CliError> {
 /// The longest answer to a question that is read.
 const ANSWER_BYTES_MAX: u64 = 64;
 
-/// A number of bytes for people: `1.5 MiB`.
-pub fn bytes_shown(bytes: u64) -> String {
-    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    let (mut amount, mut shown) = (bytes as f64, "B");
-    for unit in UNITS {
-        if amount < 1024.0 {
-            break;
-        }
-        (amount, shown) = (amount / 1024.0, unit);
-    }
-    format!("{amount:.1} {shown}")
-}
-
 /// A number of things: `1 value`, `2 values`.
 pub fn counted(count: u64, one: &str, several: &str) -> String {
     format!("{count} {}", if count == 1 { one } else { several })
@@ -300,14 +285,6 @@ mod tests {
         n1    12.5 KiB
         ");
         assert_eq!(wrapped("a bc d\n\nverylong e", 4), "a bc\nd\n\nverylong\ne");
-    }
-
-    #[test]
-    fn bytes_are_shown_in_the_unit_that_fits() {
-        assert_eq!(bytes_shown(0), "0 B");
-        assert_eq!(bytes_shown(1023), "1023 B");
-        assert_eq!(bytes_shown(1536), "1.5 KiB");
-        assert_eq!(bytes_shown(5 << 40), "5.0 TiB");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Numbers, times and keys as people read them.
 
+pub(super) use api::format::{bytes_shown as bytes, grouped};
 use maud::{Markup, html};
 use model::Key;
 
@@ -41,35 +42,6 @@ pub(super) fn ago(at_ms: u64, now_ms: u64) -> Markup {
 /// `1 key`, `2,000 keys`.
 pub(super) fn counted(count: u64, one: &str, several: &str) -> String {
     format!("{} {}", grouped(count), if count == 1 { one } else { several })
-}
-
-/// `1,234,567`.
-pub(super) fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
-/// `1.5 MiB`.
-pub(super) fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
-    if bytes < 1_024 {
-        return format!("{bytes} B");
-    }
-    let (mut amount, mut shown) = (bytes as f64, "B");
-    for unit in UNITS {
-        if amount < 1_024.0 {
-            break;
-        }
-        (amount, shown) = (amount / 1_024.0, unit);
-    }
-    format!("{amount:.1} {shown}")
 }
 
 /// Names as a sentence has them, the first few: `n1, n2 and 7 more`.
@@ -122,8 +94,6 @@ mod tests {
         assert_eq!(spans, ["0 s", "9 s", "1 min", "59 min", "2 h", "1 day", "2 days"]);
         assert_eq!(clock(1_700_000_000_000, 1_700_000_009_000), "22:13:20 UTC");
         assert_eq!(clock(1_700_000_000_000, 1_800_000_000_000), "2023-11-14 22:13:20 UTC");
-        assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
-        assert_eq!([1_023, 1_536, 5 << 20].map(bytes), ["1023 B", "1.5 KiB", "5.0 MiB"]);
         assert_eq!(names(&["a", "b", "c"]), "a, b and c");
         assert_eq!(names(&["a", "b", "c", "d"]), "a, b and 2 more");
         let markup = ago(1_700_000_000_000, 1_700_000_009_000).into_string();

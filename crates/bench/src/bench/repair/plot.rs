@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use command::output::grouped;
+
 use super::row::Row;
 use super::{Plan, fixed_segments};
 
@@ -263,17 +265,4 @@ fn size(bytes: f64) -> String {
     } else {
         format!("{amount:.1} {unit}")
     }
-}
-
-/// A number with its thousands apart.
-fn grouped(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
