@@ -10,7 +10,7 @@ use transport::{DurableGate, Inbox, Transport};
 use super::files::NodeFiles;
 use super::keys::Proofs;
 use super::patience::Patience;
-use super::wires::Wires;
+use super::transport_runtime::TransportRuntime;
 use crate::exit::Fatal;
 use crate::settings::Settings;
 
@@ -20,7 +20,7 @@ pub struct Ground {
     pub meta: Option<Meta>,
     pub node: NodeId,
     /// Carries the transport.
-    pub wires: Wires,
+    pub runtime: TransportRuntime,
     pub http: TcpListener,
     pub transport: Transport,
     pub inbox: Inbox,
@@ -37,18 +37,18 @@ impl Ground {
         let meta = files.meta()?;
         let node = files.node_id(meta.as_ref())?;
         let (proofs, keys) = Proofs::begin(settings, node).await?.unzip();
-        let wires = Wires::new()?;
+        let runtime = TransportRuntime::new()?;
         // All or none: clients would wait at a port behind which there is no node yet.
         let ports = async || {
             let http = TcpListener::bind(settings.http).await;
             let http = http.map_err(|error| Fatal::bind("HTTP", settings.http, "--http", &error))?;
-            let (transport, inbox) = wires.start(settings, gate.clone(), keys.clone()).await?;
+            let (transport, inbox) = runtime.start(settings, gate.clone(), keys.clone()).await?;
             Ok((http, transport, inbox))
         };
         let (http, transport, inbox) = patience.have(ports).await?;
         if let Some(proofs) = proofs {
-            wires.follow(proofs, &transport);
+            runtime.follow(proofs, &transport);
         }
-        Ok(Self { files: Arc::new(files), meta, node, wires, http, transport, inbox })
+        Ok(Self { files: Arc::new(files), meta, node, runtime, http, transport, inbox })
     }
 }

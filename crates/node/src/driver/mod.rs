@@ -43,9 +43,9 @@
 //! | `tokens` | access tokens |
 //! | `traces` | spans for a collector of traces |
 //! | `transfer` | exports and imports |
+//! | `transport_runtime` | the transport's own thread |
 //! | `tree` | what the node holds in a range, as keyed hashes |
 //! | `watches` | whoever follows keys is told what changes |
-//! | `wires` | the transport's own thread |
 
 mod at_disk;
 mod batch;
@@ -87,10 +87,10 @@ mod systemd;
 mod tokens;
 mod traces;
 mod transfer;
+mod transport_runtime;
 mod tree;
 mod unmet;
 mod watches;
-mod wires;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -159,9 +159,10 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     }
     // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
     let holder: Arc<std::sync::OnceLock<Arc<Present>>> = Arc::default();
-    let taking = Ground::take(&settings, wires::gate(Arc::clone(&holder)));
+    let taking = Ground::take(&settings, transport_runtime::gate(Arc::clone(&holder)));
     let Some(ground) = shutdown.run_until_cancelled(taking).await.transpose()? else { return Ok(()) };
-    let Ground { files, meta, node: node_id, wires: _wires, http: listener, transport, mut inbox } = ground;
+    let Ground { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
+        ground;
     let http = listener.local_addr().unwrap_or(settings.http);
     files.mark_beside();
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());

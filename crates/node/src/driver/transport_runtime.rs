@@ -13,13 +13,13 @@ use crate::exit::Fatal;
 use crate::settings::Settings;
 
 /// A runtime for the transport; it ends with this.
-pub struct Wires {
+pub struct TransportRuntime {
     runtime: Option<Runtime>,
     ended: CancellationToken,
     _ends: DropGuard,
 }
 
-impl Wires {
+impl TransportRuntime {
     /// Starts the thread.
     ///
     /// # Errors
@@ -57,7 +57,7 @@ impl Wires {
     }
 }
 
-impl Drop for Wires {
+impl Drop for TransportRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             // A runtime must not be waited for inside another one.
