@@ -11,9 +11,9 @@ use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{Instant, sleep};
 
+use super::cipher::{MAGIC, Opened};
 use super::counters::{Bad, add};
 use super::dial::resolve;
-use super::seals::{MAGIC, Opened};
 use super::shared::{Shared, lock};
 use crate::delay::DelayLine;
 
@@ -77,7 +77,7 @@ pub(super) async fn receive(socket: Arc<Udp>, shared: Arc<Shared>) {
 
 /// What a datagram says, if it counts. Where this node has keys it must be sealed, and may have to be answered.
 async fn open(socket: &Udp, shared: &Shared, bytes: &[u8], from: SocketAddr) -> Option<Bytes> {
-    let Some(seals) = &shared.seals else {
+    let Some(cipher) = &shared.cipher else {
         if bytes.starts_with(&MAGIC) {
             let what = "a sealed heartbeat, and this node has no cluster secret: give it the sender's with --secret-file";
             shared.bad(from, Bad::Encrypted, what);
@@ -85,7 +85,7 @@ async fn open(socket: &Udp, shared: &Shared, bytes: &[u8], from: SocketAddr) -> 
         }
         return Some(Bytes::copy_from_slice(bytes));
     };
-    let opened = lock(seals).open(bytes, from, std::time::Instant::now());
+    let opened = lock(cipher).open(bytes, from, std::time::Instant::now());
     match opened {
         Ok(Opened { said, answers, late }) => {
             if late {
@@ -179,8 +179,8 @@ impl Sender {
 
     /// Sends it to each of these places, which are one node's. It is lost if it can go to none.
     async fn send_one(&self, address: &str, places: &[SocketAddr], Datagram { to, bytes }: &Datagram) {
-        let packets = match &self.shared.seals {
-            Some(seals) => lock(seals).seal(*to, places, bytes, std::time::Instant::now()),
+        let packets = match &self.shared.cipher {
+            Some(cipher) => lock(cipher).seal(*to, places, bytes, std::time::Instant::now()),
             None => places.iter().map(|at| (*at, bytes.to_vec())).collect(),
         };
         let mut sent = false;

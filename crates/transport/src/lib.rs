@@ -22,7 +22,7 @@
 //! | `hello`, `twins` | the first exchange, and two processes that run as one node |
 //! | `incoming`, `isolation` | what the driver is told, and holding the node apart |
 //! | `questions`, `join` | short questions, and asking to join |
-//! | `datagrams`, `seals`, `names` | heartbeats, how they are encrypted, and where they go |
+//! | `datagrams`, `cipher`, `names` | heartbeats, how they are encrypted, and where they go |
 //! | `keys`, `secret`, `certificate`, `access_token`, `tls_errors` | what proves members and clients, and why somebody is refused |
 //! | `stream`, `shared` | reading and writing within time, and what the tasks share |
 //! | `gate` | nothing leaves before it is durable |
@@ -32,6 +32,7 @@ mod accepted;
 pub mod access_token;
 mod bind;
 pub mod certificate;
+mod cipher;
 mod counters;
 mod datagrams;
 mod delay;
@@ -47,7 +48,6 @@ mod log_throttle;
 mod names;
 mod peer;
 mod questions;
-mod seals;
 pub mod secret;
 mod shared;
 mod stream;
@@ -287,7 +287,7 @@ impl Transport {
     /// Queues a datagram for the peer at `host:port`. Never waits; a datagram may be lost, here too: when the
     /// queue is full, the name does not resolve or the bytes are too many, it is dropped and counted.
     pub fn send_to(&self, to: NodeId, address: &str, bytes: Bytes) {
-        let seal = if self.shared.seals.is_some() { seals::OVERHEAD_BYTES } else { 0 };
+        let seal = if self.shared.cipher.is_some() { cipher::OVERHEAD_BYTES } else { 0 };
         let fits = !bytes.is_empty() && bytes.len() + seal <= self.shared.limits.datagram_bytes_max;
         let addressed = (address.to_owned(), Datagram { to, bytes });
         if !fits || self.is_isolated() || self.datagrams.try_send(addressed).is_err() {

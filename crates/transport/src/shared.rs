@@ -12,6 +12,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
+use super::cipher::DatagramCipher;
 use super::counters::{Bad, Counters};
 use super::dial::DialError;
 use super::incoming::{DriverGone, Handoff, Incoming, Loss};
@@ -20,7 +21,6 @@ use super::limits::Limits;
 use super::log_throttle::LogThrottle;
 use super::names::Names;
 use super::peer::Peer;
-use super::seals::Seals;
 use crate::accepted::Proof;
 use crate::gate::DurableGate;
 use crate::hello::Identity;
@@ -53,7 +53,7 @@ pub(super) struct Shared {
     /// What proves members to each other; for good none where there was none at the start.
     keys: watch::Sender<Option<Arc<Keys>>>,
     /// Seals heartbeats, where there are keys.
-    pub seals: Option<Mutex<Seals>>,
+    pub cipher: Option<Mutex<DatagramCipher>>,
     /// Stop taking new things, finish what is queued.
     pub closing: CancellationToken,
     /// Stop everything.
@@ -71,9 +71,15 @@ impl Shared {
         keys: Option<Keys>,
     ) -> (Arc<Shared>, mpsc::Receiver<()>) {
         let (running, ended) = mpsc::channel(1);
-        let seals = keys.as_ref().map(|keys| {
+        let cipher = keys.as_ref().map(|keys| {
             let heartbeats = keys.heartbeats.clone();
-            Mutex::new(Seals::new(keys.node, heartbeats, rand::random(), rand::random(), Instant::now()))
+            Mutex::new(DatagramCipher::new(
+                keys.node,
+                heartbeats,
+                rand::random(),
+                rand::random(),
+                Instant::now(),
+            ))
         });
         let names = Mutex::new(Names::new(limits.names_max, limits.name_fresh));
         let shared = Shared {
@@ -89,7 +95,7 @@ impl Shared {
             names,
             present: watch::Sender::new(None),
             keys: watch::Sender::new(keys.map(Arc::new)),
-            seals,
+            cipher,
             closing: CancellationToken::new(),
             stop: CancellationToken::new(),
             runtime: Handle::current(),
@@ -138,8 +144,8 @@ impl Shared {
 
     /// Proves this node by these from now on, and others, too: whose connections these do not accept are ended.
     pub(super) fn set_keys(&self, keys: Keys) {
-        let Some(seals) = &self.seals else { return };
-        lock(seals).set_keys(keys.heartbeats.clone());
+        let Some(cipher) = &self.cipher else { return };
+        lock(cipher).set_keys(keys.heartbeats.clone());
         self.keys.send_replace(Some(Arc::new(keys)));
     }
 

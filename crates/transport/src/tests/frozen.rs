@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use tokio::net::TcpListener;
 
+use super::super::cipher::DatagramCipher;
 use super::super::hello::{Asks, First, FormError, Welcome, encode_join};
 use super::super::keys::HeartbeatKey;
-use super::super::seals::Seals;
 use super::*;
 use crate::golden::{Golden, each};
 use crate::secret::SecretId;
@@ -115,7 +115,7 @@ fn sealed_heartbeats_keep_their_form() {
     let member = |n: u8| {
         let keys = vec![HeartbeatKey { id: SecretId([9; 4]), key: [9; 32] }];
         (
-            Seals::new(NodeId(n.into()), keys, [n; 16], u64::from(n) << 50, now),
+            DatagramCipher::new(NodeId(n.into()), keys, [n; 16], u64::from(n) << 50, now),
             SocketAddr::from(([127, 0, 0, 1], n.into())),
         )
     };

@@ -58,7 +58,7 @@ const HELD_FOR: Duration = Duration::from_secs(1);
 type Run = [u8; RUN_BYTES];
 
 /// All that sealing and opening need to know. It does no IO, and is told the time.
-pub(super) struct Seals {
+pub(super) struct DatagramCipher {
     node: NodeId,
     keys: Vec<HeartbeatKey>,
     run: Run,
@@ -71,9 +71,9 @@ pub(super) struct Seals {
     peers: BTreeMap<NodeId, Peer>,
 }
 
-impl fmt::Debug for Seals {
+impl fmt::Debug for DatagramCipher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Seals(hidden)")
+        f.write_str("DatagramCipher(hidden)")
     }
 }
 
@@ -102,13 +102,19 @@ pub(super) struct Opened {
     pub late: bool,
 }
 
-impl Seals {
+impl DatagramCipher {
     /// For this node. `run` and `began` are random, and new at each start.
-    pub(super) fn new(node: NodeId, keys: Vec<HeartbeatKey>, run: Run, began: u64, now: Instant) -> Seals {
+    pub(super) fn new(
+        node: NodeId,
+        keys: Vec<HeartbeatKey>,
+        run: Run,
+        began: u64,
+        now: Instant,
+    ) -> DatagramCipher {
         // Far from zero, which stands for a clock that is not known, and from the end.
         let began = (began >> 2) | (1 << 62);
         let (heard, peers) = (BTreeMap::new(), BTreeMap::new());
-        Seals { node, keys, run, started: now, began, last: began, heard, peers }
+        DatagramCipher { node, keys, run, started: now, began, last: began, heard, peers }
     }
 
     /// Seals by the first of these from now on, and opens by all.
