@@ -67,7 +67,7 @@ pub struct Simulate {
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     time: Option<Duration>,
 
-    /// Never forget a delete, with --nodes too, as with `--forget-deletes off` of a node; nor are old backups put back then
+    /// Simulate nodes with `--forget-deletes off`, and restore no old backups. Also works with --nodes
     #[arg(long)]
     keep_deletes: bool,
 

@@ -8,7 +8,7 @@
 pub enum MetricKind {
     /// What is so at the moment.
     Gauge,
-    /// What has come together since the process, or its present life as a member, began.
+    /// A total since the process, or its current run as a member, started.
     Counter,
     /// How many took how long: `_bucket`, `_sum` and `_count`.
     Histogram,
@@ -65,13 +65,13 @@ macro_rules! table {
 table! {
     "Do the replicas agree?" {
         CONVERGED Gauge "mangrove_converged" []
-            "1 while every member that answers had the root of this node when it was last heard of, and that is not long ago. Under writes that is seldom so: go by the age of the difference.";
+            "1 while every member that answers recently reported the same root as this node. This is rare under writes: use the age of the difference instead.";
         CONVERGED_TIME Gauge "mangrove_converged_timestamp_seconds" []
-            "The latest time, since 1970, of which is known that every member holds all that any member held then; absent where there is none.";
+            "The latest time, since 1970, up to which every member is known to hold all writes; absent if there is none.";
         DIFFERENCE_AGE Gauge "mangrove_difference_age_seconds" []
             "For how long, at most, this node has differed from a member that answers: the age of the last proof that the two hold the same, the oldest of those whose roots differ or were not heard lately; 0 where there are none.";
         IDENTICAL_AGE Gauge "mangrove_member_identical_age_seconds" ["member"]
-            "How long ago the session began that last proved the two identical; absent if none did. In a cluster of more than 50 members this, whether a member is up and how far its clock is ahead are told of at most 50 of them: those that are down, ahead or have not agreed for long.";
+            "How long ago the session began that last proved the two identical; absent if none did. With more than 50 members, this metric, mangrove_member_up and mangrove_member_clock_ahead_seconds cover at most 50: those that are down, ahead or have not agreed for long.";
     }
     "Who answers?" {
         SERVING Gauge "mangrove_serving" [] "1 while the node serves reads and writes; /readyz says why not.";
@@ -96,26 +96,26 @@ table! {
             "Requests that were refused or failed, by the last part of the problem's type.";
         UNDER_WAY Gauge "mangrove_http_requests_under_way" []
             "Requests being answered now, without watches and waiting reads.";
-        PLACES Gauge "mangrove_http_requests_max" [] "How many of these places there are; beyond, requests are answered 503.";
+        PLACES Gauge "mangrove_http_requests_max" [] "The most requests that are answered at once; further ones get 503.";
         WATCHES Gauge "mangrove_watches" [] "Watches and waiting reads that are open.";
-        WATCHES_MAX Gauge "mangrove_watches_max" [] "How many there may be.";
+        WATCHES_MAX Gauge "mangrove_watches_max" [] "The most watches and waiting reads that may be open.";
         WATCH_WAITING Gauge "mangrove_watch_waiting_bytes" [] "Bytes of events that watches have not read yet.";
     }
     "Is the disk all right?" {
         DISK_FREE Gauge "mangrove_disk_free_bytes" [] "Space that is left to the node on the disk of its data directory.";
         DISK_NEARLY_FULL Gauge "mangrove_disk_nearly_full" []
-            "1 while clients can delete and no longer write, since less of the disk is free than the node keeps so (disk_kept_free).";
+            "1 while free space is below disk_kept_free: clients can delete, but not write.";
         DISK_SIZE Gauge "mangrove_disk_size_bytes" [] "How large that disk is.";
         DATA Gauge "mangrove_data_bytes" ["part"]
             "What the data directory takes: the engine's folder, and what was put aside (damaged folders and records, quarantine).";
         FLUSH_DURATION Histogram "mangrove_flush_duration_seconds" []
             "How long it took to make writes durable. One flush serves all writes that wait.";
-        FLUSH_AGE Gauge "mangrove_flush_age_seconds" [] "For how long the flush has run that runs now; 0 where none does.";
+        FLUSH_AGE Gauge "mangrove_flush_age_seconds" [] "How long the current flush has been running; 0 if none is.";
         UNVERIFIED_AGE Gauge "mangrove_oldest_unverified_age_seconds" []
-            "For how long, at most, an entry has not been proven by the scrub; absent where nobody knows.";
-        SCRUB_ENTRIES Counter "mangrove_scrub_entries_total" [] "Entries proven by the scrub.";
-        SCRUB_BYTES Counter "mangrove_scrub_bytes_total" [] "Bytes that it has read.";
-        SCRUB_PASSES Counter "mangrove_scrub_passes_total" [] "Passes of it that came to their end.";
+            "The longest time that an entry may have gone without being verified by the scrub; absent if unknown.";
+        SCRUB_ENTRIES Counter "mangrove_scrub_entries_total" [] "Entries verified by the scrub.";
+        SCRUB_BYTES Counter "mangrove_scrub_bytes_total" [] "Bytes read by the scrub.";
+        SCRUB_PASSES Counter "mangrove_scrub_passes_total" [] "Completed passes of the scrub.";
         DAMAGED Counter "mangrove_records_damaged_total" [] "Damaged records taken out of the store.";
         HELD_AGAIN Counter "mangrove_records_held_again_total" []
             "Of these, those whose keys hold something again, from other members.";
@@ -149,11 +149,11 @@ table! {
         TOMBSTONES Gauge "mangrove_tombstones" [] "Tombstones in the tree.";
         TREE_BYTES Gauge "mangrove_tree_bytes" [] "Memory that the tree and the sketch take.";
         FORGETS Gauge "mangrove_forgets_deletes" []
-            "1 where the node forgets deletes; while one member does not, none goes further than to where that one began its life.";
+            "1 if the node forgets deletes. While one member does not, no watermark passes the time when that member last started.";
         LAG Gauge "mangrove_watermark_lag_seconds" []
-            "How long ago the watermark lies: deletes older than that are forgotten. Absent before there is one, and where the node does not forget deletes.";
+            "The age of the watermark: deletes older than that are forgotten. Absent before there is one, and where the node does not forget deletes.";
         WAITS Gauge "mangrove_watermark_waits_seconds" ["member"]
-            "The member that holds the watermark where it is, and the age of what is known of it; where nothing is, how long the process has run.";
+            "The member that holds the watermark back, and the age of what is known of it; the uptime of this process if nothing is known.";
         WAITING Gauge "mangrove_tombstones_waiting" ["for"]
             "Tombstones that wait: for the watermark to pass them, then for the grace to end.";
         WAITING_BYTES Gauge "mangrove_tombstone_waiting_bytes" ["for"] "Bytes of their keys and records.";
@@ -184,7 +184,7 @@ table! {
         CERTIFICATE_ENDS Gauge "mangrove_certificate_expiry_timestamp_seconds" ["shown_to"]
             "When the certificate expires, since 1970, that clients or other members are shown; absent for those made from the cluster secret, which do not.";
         LOG_DROPPED Counter "mangrove_log_lines_dropped_total" []
-            "Log lines that nobody took in time, and that were left out so that nothing waits for them.";
+            "Log lines dropped because the reader of the log was too slow.";
         SPANS Counter "mangrove_spans_total" ["outcome"]
             "Spans for the collector of traces: sent, or lost, since it did not take them or too many waited.";
     }
