@@ -1,7 +1,7 @@
 //! What a search costs: round trips, messages and bytes, both directions, openings included, until both sides know
 //! every key of theirs that differs. Seeds are fixed, so a change in cost is a visible diff.
 //!
-//! The workload is the one of the design's table: keys of 16 bytes, of those that differ half are updated and a
+//! The workload: keys of 16 bytes, of those that differ half are updated and a
 //! quarter is missing on each side.
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
@@ -141,13 +141,12 @@ fn a_hundred_thousand_keys_at_full_width() {
     insta::assert_snapshot!(table(&base(100_000), &[1, 100, 10_000], 2, Width::Full));
 }
 
-/// The design's table has 283 bytes in 6 round trips for one key, then 140 a key in 5, 100 in 4, 60 in 3, 33 in 2.
 #[test]
 fn a_million_keys() {
     insta::assert_snapshot!(table(a_million(), &[1, 100, 1_000, 10_000, 100_000], 1, Width::Short));
 }
 
-/// The rows of the design's table of targets, at a size that is quick to run: at most 300 bytes in 2 round trips for
+/// The targets, at a size that is quick to run: at most 300 bytes in 2 round trips for
 /// one key, 2,500 in 3 for a hundred, 18,000 in 4 for a thousand.
 #[test]
 fn twenty_thousand_keys_either_way() {

@@ -1,5 +1,5 @@
-//! The initiator's side of a search by the sketch: it takes its own cells from the peer's, peels, asks for more until
-//! every cell is empty, and tells which units differ.
+//! A search by the sketch, both sides. The responder sends cells. The initiator subtracts its own, peels, asks for more until every
+//! cell is empty, and tells which units differ. Also here: how units are written on the wire, and how their entries are named.
 
 use super::error::FindError;
 use super::finder::{Finder, State, Way};

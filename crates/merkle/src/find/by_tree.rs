@@ -1,4 +1,5 @@
-//! Making the messages of one's own turn.
+//! A search down the tree, both directions: making the messages of one's own turn, and checking and taking in the peer's. Digests
+//! narrow down the ranges that differ, and tags name the entries in the leaves. Messages of the sketch are passed on to `by_sketch`.
 
 use super::error::FindError;
 use super::finder::{Finder, State, Way};
