@@ -61,7 +61,9 @@ impl World {
             return self.crash_of_itself(id, &why);
         }
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(MemoryEngine::new())));
+        // A cluster may have both kinds of engines.
+        let new = if id.0.is_multiple_of(2) { MemoryEngine::with_gaps } else { MemoryEngine::new };
+        let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(new())));
         let (small, wall, address) = (host.disk.small.clone(), host.wall, host.address.clone());
         let Some(store) = self.open_store(id, &mut meta, engine.clone()) else { return };
         let clock = NodeClock::start(small);
