@@ -1,10 +1,11 @@
 //! The store on the threads that answer clients: it may wait for a disk, and then one of them must be left for everybody else.
 //!
 //! Most of what is asked of the store is in memory, and over before another thread could take it on. So it is done in place, on all
-//! threads but one. What comes while they are all at it hands the rest of its thread's work to another thread first, which costs
-//! about as much as a request.
+//! threads but one. What comes while they are all at it waits for as long as a write takes. Then it hands the rest of its thread's
+//! work to another thread first, which costs about as much as a request.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -12,6 +13,8 @@ use tokio::task::block_in_place;
 
 /// So many may be in the store at once; more wait. Each may take a thread, and a runtime has 512 of them beside its own.
 const AT_ONCE_MAX: usize = 256;
+/// Whoever is in the store for longer may be waiting for the disk.
+const IN_MEMORY_WITHIN: Duration = Duration::from_micros(40);
 
 /// What may wait for a disk.
 #[derive(Debug)]
@@ -53,6 +56,7 @@ impl AtDisk {
 
     /// The same for whoever cannot wait for a place, and is one of few.
     pub fn run_now<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.let_others_finish();
         let way = InTheWay(self);
         if self.in_the_way.fetch_add(1, Ordering::Relaxed) < self.in_the_way_max {
             return work();
@@ -61,6 +65,16 @@ impl AtDisk {
         match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
             Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
             _ => work(),
+        }
+    }
+
+    fn let_others_finish(&self) {
+        let is_crowded = || self.in_the_way.load(Ordering::Relaxed) >= self.in_the_way_max.max(1);
+        if is_crowded() {
+            let began = Instant::now();
+            while is_crowded() && began.elapsed() < IN_MEMORY_WITHIN {
+                std::thread::yield_now();
+            }
         }
     }
 }
