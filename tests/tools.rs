@@ -1,6 +1,8 @@
 //! What stands around the commands: settings shown and written down, completions, manual pages, exit codes, colours.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
@@ -139,13 +141,20 @@ fn exit_codes_are_those_that_are_documented() {
     ask(api, &["get", "a"]).expect(1);
     let health = json(&ask(api, &["health", "--json"]).expect(1));
     assert!(health["ready"] == false && health["reason"].as_str().unwrap().contains("cannot be reached"));
-    // Two signals at once: the second comes before any stop can have ended.
-    let mut node = crate::support::Killed(cluster.nodes[0].command().spawn().unwrap());
-    crate::support::until("the node answers", SOON, || api.view());
-    for name in ["STOP", "INT", "TERM", "CONT"] {
-        assert!(signal(node.0.id(), name));
+    let node = &mut cluster.nodes[0];
+    node.start_ready();
+    // A stop waits for a write whose value has not come, so it cannot end before the second signal.
+    let mut unfinished = TcpStream::connect(api.address).unwrap();
+    let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n";
+    unfinished.write_all(head.as_bytes()).unwrap();
+    unfinished.set_read_timeout(Some(SOON)).unwrap();
+    let mut goes_on = [0; 12];
+    unfinished.read_exact(&mut goes_on).unwrap();
+    assert_eq!(&goes_on, b"HTTP/1.1 100");
+    for name in ["INT", "TERM"] {
+        assert!(signal(node.pid(), name));
     }
-    assert_eq!(node.0.wait().unwrap().code(), Some(130));
+    assert_eq!(node.wait_end().code(), Some(130));
     let help = run(mangrove().arg("--help"), SOON).expect(0).text();
     let codes =
         help.split("Exit codes:").nth(1).unwrap().lines().filter_map(|line| line.split_whitespace().next());
