@@ -370,8 +370,8 @@ async fn one(job: &Job, number: usize, began: Instant, pace: Option<&Pace>, tall
         let due = match pace {
             None => Instant::now(),
             Some(pace) => match pace.next().await {
-                Some(due) => due,
-                None => return,
+                Some(due) if due.duration_since(began) <= job.until.time => due,
+                _ => return,
             },
         };
         let operation = job.mix.pick(&mut dice);

@@ -156,8 +156,9 @@ impl Cluster<'_> {
                  longer --isolate"
             )));
         }
-        sleep_until(ends).await;
+        // Asked while it is apart: the session that repairs may begin before this process wakes.
         let since = last.repairs().await?.now_ms;
+        sleep_until(ends).await;
         let wall = loop {
             if same(self.controls).await?.is_some() {
                 break ends.elapsed();
