@@ -107,6 +107,11 @@ fn a_watch_ends_with_its_token_and_the_operators_token_with_the_secret() {
         let bearer = format!("Bearer {web}");
         api.send(Method::GET, "/v1/watch", &[("authorization", &bearer)], "").unwrap().status
     });
+    let bearer = format!("Bearer {operator}");
+    until("the watch is open", SOON, || {
+        let page = api.send(Method::GET, "/metrics", &[("authorization", &bearer)], "")?.text();
+        if page.contains("\nmangrove_watches 1\n") { Ok(()) } else { Err(page) }
+    });
     by(&operator, api, &["put", "a", "v"]).expect(0);
     by(&operator, api, &["token", "revoke", "web"]).expect(0);
     assert_eq!(watching.join().unwrap(), 200, "it was answered to its end");
@@ -160,9 +165,7 @@ fn clients_know_a_node_by_its_certificate_and_by_the_next_one() {
     assert_eq!(members["members"][0]["http"], format!("https://{}", node.http));
     // A certificate without its key changes nothing.
     fs::write(home.join("cert"), second.certify("127.0.0.1", 4096).cert).unwrap();
-    until("the node says what is wrong", SOON, || {
-        if node.log().contains("cannot be used together") { Ok(()) } else { Err(node.log()) }
-    });
+    node.wait_log("cannot be used together", 1);
     over_https(node, &one, &["get", "a"]).expect(0);
     put(&second.certify("127.0.0.1", 4096));
     until("the new certificate is shown", SOON, || match over_https(node, &other, &["get", "a"]) {

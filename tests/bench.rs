@@ -142,7 +142,7 @@ fn a_running_cluster_is_measured_from_outside_where_it_takes_drills() {
         "--repeat",
         "1",
         "--isolate",
-        "3s",
+        "8s",
         "--json",
     ];
     let ran = run(mangrove().args(arguments), LONG).expect(0);

@@ -97,11 +97,8 @@ fn a_node_that_stops_says_goodbye_and_acknowledged_writes_are_kept() {
             node.wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
         assert_eq!(view.members.len(), 3);
         // Nobody is to be woken for it.
-        assert!(
-            node.log().contains("said goodbye") && !node.log().contains("down member="),
-            "{}",
-            node.log()
-        );
+        let log = node.wait_log("said goodbye", 1);
+        assert!(!log.contains("down member="), "{log}");
     }
     workload.wait_more(&all[..2], 40);
     cluster.nodes[2].start_ready();

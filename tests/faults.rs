@@ -150,7 +150,7 @@ fn a_disk_without_inodes_is_named_as_such_and_once() {
     });
     // It goes on trying, twice a second.
     sleep(Duration::from_secs(3));
-    let log = cluster.nodes[0].log();
+    let log = cluster.nodes[0].wait_log("no inodes are left", 1);
     assert_eq!(log.matches("no inodes are left").count(), 1, "{log}");
     others.iter().take(made).for_each(|path| std::fs::remove_file(path).unwrap());
     crate::support::until("writes are taken again", crate::support::SOON, || match write()? {

@@ -95,8 +95,8 @@ fn a_read_that_meets_a_damaged_record_has_the_node_heal_itself() {
     assert_eq!(healed["kept_in"], file.to_str().unwrap());
     let kept = fs::read(file).unwrap();
     assert!(bytes.iter().all(|bytes| contains(&kept, bytes)), "the bytes are kept");
-    let log = cluster.nodes[2].log();
-    assert!(log.contains("taken out of the store") && log.contains("healed"), "{log}");
+    let log = cluster.nodes[2].wait_log("healed", 1);
+    assert!(log.contains("taken out of the store"), "{log}");
     // A start afterwards finds nothing wrong.
     cluster.nodes[2].stop();
     cluster.nodes[2].start_ready();

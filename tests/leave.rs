@@ -225,9 +225,11 @@ fn a_removed_node_says_so_wherever_it_is_asked() {
         let answer = three.fetch("/readyz")?;
         if answer.text().contains("mangrove quarantine list") { Ok(()) } else { Err(answer.text()) }
     });
-    let log = cluster.nodes[2].log();
-    let restarted = log.rsplit(" starting ").next().unwrap_or_default();
-    assert!(restarted.contains("was removed from the cluster") && restarted.contains("by=n1"), "{restarted}");
+    let restarted = until("its log says so again", SOON, || {
+        let restarted = cluster.nodes[2].log().rsplit(" starting ").next().unwrap_or_default().to_owned();
+        let says = restarted.contains("was removed from the cluster") && restarted.contains("by=n1");
+        if says { Ok(restarted) } else { Err(restarted) }
+    });
     assert!(!restarted.contains("addresses could not be made known"), "{restarted}");
     let metrics = three.fetch("/metrics").unwrap().text();
     assert!(

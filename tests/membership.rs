@@ -271,6 +271,7 @@ fn what_is_acknowledged_while_a_cluster_of_one_gives_way_is_not_lost() {
     cluster.nodes[0].start_ready();
     fill(cluster.api(0), 1);
     let (seeds, mut in_all) = (vec![cluster.nodes[0].gossip], 0);
+    let of_seeds = cluster.nodes[0].view().cluster;
     for attempt in 0..4 {
         let alone = cluster.add(&format!("alone{attempt}"), QUICK);
         alone.seeds.clear();
@@ -290,6 +291,14 @@ fn what_is_acknowledged_while_a_cluster_of_one_gives_way_is_not_lost() {
                 acknowledged.push(key);
             }
         }
+        until("it has given way, goes on alone, or has ended", SOON, || {
+            let goes_on = alone.log().contains("the seed is of another cluster");
+            if !alone.is_alive() || goes_on || api.view()?.cluster == of_seeds {
+                Ok(())
+            } else {
+                Err(alone.log())
+            }
+        });
         if !alone.is_alive() {
             // It had keys before it heard that its seeds are of another cluster: then that is a mistake.
             assert_eq!(alone.wait_end().code(), Some(2));

@@ -42,10 +42,7 @@ fn where_datagrams_do_not_pass_members_join_and_are_equal_and_one_that_ends_is_d
         cluster.api(node).put(&key, "here");
         cluster.wait_everywhere(&key, Some("here"));
     }
-    until("the log names UDP", SOON, || {
-        let log = cluster.nodes[0].log();
-        if log.contains("UDP") { Ok(()) } else { Err(log) }
-    });
+    cluster.nodes[0].wait_log("UDP", 1);
     cluster.nodes[1].kill9();
     cluster.nodes[0].wait_view("n2 down", |view| view.member("n2").unwrap().liveness == "down");
     cluster.nodes[1].start_ready();

@@ -100,6 +100,11 @@ fn a_repair_is_begun_by_hand_and_followed_to_its_end() {
     assert_eq!(two.view().unwrap().keys, 500);
     assert_eq!(three.view().unwrap().keys, 0, "nobody repaired n3");
 
+    // The command follows a session that still runs, if there is one.
+    until("the session has ended at n2, too", SOON, || match repairs(two)? {
+        all if all.iter().all(|session| !session["outcome"].is_null()) => Ok(()),
+        all => Err(format!("{all:?}")),
+    });
     // Once more: nothing differs, and that is said, too.
     let said = ask(two, &["repair", "--peer", "n1"]).expect(0).text();
     assert!(said.contains("nothing differs from n1"), "{said}");

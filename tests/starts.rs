@@ -108,7 +108,7 @@ fn what_the_system_refuses_as_the_store_opens_is_tried_again() {
 #[test]
 fn the_cache_is_as_large_as_it_is_told_to_be() {
     let cluster = Cluster::start(1, &["--cache-memory", "16MiB"]);
-    assert!(cluster.nodes[0].log().contains("cache_mib=16"), "{}", cluster.nodes[0].log());
+    cluster.nodes[0].wait_log("cache_mib=16", 1);
     let refused = run(mangrove().args(["serve", "--cache-memory", "1MiB"]), SOON).expect(2).stderr;
     assert!(refused.contains("--cache-memory") && refused.contains("8MiB"), "{refused}");
 }

@@ -32,14 +32,6 @@ fn with_secret(node: &mut Node, file: &Path) {
     node.flags.extend(["--secret-file".to_owned(), file.display().to_string()]);
 }
 
-#[track_caller]
-fn wait_log(node: &Node, words: &str, times: usize) {
-    until(format!("{} says {words:?} {times} times", node.name), SOON, || {
-        let log = node.log();
-        if log.matches(words).count() >= times { Ok(()) } else { Err(log) }
-    });
-}
-
 #[test]
 fn a_secret_is_made_for_its_owner_alone_and_shown_by_nothing_else() {
     let home = tempfile::tempdir().unwrap();
@@ -87,7 +79,7 @@ fn who_listens_reads_nothing_and_what_is_said_again_counts_for_nothing() {
             |node: &Node| ["said goodbye", "down member="].map(|words| node.log().matches(words).count());
         let gone_before = gone(&cluster.nodes[1]);
         tap.replay();
-        wait_log(&cluster.nodes[1], "Replayed", 1);
+        cluster.nodes[1].wait_log("Replayed", 1);
         // What comes later is heard as ever.
         let heard = tap.datagrams();
         until(
@@ -128,7 +120,7 @@ fn a_node_with_another_secret_or_none_stays_outside_and_both_sides_say_why() {
             let (status, text) = stranger.fetch("/readyz").map(|answer| (answer.status, answer.text()))?;
             if status == 503 && text.contains(told) && text.contains(asked) { Ok(()) } else { Err(text) }
         });
-        wait_log(&cluster.nodes[0], logged, 1);
+        cluster.nodes[0].wait_log(logged, 1);
         assert_eq!(cluster.nodes[0].view().members.len(), 1);
         for file in files {
             let text = fs::read_to_string(file).unwrap();
@@ -157,6 +149,7 @@ fn a_secret_is_replaced_by_three_commands_while_members_go_on_talking() {
     }
     fs::set_permissions(place(&home, &cluster.nodes[0]), fs::Permissions::from_mode(0o644)).unwrap();
     cluster.start_all();
+    cluster.nodes[0].wait_log("is open to everybody", 1);
     let open = cluster.nodes.iter().map(|node| node.log().contains("is open to everybody"));
     assert_eq!(open.collect::<Vec<_>>(), [true, false, false]);
     let stop = Arc::new(AtomicBool::new(false));
@@ -184,7 +177,7 @@ fn a_secret_is_replaced_by_three_commands_while_members_go_on_talking() {
             run(Command::new("sh").args(["-c", &command]).current_dir(&home), SOON).expect(0);
         }
         for node in &cluster.nodes {
-            wait_log(node, "read anew", step + 1);
+            node.wait_log("read anew", step + 1);
         }
     }
     stop.store(true, Ordering::Relaxed);
@@ -261,13 +254,13 @@ fn a_node_starts_with_a_certificate_that_only_holds_later_and_is_a_member_once_i
     cluster.nodes[0].seeds.clear();
     cluster.nodes[0].start_ready();
     cluster.nodes[1].start();
-    wait_log(&cluster.nodes[1], "the certificate of tls_cert is not valid yet", 1);
+    cluster.nodes[1].wait_log("the certificate of tls_cert is not valid yet", 1);
     cluster.nodes[1].wait_ready();
     // One that has expired while the node was off, and is renewed after the start.
     cluster.nodes[1].stop();
     put("n2", &ours.certify("127.0.0.1", 2001));
     cluster.nodes[1].start();
-    wait_log(&cluster.nodes[1], "the certificate of tls_cert has expired", 1);
+    cluster.nodes[1].wait_log("the certificate of tls_cert has expired", 1);
     put("n2", &ours.certify("127.0.0.1", 4096));
     cluster.api(0).put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
@@ -295,22 +288,22 @@ fn the_operators_own_certificates_let_in_whom_their_authority_knows() {
     cluster.start_all();
     cluster.api(0).put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
-    wait_log(&cluster.nodes[0], "key is open to everybody", 1);
+    cluster.nodes[0].wait_log("key is open to everybody", 1);
     // One node for each, since an address is spoken of once a minute.
     call(&cluster.nodes[0], &ours.certify("127.0.0.1", 2001), &ours.ca());
-    wait_log(&cluster.nodes[0], "its certificate has expired", 1);
+    cluster.nodes[0].wait_log("its certificate has expired", 1);
     call(&cluster.nodes[1], &theirs.certify("127.0.0.1", 4096), &ours.ca());
-    wait_log(&cluster.nodes[1], "not trusted", 1);
+    cluster.nodes[1].wait_log("not trusted", 1);
     // New files are taken without a restart, and those that nobody would accept are not.
     put(&ours.certify("127.0.0.1", 2001));
-    wait_log(&cluster.nodes[0], "goes on with what it had before", 1);
+    cluster.nodes[0].wait_log("goes on with what it had before", 1);
     // One that only begins to hold in some seconds is refused until then, and told of once.
     let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(6);
     put(&ours.make("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
-    wait_log(&cluster.nodes[0], "read anew", 1);
+    cluster.nodes[0].wait_log("read anew", 1);
     assert!(cluster.nodes[0].log().matches("not valid yet").count() <= 1);
     put(&ours.certify("127.0.0.1", 4095));
-    wait_log(&cluster.nodes[0], "read anew", 2);
+    cluster.nodes[0].wait_log("read anew", 2);
     cluster.api(1).put("k", "w");
     cluster.wait_everywhere("k", Some("w"));
 }

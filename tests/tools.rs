@@ -145,7 +145,8 @@ fn exit_codes_are_those_that_are_documented() {
     node.start_ready();
     // A stop waits for a write whose value has not come, so it cannot end before the second signal.
     let mut unfinished = TcpStream::connect(api.address).unwrap();
-    let head = "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n";
+    let head =
+        "PUT /v1/kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\nExpect: 100-continue\r\n\r\n";
     unfinished.write_all(head.as_bytes()).unwrap();
     unfinished.set_read_timeout(Some(SOON)).unwrap();
     let mut goes_on = [0; 12];

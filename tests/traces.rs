@@ -207,5 +207,9 @@ fn a_collector_that_is_away_costs_the_node_nothing_but_the_spans() {
         assert_ne!(lost, "");
     }
     assert_eq!(api.text("k").as_deref(), Some("2"));
-    assert_eq!(cluster.nodes[0].log().matches("traces are lost").count(), 1, "told once");
+    assert_eq!(
+        cluster.nodes[0].wait_log("traces are lost", 1).matches("traces are lost").count(),
+        1,
+        "told once"
+    );
 }

@@ -175,6 +175,16 @@ impl Node {
         fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
+    /// Waits until the log has these words so many times, and gives it back. A node writes its log on a thread of its own, so
+    /// a line may come after what it tells of.
+    #[track_caller]
+    pub fn wait_log(&self, words: &str, times: usize) -> String {
+        until(format!("{} says {words:?} {times} times", self.name), SOON, || match self.log() {
+            log if log.matches(words).count() >= times => Ok(log),
+            log => Err(log),
+        })
+    }
+
     #[track_caller]
     pub fn view(&self) -> View {
         self.api().view().unwrap_or_else(|error| panic!("{error}"))

@@ -50,11 +50,10 @@ fn writes_while_no_sync_ends() {
         })
     });
     let flusher = thread::spawn(move || of_flusher.flush());
-    let mut last = 0;
+    let mut last = told.recv_timeout(LONG).expect("nothing was written beside the flush");
     while let Ok(n) = told.recv_timeout(STILL) {
         last = n;
     }
-    assert!(last > 0, "nothing was written beside the flush");
     // Whoever has just read asks this, and waits for a write that is under way.
     let (answer, answered) = mpsc::channel();
     thread::spawn(move || answer.send((of_reader.written(), of_reader.freeze().is_ok())));
