@@ -17,7 +17,8 @@ use crate::mark::Mark;
 use crate::small_file::{sync_dir, sync_files_in, sync_parent};
 use crate::store::{Seq, Store, StoreError};
 
-/// Writes that nobody waits for are made durable within this time, about.
+/// Writes that nobody waits for are made durable within this time, about. For a bulk load it counts from its last name: see
+/// [`Store::maintain`].
 const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
 
 /// What is called once a write is durable, or will never be known to be.

@@ -474,7 +474,7 @@ type Digests = (Vec<(u64, u128)>, Option<u64>);
 
 impl Store {
     /// Does one bounded step (well under a millisecond where pages are in memory) of what can wait: writing names, growing the
-    /// tree. Says whether there is more. For idle time; nothing breaks if it is never called.
+    /// tree. Says whether there is more. For idle time. A bulk load that nobody waits for is flushed once this has written its last name.
     ///
     /// # Errors
     /// When the store has stopped, or stops because the tree turns out not to match the entries.

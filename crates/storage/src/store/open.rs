@@ -96,7 +96,7 @@ impl Store {
     /// the number of entries read so far.
     ///
     /// After a clean stop (see [`Store::note_clean_stop`]) only the digests are read, and must add up to what the
-    /// store held then. Otherwise each record is verified, their sum is compared with the checksum, and names and indexes
+    /// store held then; so must the names, where the engine may leave gaps. Otherwise each record is verified, their sum is compared with the checksum, and names and indexes
     /// with the entries.
     ///
     /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance`] would leave it:
