@@ -157,6 +157,14 @@ impl<E: Engine> Shared<E> {
         written.is_ok()
     }
 
+    /// What the newest waiting write to a key leaves there, if one waits.
+    fn newest(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        if !self.any.load(Ordering::Acquire) {
+            return None;
+        }
+        self.lock().runs.iter().rev().find_map(|run| run.get(space, key)).map(Option::<&Bytes>::cloned)
+    }
+
     /// The waiting runs, newest first. All other writes are in the engine.
     fn runs(&self) -> Vec<Arc<Run>> {
         if !self.any.load(Ordering::Acquire) {
@@ -196,13 +204,11 @@ impl<E: Engine> Shared<E> {
 
 impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        if self.shared.any.load(Ordering::Acquire) {
-            let waiting = self.shared.lock();
-            if let Some(value) = waiting.runs.iter().rev().find_map(|run| run.get(space, key)) {
-                return Ok(value.cloned());
-            }
-        }
-        self.shared.engine.get(space, key)
+        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
+    }
+
+    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get_first(space, key), Ok)
     }
 
     fn range(

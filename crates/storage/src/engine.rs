@@ -149,6 +149,14 @@ pub trait Engine: Send + Sync {
     /// When the engine cannot tell: what it read is damaged, or reading failed. Nothing changes.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
+    /// At least the first [`FIRST_BYTES_CHEAP`] bytes of that value, or all of a shorter one. A large value is not read for them.
+    ///
+    /// # Errors
+    /// As [`Engine::get`].
+    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.get(space, key)
+    }
+
     /// Calls `visit` for each key between the bounds, ascending, until it breaks. An empty or
     /// inverted range visits nothing. Writes applied meanwhile may or may not be seen.
     ///

@@ -34,7 +34,7 @@ use crate::kind::EngineKind;
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline, read,
+    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes, head, inline, read,
 };
 
 /// Where each tree holds the number of the last flush. No key of a space begins so.
@@ -277,6 +277,14 @@ impl Engine for FjallEngine {
         guarded(DOING, || match tree.get(&key).map_err(|e| failed(DOING, e))? {
             None => Ok(None),
             Some(stored) => self.whole(tree, &key, stored),
+        })
+    }
+
+    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        const DOING: &str = "read a value";
+        guarded(DOING, || {
+            let stored = self.trees.of(space).get(self::key(space, key)).map_err(|e| failed(DOING, e))?;
+            stored.map(|stored| first_bytes(&stored)).transpose()
         })
     }
 

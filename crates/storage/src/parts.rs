@@ -6,7 +6,10 @@
 
 use std::num::NonZeroU64;
 
-use crate::engine::{FIRST_BYTES_CHEAP, Space};
+use bytes::Bytes;
+
+use crate::engine::{EngineError, FIRST_BYTES_CHEAP, Space};
+use crate::guard::damaged;
 
 /// Values up to this many bytes lie in their page.
 pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;
@@ -80,6 +83,13 @@ pub(crate) fn read(stored: &[u8]) -> Option<Stored<'_>> {
         }
         _ => None,
     }
+}
+
+/// The first bytes of the value that was stored as these bytes: see [`crate::Engine::get_first`].
+pub(crate) fn first_bytes(stored: &[u8]) -> Result<Bytes, EngineError> {
+    let (Stored::Inline(first) | Stored::Cut(Head { first, .. })) =
+        read(stored).ok_or_else(|| damaged("read a value", "no stored form"))?;
+    Ok(Bytes::copy_from_slice(first.get(..FIRST_BYTES_CHEAP).unwrap_or(first)))
 }
 
 /// The key of a part. Part 0 says whose the parts are; the value's bytes follow from part 1 on.

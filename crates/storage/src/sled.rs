@@ -34,8 +34,8 @@ use crate::leftovers;
 use crate::mark::FailedWrite;
 use crate::opening::{self, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline,
-    owner, part_count, part_key, read, read_owner, read_part_key,
+    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes,
+    head, inline, owner, part_count, part_key, read, read_owner, read_part_key,
 };
 use crate::small_file::{create_dir_durably, gone};
 
@@ -168,6 +168,23 @@ impl SledEngine {
                 self.remove_replaced(before)
             }
         }
+    }
+
+    /// What `then` makes of what stands under a key; none where nothing does.
+    fn with_stored(
+        &self,
+        space: Space,
+        key: &[u8],
+        then: impl FnOnce(IVec) -> Result<Option<Bytes>, EngineError>,
+    ) -> Result<Option<Bytes>, EngineError> {
+        const DOING: &str = "read a value";
+        guarded(DOING, || {
+            let Some(stored) = self.space(space).get(key).map_err(|e| failed(DOING, e))? else {
+                return Ok(None);
+            };
+            self.looks.count(self.space(space), key, stored.len()).map_err(|e| failed(DOING, e))?;
+            then(stored)
+        })
     }
 
     /// The whole value that `stored`, just read under `key`, stands for; none if it is gone by now.
@@ -304,14 +321,11 @@ impl OnDisk for SledEngine {
 
 impl Engine for SledEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        const DOING: &str = "read a value";
-        guarded(DOING, || match self.space(space).get(key).map_err(|e| failed(DOING, e))? {
-            None => Ok(None),
-            Some(stored) => {
-                self.looks.count(self.space(space), key, stored.len()).map_err(|e| failed(DOING, e))?;
-                self.whole(space, key, stored)
-            }
-        })
+        self.with_stored(space, key, |stored| self.whole(space, key, stored))
+    }
+
+    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_stored(space, key, |stored| first_bytes(&stored).map(Some))
     }
 
     fn range(

@@ -183,6 +183,9 @@ fn first_bytes_are_at_least_those_asked_for(engine: &dyn Engine) {
         };
         engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Small, &mut visit).unwrap();
         assert_eq!(small, value(size, 1)[..if size > 16 << 10 { FIRST_BYTES_CHEAP } else { size }]);
+        let first = engine.get_first(Space::Entries, b"k").unwrap().unwrap();
+        assert!(first.len() >= FIRST_BYTES_CHEAP.min(size) && small.starts_with(&first), "of {size}");
+        assert_eq!(engine.get_first(Space::Entries, b"other").unwrap(), None);
         for asked in [0, 16, FIRST_BYTES_CHEAP, FIRST_BYTES_CHEAP + 1, 39_000, 1 << 20] {
             let mut got = Vec::new();
             let mut visit = |_: &[u8], value: &[u8]| {
