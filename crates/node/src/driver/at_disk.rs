@@ -1,11 +1,12 @@
 //! The store on the threads that answer clients: it may wait for a disk, and then one of them must be left for everybody else.
 //!
 //! Most of what is asked of the store is in memory, and over before another thread could take it on. So it is done in place, on all
-//! threads but one. What comes while they are all at it waits for as long as a write takes. Then it hands the rest of its thread's
-//! work to another thread first, which costs about as much as a request.
+//! threads but one. What comes while they are all at it lets its thread serve other requests a few times. If they are at it
+//! still, it hands the rest of its thread's work to another thread first, which costs about as much as a request.
 
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::task::Poll;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
@@ -13,8 +14,9 @@ use tokio::task::block_in_place;
 
 /// So many may be in the store at once; more wait. Each may take a thread, and a runtime has 512 of them beside its own.
 const AT_ONCE_MAX: usize = 256;
-/// Whoever is in the store for longer may be waiting for the disk.
-const IN_MEMORY_WITHIN: Duration = Duration::from_micros(40);
+/// On a thread with nothing else to do, so many turns take about as long as two writes. Whoever is in the store for longer may be
+/// waiting for the disk.
+const TURNS_MAX: usize = 24;
 
 /// What may wait for a disk.
 #[derive(Debug)]
@@ -51,12 +53,17 @@ impl AtDisk {
     /// Does what may wait for a disk.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let _place = self.places.acquire().await;
+        for _ in 0..TURNS_MAX {
+            if self.in_the_way.load(Ordering::Relaxed) < self.in_the_way_max.max(1) {
+                break;
+            }
+            next_turn().await;
+        }
         self.run_now(work)
     }
 
     /// The same for whoever cannot wait for a place, and is one of few.
     pub fn run_now<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.let_others_finish();
         let way = InTheWay(self);
         if self.in_the_way.fetch_add(1, Ordering::Relaxed) < self.in_the_way_max {
             return work();
@@ -67,16 +74,20 @@ impl AtDisk {
             _ => work(),
         }
     }
+}
 
-    fn let_others_finish(&self) {
-        let is_crowded = || self.in_the_way.load(Ordering::Relaxed) >= self.in_the_way_max.max(1);
-        if is_crowded() {
-            let began = Instant::now();
-            while is_crowded() && began.elapsed() < IN_MEMORY_WITHIN {
-                std::thread::yield_now();
-            }
+/// Goes to the end of its thread's queue, from where another thread can take it. After `yield_now` none could, and the next task here
+/// may wait for the disk.
+async fn next_turn() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
         }
-    }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 #[cfg(test)]
