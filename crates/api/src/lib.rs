@@ -6,8 +6,11 @@
 //!
 //! JSON has a moment as RFC 3339, and so has a client. A node counts with moments until it sends them: so `Time` is its own type there.
 
+mod batch;
 mod cluster;
 pub mod format;
+mod list;
+mod problem;
 mod repairs;
 mod short;
 pub mod text;
@@ -15,9 +18,16 @@ mod tokens;
 mod transfer;
 mod tree;
 
+pub use batch::{Content, ResultView, ResultsView};
 pub use cluster::{
-    ClusterView, DamageView, Liveness, MemberView, NodeView, RemovedView, ScrubView, Warning, WarningType,
+    AgreementView, ClusterView, DamageView, Evicted, Forgetting, Leave, LeaveState, Liveness, MemberView,
+    NodeView, PairView, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
+pub use list::{
+    DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView, RangeDeleted, RowView,
+    Show,
+};
+pub use problem::{PROBLEM_TYPE_PREFIX, Problem};
 pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,
@@ -25,8 +35,4 @@ pub use repairs::{
 pub use short::{CountView, Health, Ready, TokensView};
 pub use tokens::{AccessToken, NewAccessToken};
 pub use transfer::{CHANGES_MAX, Changed, Imported, Refused};
-pub use tree::{TreeEntry, TreePart};
-
-pub use crate::cluster::{
-    AgreementView, Evicted, Forgetting, Leave, LeaveState, PairView, WaitingTombstones, WaitsFor, WaitsWhy,
-};
+pub use tree::{TreeEntry, TreePart, TreeRange};

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use serde::de::Error;
-use serde::{Deserialize, Deserializer, Serializer};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// As it is displayed.
 pub fn serialize<T: Display, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
@@ -70,5 +70,69 @@ pub mod key {
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Key, D::Error> {
         let key = Key::from_percent(&String::deserialize(from)?);
         key.map_err(|error| D::Error::custom(format!("a key: {error}")))
+    }
+}
+
+/// Where a range goes on: a key, or null.
+pub mod next {
+    use model::Key;
+
+    use super::*;
+
+    #[derive(Deserialize)]
+    pub(super) struct Encoded(#[serde(with = "key")] pub Key);
+
+    /// Encodes it.
+    pub fn serialize<S: Serializer>(key: &Option<Key>, to: S) -> Result<S::Ok, S::Error> {
+        key.as_ref().map(Key::to_percent).serialize(to)
+    }
+
+    /// Decodes it.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Key>, D::Error> {
+        Ok(Option::deserialize(from)?.map(|Encoded(key)| key))
+    }
+}
+
+/// Keys in a list that may be left out.
+pub(crate) mod keys {
+    use model::Key;
+
+    use super::next::Encoded;
+    use super::*;
+
+    pub fn serialize<S: Serializer>(keys: &Option<Vec<Key>>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(keys.iter().flatten().map(Key::to_percent))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Key>>, D::Error> {
+        Ok(Some(Vec::deserialize(from)?.into_iter().map(|Encoded(key)| key).collect()))
+    }
+}
+
+/// Values, in base64.
+pub mod value {
+    use base64::Engine;
+    use base64::engine::general_purpose::STANDARD;
+    use bytes::Bytes;
+
+    use super::*;
+
+    /// Decodes it.
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+        let value = STANDARD.decode(String::deserialize(from)?);
+        value.map(Bytes::from).map_err(|error| D::Error::custom(format!("a value's base64: {error}")))
+    }
+
+    /// One that may be left out.
+    pub(crate) mod optional {
+        use super::*;
+
+        pub fn serialize<S: Serializer>(value: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
+            value.as_ref().map(|value| STANDARD.encode(value)).serialize(to)
+        }
+
+        pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Bytes>, D::Error> {
+            super::deserialize(from).map(Some)
+        }
     }
 }

@@ -1,13 +1,13 @@
 //! Many operations in one request.
 
+use api::{ResultView, ResultsView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
 use model::{Key, Tags};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use crate::list::value;
 use crate::send::{Answer, Call};
 use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOptions, Read, Value, Written};
 
@@ -89,24 +89,6 @@ impl<'a> From<&'a Tags> for TagsForm<'a> {
     }
 }
 
-#[derive(Deserialize)]
-struct ResultsForm {
-    results: Vec<ResultForm>,
-}
-
-#[derive(Deserialize)]
-struct ResultForm {
-    status: u16,
-    #[serde(default, deserialize_with = "value")]
-    value: Option<Bytes>,
-    content_type: Option<String>,
-    etag: Option<String>,
-    siblings: Option<usize>,
-    context: Option<String>,
-    expires: Option<String>,
-    problem: Option<Problem>,
-}
-
 impl Client {
     /// Does operations one after the other, and returns once the node has all writes on disk. Each has its own outcome,
     /// in their order; later ones see what earlier ones did. A node takes 10,000 of them and 32 MiB at a time.
@@ -133,7 +115,7 @@ impl Client {
         let mut call = call_of("application/json", options)?;
         call.body = body.into();
         let answer = self.send(call).await?;
-        let ResultsForm { results } = answer.json()?;
+        let ResultsView { results } = answer.json()?;
         if results.len() != operations.len() {
             return Err(answer.strange(format!(
                 "{} results of {} operations",
@@ -205,9 +187,9 @@ fn form(operation: &Operation) -> Result<OperationForm<'_>, Error> {
 fn outcome(
     answer: &Answer,
     operation: &Operation,
-    result: ResultForm,
+    result: ResultView,
 ) -> Result<Result<Outcome, Problem>, Error> {
-    let ResultForm { status, value: bytes, content_type, etag, siblings, context, expires, problem } = result;
+    let ResultView { status, content, content_type, etag, siblings, context, expires, problem, .. } = result;
     let siblings = siblings.unwrap_or_default();
     if let Some(problem) = problem {
         let is_absent = matches!(operation, Operation::Get { .. }) && problem.slug() == "key-not-found";
@@ -224,7 +206,7 @@ fn outcome(
         }
         Operation::Delete { .. } => Outcome::Delete(Deleted { siblings, context }),
         Operation::Get { .. } => {
-            let bytes = bytes.ok_or_else(|| answer.strange("a result has no value"))?;
+            let bytes = content.value.ok_or_else(|| answer.strange("a result has no value"))?;
             let content_type = content_type.unwrap_or_else(|| "application/octet-stream".to_owned());
             let value = Value { bytes, content_type, etag: etag()?, expires };
             Outcome::Get(Read { value: Some(value), siblings, context })

@@ -1,6 +1,6 @@
 //! What can go wrong on the client's side of the API.
 
-use serde::Deserialize;
+use api::Problem;
 
 /// Why a call did not succeed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -54,48 +54,6 @@ pub enum Error {
         /// The limit in bytes.
         limit_bytes: usize,
     },
-}
-
-/// A problem document (RFC 9457), as a node gives it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, thiserror::Error)]
-#[error("{title}: {detail} ({status})")]
-pub struct Problem {
-    /// `urn:mangrove:problem:` and the kind.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// The kind in words.
-    pub title: String,
-    /// The HTTP status.
-    pub status: u16,
-    /// What happened and what to do next.
-    pub detail: String,
-    /// The path and query it answers, unless very long.
-    #[serde(default)]
-    pub instance: Option<String>,
-    /// When to try again, in seconds, if the node said so.
-    #[serde(skip)]
-    pub retry_after_s: Option<u64>,
-    /// The context token that came with it: a tombstone's 404 carries one.
-    #[serde(skip)]
-    pub context: Option<String>,
-}
-
-impl Problem {
-    /// The kind alone: `not-ready`, `value-too-large`. Empty when it is none of Mangrove's.
-    pub fn slug(&self) -> &str {
-        self.kind.strip_prefix("urn:mangrove:problem:").unwrap_or_default()
-    }
-
-    /// True when the request certainly changed nothing.
-    pub fn stored_nothing(&self) -> bool {
-        let refused = (400..500).contains(&self.status) || self.status == 501;
-        refused || self.is_for_others()
-    }
-
-    /// True when the node did nothing, and another one may take the very request.
-    pub(crate) fn is_for_others(&self) -> bool {
-        matches!(self.slug(), "not-ready" | "overloaded" | "too-few-members" | "disk-nearly-full")
-    }
 }
 
 /// An error with its causes, in one line.

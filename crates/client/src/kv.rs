@@ -2,14 +2,11 @@
 
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use hyper::{Method, StatusCode};
 use model::{HowMany, Key, Tags};
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
 use crate::endpoint::{target, with_parameter};
 use crate::send::{Answer, Call};
@@ -105,7 +102,7 @@ pub struct Siblings {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Sibling {
     /// Its bytes.
-    #[serde(deserialize_with = "value")]
+    #[serde(deserialize_with = "api::text::value::deserialize")]
     pub value: Bytes,
     /// What its writer said it is.
     pub content_type: Option<String>,
@@ -287,12 +284,6 @@ fn absent(error: Error) -> Result<Option<String>, Error> {
         }
         error => Err(error),
     }
-}
-
-/// A value that JSON has in base64.
-pub(crate) fn value<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-    let value = STANDARD.decode(String::deserialize(from)?);
-    value.map(Bytes::from).map_err(|error| D::Error::custom(format!("a value's base64: {error}")))
 }
 
 impl Answer {

@@ -43,24 +43,24 @@ mod transfer;
 mod watch;
 
 pub use api::{
-    Brake, Changed, Drills, Governor, Imported, Leave, LeaveState, Liveness, Refused, RepairBegun,
-    RepairMethod, RepairOutcome, RepairPhase, RepairSession, RepairTotals, Repairs, ScrubView, TreeEntry,
-    TreePart, WaitingTombstones, WaitsWhy,
+    Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
+    RangeDeleted, Refused, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
+    RepairTotals, Repairs, ScrubView, Show, TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy,
 };
 pub use batch::{Operation, Outcome};
 pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, MemberView, NodeView, PairView, Readiness,
     RemovedView, WaitsFor, Warning,
 };
-pub use error::{Error, Problem, with_causes};
-pub use kv::{Deleted, Head, Headed, Read, Sibling, Siblings, Value, Written};
-pub use list::{Listed, Page};
+pub use error::{Error, with_causes};
+pub use kv::{
+    BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Sibling, Siblings,
+    Value, Written,
+};
+pub use list::Page;
 pub use model::{HowMany, Tags};
-pub use range::{KeyRange, Listing, RangeDeleted, Row, Show};
+pub use range::{Listing, Row};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::ImportOptions;
 pub use watch::{Change, WatchEvent, WatchOptions};
-
-pub use crate::cluster::TreeRange;
-pub use crate::kv::{BatchOptions, DeleteOptions, PutOptions, ReadOptions};

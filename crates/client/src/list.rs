@@ -1,15 +1,14 @@
 //! Listing keys.
 
-use bytes::Bytes;
+use api::Listed;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
-use serde::de::Error as _;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
 use crate::endpoint::encoded;
 use crate::send::Call;
-use crate::{Client, Error, kv};
+use crate::{Client, Error};
 
 /// How many keys a page of [`Client::keys`] has.
 const PAGE: usize = 1_000;
@@ -20,34 +19,8 @@ pub struct Page {
     /// The keys, in ascending byte order.
     pub items: Vec<Listed>,
     /// Where the next page starts; `None` at the end.
-    #[serde(default, deserialize_with = "next")]
+    #[serde(default, deserialize_with = "api::text::next::deserialize")]
     pub next: Option<Key>,
-}
-
-/// One key of a listing. Size, tag, content type, dot, time and expiry are those of the sibling that a
-/// GET answers with.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Listed {
-    /// The key.
-    #[serde(with = "api::text::key")]
-    pub key: Key,
-    /// Length of the value in bytes.
-    pub size: u64,
-    /// Its entity tag, without quotes.
-    pub etag: String,
-    /// What its writer said it is.
-    pub content_type: Option<String>,
-    /// The id of its write.
-    pub dot: String,
-    /// When its writer's clock said it was written, RFC 3339.
-    pub time: Option<String>,
-    /// How many siblings the key has.
-    pub siblings: usize,
-    /// When the value expires, RFC 3339; `None`: it does not.
-    pub expires: Option<String>,
-    /// The value, where it was asked for.
-    #[serde(default, deserialize_with = "value")]
-    pub value: Option<Bytes>,
 }
 
 /// A key alone.
@@ -88,15 +61,4 @@ impl Client {
         });
         pages.map_ok(|items| stream::iter(items).map(Ok)).try_flatten()
     }
-}
-
-/// Where a range goes on.
-pub(crate) fn next<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Key>, D::Error> {
-    let next = Option::<String>::deserialize(from)?.map(|key| Key::from_percent(&key)).transpose();
-    next.map_err(|error| D::Error::custom(format!("a key: {error}")))
-}
-
-/// A value that may be there.
-pub(crate) fn value<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Bytes>, D::Error> {
-    kv::value(from).map(Some)
 }

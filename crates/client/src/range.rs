@@ -2,59 +2,18 @@
 
 use std::cmp::Ordering;
 
-use api::CountView;
+use api::{CountView, KeyRange, Listed, PageView, RangeDeleted, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
-use serde::Deserialize;
 
 use crate::endpoint::encoded;
-use crate::list::{KeyForm, Listed, next};
+use crate::list::KeyForm;
 use crate::send::Call;
 use crate::{Client, Error};
 
 /// Greatest number of rows on a page.
 const PAGE_ROWS_MAX: u64 = 1_000;
-
-/// A range of keys, in key order. [`KeyRange::default`] is all of them.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct KeyRange {
-    /// Only keys that begin with these bytes.
-    pub prefix: Vec<u8>,
-    /// Only keys at or after these bytes.
-    pub start: Option<Vec<u8>>,
-    /// Only keys before these bytes.
-    pub end: Option<Vec<u8>>,
-}
-
-impl KeyRange {
-    /// The keys that begin so.
-    pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        KeyRange { prefix: prefix.into(), ..KeyRange::default() }
-    }
-
-    fn query(&self) -> String {
-        let mut query = format!("prefix={}", encoded(&self.prefix));
-        for (name, bytes) in [("start", &self.start), ("end", &self.end)] {
-            if let Some(bytes) = bytes {
-                query = format!("{query}&{name}={}", encoded(bytes));
-            }
-        }
-        query
-    }
-}
-
-/// How much of each key a listing shows.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Show {
-    /// The key alone, which costs the node least.
-    Keys,
-    /// Also what there is to know of its value.
-    #[default]
-    Heads,
-    /// Also the value.
-    Values,
-}
 
 /// What to list, and how.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -92,28 +51,6 @@ impl Row {
     }
 }
 
-/// What deleting a range came to.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct RangeDeleted {
-    /// How many keys were deleted.
-    pub keys: u64,
-    /// Where to go on, as [`KeyRange::start`]; `None`: all of the range is deleted.
-    #[serde(default, deserialize_with = "next")]
-    pub next: Option<Key>,
-}
-
-#[derive(Deserialize)]
-struct PageForm<Item> {
-    items: Vec<Item>,
-    #[serde(default)]
-    prefixes: Vec<PrefixForm>,
-    #[serde(default, deserialize_with = "next")]
-    next: Option<Key>,
-}
-
-#[derive(Deserialize)]
-struct PrefixForm(#[serde(with = "api::text::key")] Key);
-
 impl Client {
     /// The rows of a listing, fetched page by page, each from the next endpoint where one fails. It is not of one
     /// instant: a key written or deleted meanwhile may be there or not, all others are, once.
@@ -135,7 +72,7 @@ impl Client {
 
     async fn page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {
         let limit = listing.limit.map_or(PAGE_ROWS_MAX, |limit| limit.clamp(1, PAGE_ROWS_MAX));
-        let mut target = format!("/v1/kv?limit={limit}&{}", listing.range.query());
+        let mut target = format!("/v1/kv?limit={limit}&{}", query(&listing.range));
         if listing.reverse {
             target += "&reverse=true";
         }
@@ -149,8 +86,8 @@ impl Client {
         };
         let answer = self.send(Call::new(Method::GET, target)).await?;
         let (mut rows, next) = match listing.show {
-            Show::Keys => answer.json::<PageForm<KeyForm>>()?.rows(|KeyForm { key }| Row::Key(key)),
-            Show::Heads | Show::Values => answer.json::<PageForm<Listed>>()?.rows(Row::Item),
+            Show::Keys => rows(answer.json()?, |KeyForm { key }| Row::Key(key)),
+            Show::Heads | Show::Values => rows(answer.json()?, Row::Item),
         };
         rows.sort_by(|a, b| in_order(a, b, listing.reverse));
         Ok((rows, next))
@@ -161,7 +98,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
-        let target = format!("/v1/kv?count=true&{}", range.query());
+        let target = format!("/v1/kv?count=true&{}", query(range));
         let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
         Ok(count)
     }
@@ -172,7 +109,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`]. [`Error::BadRequest`]: an empty prefix was not meant, and nothing was sent.
     pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
-        let mut target = format!("/v1/kv?{}", range.query());
+        let mut target = format!("/v1/kv?{}", query(range));
         if range.prefix.is_empty() {
             if !everything {
                 let reason = "an empty prefix stands for all keys, and it was not said that all are meant";
@@ -199,12 +136,20 @@ impl Client {
     }
 }
 
-impl<Item> PageForm<Item> {
-    /// Its rows, folders behind all else, and where the next page begins.
-    fn rows(self, row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
-        let folders = self.prefixes.into_iter().map(|PrefixForm(prefix)| Row::Folder(prefix));
-        (self.items.into_iter().map(row).chain(folders).collect(), self.next)
+fn query(range: &KeyRange) -> String {
+    let mut query = format!("prefix={}", encoded(&range.prefix));
+    for (name, bytes) in [("start", &range.start), ("end", &range.end)] {
+        if let Some(bytes) = bytes {
+            query = format!("{query}&{name}={}", encoded(bytes));
+        }
     }
+    query
+}
+
+/// The rows of a page, folders behind all else, and where the next page begins.
+fn rows<Item>(page: PageView<Item>, row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
+    let folders = page.prefixes.into_iter().flatten().map(Row::Folder);
+    (page.items.into_iter().map(row).chain(folders).collect(), page.next)
 }
 
 impl Listing {

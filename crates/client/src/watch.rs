@@ -10,9 +10,10 @@ use model::Key;
 use serde::Deserialize;
 use tokio::time::sleep;
 
+use crate::Listed;
 use crate::endpoint::encoded;
 use crate::http::Response;
-use crate::list::{KeyForm, Listed};
+use crate::list::KeyForm;
 use crate::send::{Call, another_may_help, piece};
 use crate::{Client, Error};
 

@@ -5,14 +5,13 @@ mod parse;
 use std::fmt;
 use std::sync::Arc;
 
-use api::text::key;
+use api::{Content, ResultView, ResultsView};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use model::{Key, Tags};
-use serde::Serialize;
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
 use super::terms;
@@ -24,8 +23,8 @@ use crate::budget::counted;
 use crate::error::ServiceError;
 use crate::layers::Admitted;
 use crate::many::{BatchRequest, Got, Operation, Outcome, Outcomes};
-use crate::problem::{Document, Problem, ProblemKind, not_found, overloaded};
-use crate::row::{Content, NDJSON, is_ndjson};
+use crate::problem::{Problem, ProblemKind, not_found, overloaded};
+use crate::row::{NDJSON, content, is_ndjson};
 use crate::service::{DeleteRequest, PutRequest, Service};
 use crate::stream::add;
 use crate::target::Query;
@@ -134,43 +133,6 @@ pub(crate) struct Asked {
 /// What is said then.
 const MAY_BE_TEXT: &str = "'value' is base64, and what it stands for here is no text. If it was meant as it is, write it again as 'text'.";
 
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ResultsView<'a> {
-    results: Vec<ResultView<'a>>,
-}
-
-/// One operation's answer, with the status that a request of its own would have had.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct ResultView<'a> {
-    /// The key, percent-encoded in JSON.
-    #[serde(serialize_with = "key::serialize")]
-    #[cfg_attr(test, schema(value_type = String))]
-    key: &'a Key,
-    status: u16,
-    #[serde(flatten)]
-    content: Option<Content<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    etag: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    siblings: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    context: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires: Option<String>,
-    /// How many members have a write that too few have.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    copies: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<Document<'a>>,
-    /// Where what was stored may not be what was meant.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    hint: Option<&'a str>,
-}
-
 /// The answers in the order of the operations, as `access` may be told them. Where `counted` has no room for all that was read, that
 /// is refused, and what was written is said all the same.
 fn written(
@@ -231,11 +193,11 @@ fn known(key: &Key, outcome: Result<Outcome, ServiceError>, access: &Access) -> 
 }
 
 impl Known {
-    fn view<'a>(&'a self, asked: &'a Asked) -> ResultView<'a> {
+    fn view(&self, asked: &Asked) -> ResultView {
         let of = |status: StatusCode| ResultView {
-            key: &asked.key,
+            key: asked.key.clone(),
             status: status.as_u16(),
-            content: None,
+            content: Content::default(),
             content_type: None,
             etag: None,
             siblings: None,
@@ -248,40 +210,40 @@ impl Known {
         match self {
             // What a request of its own would have had in its headers.
             Known::Failed(problem) => ResultView {
-                etag: problem.header(&header::ETAG).map(|tag| tag.trim_matches('"')),
+                etag: problem.header(&header::ETAG).map(|tag| tag.trim_matches('"').to_owned()),
                 siblings: problem.header(&SIBLINGS).and_then(|count| count.parse().ok()),
-                context: problem.header(&CONTEXT),
+                context: problem.header(&CONTEXT).map(str::to_owned),
                 copies: problem.header(&COPIES).and_then(|count| count.parse().ok()),
                 problem: Some(problem.document()),
                 ..of(problem.kind.status())
             },
             Known::Absent(problem, got) => ResultView {
                 siblings: Some(0),
-                context: got.context.as_deref(),
+                context: got.context.clone(),
                 problem: Some(problem.document()),
                 ..of(problem.kind.status())
             },
             Known::Done(Outcome::Put(written)) => ResultView {
-                etag: Some(&written.etag),
+                etag: Some(written.etag.clone()),
                 siblings: Some(written.siblings),
-                context: written.context.as_deref(),
+                context: written.context.clone(),
                 expires: written.expires_ms.and_then(rfc3339),
-                hint: asked.may_be_text.then_some(MAY_BE_TEXT),
+                hint: asked.may_be_text.then(|| MAY_BE_TEXT.to_owned()),
                 ..of(if written.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT })
             },
             Known::Done(Outcome::Delete(deleted)) => ResultView {
                 siblings: Some(deleted.siblings),
-                context: deleted.context.as_deref(),
+                context: deleted.context.clone(),
                 ..of(StatusCode::NO_CONTENT)
             },
             Known::Done(Outcome::Get(got)) => {
                 let winner = got.winner.as_ref();
                 ResultView {
-                    content: winner.map(|version| Content::of(&version.value, asked.as_text)),
-                    content_type: winner.and_then(|version| version.content_type.as_deref()),
-                    etag: winner.map(|version| version.etag.as_str()),
+                    content: content(winner.map(|version| &version.value), asked.as_text),
+                    content_type: winner.and_then(|version| version.content_type.clone()),
+                    etag: winner.map(|version| version.etag.clone()),
                     siblings: Some(got.siblings),
-                    context: got.context.as_deref(),
+                    context: got.context.clone(),
                     expires: winner.and_then(|version| version.expires_ms).and_then(rfc3339),
                     ..of(StatusCode::OK)
                 }

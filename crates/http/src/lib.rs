@@ -56,19 +56,16 @@ use std::time::Duration;
 pub use access::{Access, Rights};
 pub use app::{RouterOptions, router};
 pub use error::{ActRefused, ServiceError};
-pub use many::{
-    BatchRequest, Got, KeyRange, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes,
-    RangeDeleted, Show,
-};
+pub use many::{BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes};
 pub use metrics::{Histogram, METRICS, Metric, MetricGroup, MetricKind, Number, Page, table as metric};
-pub use problem::{PROBLEM_TYPE_PREFIX, ProblemKind, sentence};
+pub use problem::{ProblemKind, sentence};
 pub use server::{ServeOptions, serve};
 pub use service::{DeleteRequest, Deleted, Limits, PutRequest, Read, Service, Version, Written};
 pub use terms::{ReadTerms, WriteTerms};
 pub use tokens::{TOKEN_NAME_BYTES_MAX, TokenRequest};
 pub use traced::TracedRequest;
 pub use transfer::{EXPORT_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};
-pub use tree::{CompareView, DifferView, PartView, TreePath, TreeView};
+pub use tree::{CompareView, DifferView, PartView, TreePath};
 pub use view::{
     AccessToken, ClusterView, DamageView, Evicted, Forgetting, MemberView, Moment, NewAccessToken, NodeView,
     PairView, Readiness, RemovedView, WaitsFor, Warning, rfc3339,

@@ -2,22 +2,21 @@
 
 use std::sync::Arc;
 
-use api::CountView;
+use api::{CountView, KeyRange, ListView, PageView, Show};
 use axum::RequestExt;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::response::Response;
-use model::{KEY_BYTES_MAX, Key};
-use serde::Serialize;
+use model::KEY_BYTES_MAX;
 
 use crate::accept::varies;
 use crate::access::{Access, Permission};
 use crate::app::{App, json};
 use crate::kv;
 use crate::layers::Admitted;
-use crate::many::{KeyRange, ListPage, ListRequest, ListRow, Show};
+use crate::many::{ListPage, ListRequest, ListRow};
 use crate::problem::{Problem, ProblemKind};
-use crate::row::{RowView, wants_lines};
+use crate::row::{self, wants_lines};
 use crate::service::Service;
 use crate::stream::{self, Lines};
 use crate::target::{Query, names};
@@ -25,26 +24,6 @@ use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 
 const PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct PageView<'a> {
-    items: Vec<RowView<'a>>,
-    /// Folders, percent-encoded in JSON; there where a delimiter is given.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefixes: Option<Vec<String>>,
-    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
-    next: Option<String>,
-}
-
-/// What a listing that is no stream answers with.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[serde(untagged)]
-pub(crate) enum ListView<'a> {
-    Page(PageView<'a>),
-    Count(CountView),
-}
 
 /// What a query asks for.
 pub(crate) struct Asked {
@@ -90,7 +69,7 @@ async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Res
     let folds = !request.delimiter.is_empty();
     let ListPage { rows, next } = app.service.list(request).await?;
     let folder = |row: &ListRow| match row {
-        ListRow::Folder(prefix) => Some(prefix.to_percent()),
+        ListRow::Folder(prefix) => Some(prefix.clone()),
         ListRow::Key(..) => None,
     };
     json(&ListView::Page(PageView {
@@ -98,9 +77,9 @@ async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Res
         items: rows
             .iter()
             .filter(|row| matches!(row, ListRow::Key(..)))
-            .map(|row| RowView::of(row, as_text))
+            .map(|row| row::view(row, as_text))
             .collect(),
-        next: next.as_ref().map(Key::to_percent),
+        next,
     }))
 }
 

@@ -2,34 +2,12 @@
 
 use std::time::Duration;
 
+use api::{KeyRange, Show};
 use bytes::Bytes;
 use model::{Dot, HowMany, Key, SpanRef};
 
 use crate::error::ServiceError;
 use crate::service::{DeleteRequest, Deleted, PutRequest, Version, Written};
-
-/// A range of keys, in key order. [`KeyRange::default`] is all of them.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct KeyRange {
-    /// Only keys that begin with these bytes; 0 to 1,024 of them.
-    pub prefix: Vec<u8>,
-    /// Only keys at or after these bytes; 0 to 1,024 of them.
-    pub start: Option<Vec<u8>>,
-    /// Only keys before these bytes; 0 to 1,024 of them.
-    pub end: Option<Vec<u8>>,
-}
-
-/// How much of each key a listing shows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Show {
-    /// The key alone, which costs least.
-    Keys,
-    /// Also size, tag, content type, dot and expiry of the value.
-    #[default]
-    Heads,
-    /// Also the value.
-    Values,
-}
 
 /// A client's listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,13 +64,19 @@ pub struct ListItem {
     pub expires_ms: Option<u64>,
 }
 
-/// What deleting a range came to.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct RangeDeleted {
-    /// Keys that had a value to show, and have none any more.
-    pub keys: u64,
-    /// Where to go on, as the [`KeyRange::start`] of the next call; `None`: all of the range was gone through.
-    pub next: Option<Key>,
+impl ListItem {
+    /// Of a key that has so many siblings, of which this is the winner.
+    pub fn of(winner: &Version, siblings: usize, with_value: bool) -> Self {
+        ListItem {
+            size: winner.value.len() as u64,
+            value: with_value.then(|| winner.value.clone()),
+            etag: winner.etag.clone(),
+            content_type: winner.content_type.clone(),
+            dot: winner.dot,
+            siblings,
+            expires_ms: winner.expires_ms,
+        }
+    }
 }
 
 /// A client's batch.

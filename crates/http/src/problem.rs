@@ -4,20 +4,17 @@ mod kinds;
 
 use std::borrow::Cow;
 
+use api::PROBLEM_TYPE_PREFIX;
 use axum::body::Body;
 use axum::http::uri::Uri;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
-use serde::Serialize;
 
 pub use self::kinds::ProblemKind;
 use crate::access::unauthorized;
 use crate::error::{ActRefused, ServiceError};
 use crate::terms::{COPIES, condition_failed};
-
-/// What every problem's `type` begins with; the rest is [`ProblemKind::slug`].
-pub const PROBLEM_TYPE_PREFIX: &str = "urn:mangrove:problem:";
 
 /// Longest request target that is repeated in a problem's `instance`, in bytes.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -31,24 +28,6 @@ pub(crate) struct Problem {
     headers: Vec<(HeaderName, HeaderValue)>,
     /// What goes to the log and not to the client.
     pub logged: Option<String>,
-}
-
-/// Why a request was refused, or failed (RFC 9457).
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = Problem))]
-pub(crate) struct Document<'a> {
-    /// `urn:mangrove:problem:` and what kind it is.
-    r#type: String,
-    /// The same for every occurrence.
-    title: &'a str,
-    /// The HTTP status.
-    status: u16,
-    /// What to do.
-    detail: &'a str,
-    /// The request's path and query.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    instance: Option<&'a str>,
 }
 
 impl Problem {
@@ -81,21 +60,23 @@ impl Problem {
     }
 
     /// The document, for an answer that has others beside it.
-    pub fn document(&self) -> Document<'_> {
-        Document {
-            r#type: format!("{PROBLEM_TYPE_PREFIX}{}", self.kind.slug()),
-            title: self.kind.title(),
+    pub fn document(&self) -> api::Problem {
+        api::Problem {
+            kind: format!("{PROBLEM_TYPE_PREFIX}{}", self.kind.slug()),
+            title: self.kind.title().to_owned(),
             status: self.kind.status().as_u16(),
-            detail: &self.detail,
+            detail: self.detail.clone().into_owned(),
             instance: None,
+            retry_after_s: None,
+            context: None,
         }
     }
 
     /// The document as an answer, naming the request it answers.
     pub fn answer(self, uri: &Uri) -> Response {
         let target = uri.path_and_query().map(|target| target.as_str());
-        let instance = target.filter(|target| target.len() <= INSTANCE_BYTES_MAX);
-        let document = Document { instance, ..self.document() };
+        let instance = target.filter(|target| target.len() <= INSTANCE_BYTES_MAX).map(str::to_owned);
+        let document = api::Problem { instance, ..self.document() };
         // Strings and a number: this cannot fail, and if it did the status would still be right.
         let body = serde_json::to_vec(&document).unwrap_or_default();
         let mut response = Response::new(Body::from(body));

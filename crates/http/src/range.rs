@@ -2,35 +2,23 @@
 
 use std::sync::Arc;
 
+use api::{DeletedView, RangeDeleted};
 use axum::RequestExt;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, header};
 use axum::response::Response;
-use model::Key;
-use serde::Serialize;
 
 use crate::access::Permission;
 use crate::app::{App, json};
 use crate::kv;
 use crate::layers::Admitted;
 use crate::list::{limit, range};
-use crate::many::{KeyRange, RangeDeleted};
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::{Query, names};
 use crate::terms::CONTEXT;
 
 const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "dry_run", "all"];
-
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub(crate) struct DeletedView {
-    /// How many were deleted, or would be.
-    keys: u64,
-    dry_run: bool,
-    /// Where to go on, percent-encoded in JSON: the next `start`. Null where nothing is left.
-    next: Option<String>,
-}
 
 /// Whether a query names a range: a part of one, and no key.
 pub(crate) fn is_named(query: Option<&str>) -> bool {
@@ -49,7 +37,7 @@ pub(crate) async fn delete<S: Service>(
     }
     about_one_key(request.headers())?;
     let mut query = Query::parse(request.uri().query(), &PARAMETERS)?;
-    let range: KeyRange = range(&mut query)?;
+    let range = range(&mut query)?;
     access.range(Permission::Write, &range.prefix)?;
     let limit = limit(query.take("limit"), u64::MAX)?;
     let (dry_run, all) = (query.flag("dry_run")?, query.flag("all")?);
@@ -64,7 +52,7 @@ pub(crate) async fn delete<S: Service>(
         return json(&DeletedView { keys, dry_run, next: None });
     }
     let RangeDeleted { keys, next } = app.service.delete_range(range, limit.unwrap_or(u64::MAX)).await?;
-    json(&DeletedView { keys, dry_run, next: next.as_ref().map(Key::to_percent) })
+    json(&DeletedView { keys, dry_run, next })
 }
 
 /// What is said of one key must not be taken for said of many.

@@ -6,20 +6,20 @@
 use std::future::Future;
 use std::time::Duration;
 
-use api::{Drills, Imported, Leave, RepairBegun, Repairs};
+use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs, TreeRange};
 use bytes::Bytes;
 use model::{Dot, Key, SpanRef, TraceParent};
 
 use crate::access::Access;
 use crate::error::ServiceError;
 use crate::history::SampleView;
-use crate::many::{BatchRequest, KeyRange, ListPage, ListRequest, Outcomes, RangeDeleted};
+use crate::many::{BatchRequest, ListPage, ListRequest, Outcomes};
 use crate::metrics::Page;
 use crate::terms::{ReadTerms, WriteTerms};
 use crate::tokens::TokenRequest;
 use crate::traced::TracedRequest;
 use crate::transfer::{ExportStream, ImportRequest};
-use crate::tree::{CompareView, TreePath, TreeView};
+use crate::tree::{CompareView, TreePath};
 use crate::view::{AccessToken, ClusterView, Evicted, NewAccessToken, PairView, Readiness};
 use crate::watch::{Bell, Watch, WatchRequest};
 
@@ -101,7 +101,7 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`Service::get`].
-    fn tree(&self, path: TreePath) -> impl Future<Output = Result<TreeView, ServiceError>> + Send;
+    fn tree(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
 
     /// Where this node and another member, of this name or id, differ in a range of tokens. Under writes some keys differ for a
     /// moment.

@@ -22,9 +22,9 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use crate::access::Access;
 use crate::app::App;
 use crate::body::unmeasured;
-use crate::many::{ListPage, ListRequest};
-use crate::problem::{Document, Problem};
-use crate::row::{ItemView, NDJSON, RowView};
+use crate::many::{ListItem, ListPage, ListRequest};
+use crate::problem::Problem;
+use crate::row::{self, NDJSON};
 use crate::service::{Service, Version};
 
 /// Rows that are read at a time.
@@ -47,14 +47,14 @@ pub(crate) struct Lines {
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[cfg_attr(test, schema(as = LastLine))]
-pub(crate) struct End<'a> {
+pub(crate) struct End {
     complete: bool,
     /// How many lines were before it.
     count: u64,
     /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
     next: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<Document<'a>>,
+    problem: Option<api::Problem>,
 }
 
 /// The answer, once its first page is there; without its body where that is not wanted.
@@ -146,10 +146,10 @@ impl Lines {
         }
     }
 
-    fn text(&self, page: &ListPage, end: Option<&End<'_>>) -> Bytes {
+    fn text(&self, page: &ListPage, end: Option<&End>) -> Bytes {
         let mut text = Vec::with_capacity(page.rows.len() * 256 + 64);
         for row in &page.rows {
-            add(&mut text, &RowView::of(row, self.as_text));
+            add(&mut text, &row::view(row, self.as_text));
         }
         if let Some(end) = end {
             add(&mut text, end);
@@ -246,7 +246,7 @@ pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool)
     let Some(winner) = siblings.first() else {
         return event("delete", Some(id), &DeletedKey { key: key.to_percent() });
     };
-    let put = ItemView::of_version(key, winner, siblings.len(), values);
+    let put = row::listed(key, ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
 }
 

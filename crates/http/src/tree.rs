@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
-use api::{TreeEntry, TreePart, text};
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
-use model::{ClusterId, Key, NodeId};
-use serde::{Serialize, Serializer};
+use model::Key;
 
 use crate::app::{App, json};
 use crate::problem::{Problem, ProblemKind};
@@ -28,40 +26,12 @@ pub struct TreePath {
 
 impl TreePath {
     /// As text: the digits.
-    fn shown(self) -> String {
+    pub fn shown(self) -> String {
         match self.digits {
             0 => String::new(),
             digits => format!("{:0width$x}", self.value, width = usize::from(digits)),
         }
     }
-}
-
-/// What a node holds in one range, all of one instant. Hashes are keyed with the cluster's own key: they can be compared
-/// among its members alone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-pub struct TreeView {
-    /// The cluster.
-    #[serde(serialize_with = "text::serialize")]
-    #[cfg_attr(test, schema(value_type = String))]
-    pub cluster: ClusterId,
-    /// The node that answers.
-    #[serde(serialize_with = "text::serialize")]
-    #[cfg_attr(test, schema(value_type = String))]
-    pub node_id: NodeId,
-    /// Its name.
-    pub node: String,
-    /// The range.
-    #[serde(serialize_with = "path")]
-    #[cfg_attr(test, schema(value_type = String))]
-    pub path: TreePath,
-    /// All entries in it, deletes that are remembered included.
-    #[serde(flatten)]
-    pub all: TreePart,
-    /// Its 16 parts, in the order of their next digit; none where the path has all 16 digits.
-    pub parts: Vec<TreePart>,
-    /// The entries themselves, in order of token and key; null where there are too many.
-    pub entries: Option<Vec<TreeEntry>>,
 }
 
 /// Where two members differ in one range.
@@ -99,10 +69,6 @@ pub struct DifferView {
     pub own: bool,
     /// Whether the other member has one.
     pub theirs: bool,
-}
-
-fn path<S: Serializer>(path: &TreePath, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&path.shown())
 }
 
 /// What this node holds in a range.

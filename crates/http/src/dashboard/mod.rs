@@ -46,7 +46,7 @@ use crate::app::App;
 use crate::dashboard::format::{ago, bytes, counted};
 use crate::dashboard::verdict::{Seen, overview};
 use crate::layers::Admitted;
-use crate::many::{KeyRange, ListRequest, Show};
+use crate::many::ListRequest;
 use crate::problem::{Problem, ProblemKind};
 use crate::routes::no_route;
 use crate::service::Service;
@@ -54,6 +54,7 @@ use crate::target::{self, Query};
 use crate::terms::ReadTerms;
 use crate::tree;
 use crate::view::{ClusterView, NodeView, WaitsFor};
+use api::{KeyRange, Show};
 
 /// An open page is shown how things stand this often.
 const SHOWN_EVERY: Duration = Duration::from_secs(1);

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::driver::requests::Change;
-use http_api::{KeyRange, ListItem, ListPage, ListRequest, ListRow, RangeDeleted, ServiceError, Show};
+use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Conditions, Entry, Hlc, Key};
 use storage::{LIST_BYTES_MAX, Listing, Page, Row};
 

@@ -7,16 +7,17 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Drills, Imported, Leave, RepairBegun, Repairs};
+use api::{Drills, Imported, Leave, RepairBegun, Repairs, TreeRange};
+use api::{KeyRange, RangeDeleted};
 use gossip::clock::NeedReservation;
 use gossip::coordinator::Refusal;
 use gossip::core::Serving;
 use gossip::driver::requests::{self, Basis, Change, Intent, Unwritten};
 use http_api::{
     Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Evicted,
-    ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, Page,
-    PairView, PutRequest, RangeDeleted, Read, ReadTerms, Readiness, SampleView, Service, ServiceError,
-    TokenRequest, TracedRequest, TreePath, TreeView, Watch, WatchRequest, WriteTerms, Written,
+    ExportStream, ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, Page, PairView,
+    PutRequest, Read, ReadTerms, Readiness, SampleView, Service, ServiceError, TokenRequest, TracedRequest,
+    TreePath, Watch, WatchRequest, WriteTerms, Written,
 };
 use model::{Conditions, Entry, Key, Seen, SpanRef, TraceParent};
 use storage::{StoreError, UpdateError, Updated};
@@ -259,7 +260,7 @@ impl Service for NodeService {
         watches::bell(&self.serving()?, &key)
     }
 
-    async fn tree(&self, path: TreePath) -> Result<TreeView, ServiceError> {
+    async fn tree(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let node = (self.present.node, self.present.name.clone());
         tree::tree(self.serving()?, node, path, &self.tree_reads).await
     }

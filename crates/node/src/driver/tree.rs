@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{RepairBegun, TreeEntry, TreePart};
+use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
 use gossip::core::{Answered, Event};
 use gossip::ranges::{self, Held, RangeWanted, TOLD_ENTRIES_MAX};
-use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath, TreeView};
+use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath};
 use merkle::{Prefix, RangeDigest, ViewLost};
 use model::{Key, NodeId, ShownHash};
 use storage::{Store, ViewId};
@@ -46,10 +46,11 @@ pub async fn tree(
     (node_id, node): (NodeId, String),
     path: TreePath,
     places: &Arc<Semaphore>,
-) -> Result<TreeView, ServiceError> {
+) -> Result<TreeRange, ServiceError> {
     let (cluster, key) = (member.cluster, member.digest_key.clone());
-    let (all, parts, entries) = shown(held(member, range(path)?, ENTRIES_MAX, places).await?, &key.0);
-    Ok(TreeView { cluster, node_id, node, path, all, parts, entries })
+    let (TreePart { count, hash }, parts, entries) =
+        shown(held(member, range(path)?, ENTRIES_MAX, places).await?, &key.0);
+    Ok(TreeRange { cluster, node_id, node, path: path.shown(), count, hash, parts, entries })
 }
 
 /// Where this member differs from another in one range, which that one is asked for.

@@ -1,6 +1,7 @@
 //! docs/errors.md, made from the kinds of problem.
 
-use http_api::{PROBLEM_TYPE_PREFIX, ProblemKind};
+use api::PROBLEM_TYPE_PREFIX;
+use http_api::ProblemKind;
 
 use crate::documents;
 

@@ -12,7 +12,7 @@ use utoipa::openapi::{
     SchemaFormat,
 };
 
-use crate::problem::{Document, ProblemKind};
+use crate::problem::ProblemKind;
 
 /// Schemas by their names.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
@@ -168,7 +168,7 @@ impl Described {
             ProblemKind::HeadersTooLarge,
         ]]);
         for (status, kinds) in whole.refused {
-            let schema = Ref::from_schema_name(Document::name());
+            let schema = Ref::from_schema_name(api::Problem::name());
             let answer = ResponseBuilder::new().description(self::kinds(&kinds));
             let answer = match method {
                 HttpMethod::Head => answer,

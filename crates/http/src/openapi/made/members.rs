@@ -8,7 +8,6 @@ use super::describe::{At, Described, json, json_like};
 use super::many::object;
 use super::parameters as take;
 use crate::problem::ProblemKind::{self, *};
-use crate::tree::TreeView;
 
 /// Under which heading these stand.
 pub(super) const TAG: &str = "cluster";
@@ -125,6 +124,6 @@ fn tree(id: &str, summary: &str) -> Described {
     let about = "Counts and keyed hashes of a range and of its 16 parts, to compare members by: equal hashes mean equal data.";
     Described::new(id, summary, about)
         .tag(TAG)
-        .shows::<TreeView>("The range.")
+        .shows::<api::TreeRange>("The range.")
         .refuses(&[VIEW, &[BadPath, NotReady, Stopped]])
 }

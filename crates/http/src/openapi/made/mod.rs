@@ -23,7 +23,7 @@ use utoipa::openapi::{
 
 use self::describe::At;
 use crate::access::Required;
-use crate::problem::{Document, ProblemKind};
+use crate::problem::ProblemKind;
 use crate::routes::ROUTES;
 
 /// The name of the way in which a request shows an access token.
@@ -45,7 +45,7 @@ fn described() -> OpenApi {
         tokens::operations(),
         tools::operations(),
     ];
-    let mut schemas = describe::schemas_of::<Document>();
+    let mut schemas = describe::schemas_of::<api::Problem>();
     let mut paths = PathsBuilder::new();
     for At(path, method, operation) in operations.into_iter().flatten() {
         let (operation, used) = operation.refuses(&[refused_to_strangers(path, &method)]).finish(&method);
@@ -53,6 +53,7 @@ fn described() -> OpenApi {
         paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
     }
     schemas.iter_mut().for_each(|(_, schema)| only_known_words(schema));
+    schemas.iter_mut().for_each(|(_, schema)| as_one_object(schema));
     let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
     let scheme = SecurityScheme::Http(
         bearer.description(Some("An access token, where the node asks for one.")).build(),
@@ -81,6 +82,20 @@ fn only_known_words(schema: &mut RefOr<Schema>) {
     if let RefOr::T(Schema::Object(Object { enum_values: Some(words), .. })) = schema {
         words.retain(|word| word != "unknown");
     }
+}
+
+/// The parts of a flattened type, where none of them is a reference: generators of clients cope best with a plain object.
+fn as_one_object(schema: &mut RefOr<Schema>) {
+    let RefOr::T(Schema::AllOf(all)) = schema else { return };
+    let mut whole = Object::new();
+    whole.description.clone_from(&all.description);
+    for part in &mut all.items {
+        as_one_object(part);
+        let RefOr::T(Schema::Object(part)) = part else { return };
+        whole.properties.extend(part.properties.clone());
+        whole.required.extend(part.required.clone());
+    }
+    *schema = whole.into();
 }
 
 /// What is answered to whom a node does not know, where it asks for access tokens.

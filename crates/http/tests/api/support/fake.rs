@@ -13,14 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use api::{Brake, Drills, Governor, Imported, Leave, LeaveState, RepairBegun, RepairTotals, Repairs};
+use api::{KeyRange, RangeDeleted};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::{
     Access, AccessToken, ActRefused, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted,
-    Evicted, ExportStream, ImportRequest, KeyRange, Limits, ListPage, ListRequest, Moment, NewAccessToken,
-    Outcomes, Page, PairView, PutRequest, RangeDeleted, Read, ReadTerms, Readiness, Rights, SampleView,
-    Service, ServiceError, TokenRequest, TracedRequest, TreePath, TreeView, Version, Watch, WatchRequest,
-    WriteTerms, Written, metric,
+    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken, Outcomes,
+    Page, PairView, PutRequest, Read, ReadTerms, Readiness, Rights, SampleView, Service, ServiceError,
+    TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteTerms, Written, metric,
 };
 use model::{Conditions, Dot, Hlc, HowMany, Key, NodeId, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
@@ -266,7 +266,7 @@ impl Service for Fake {
         Ok(rings.boxed())
     }
 
-    async fn tree(&self, path: TreePath) -> Result<TreeView, ServiceError> {
+    async fn tree(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
         self.enter().await?;
         Ok(transfer::tree(path, self.state.lock().unwrap().entries.keys()))
     }

@@ -1,8 +1,9 @@
 //! What the service in memory does with many keys at once: by looking at each.
 
+use api::{KeyRange, RangeDeleted, Show};
 use http_api::{
-    BatchRequest, Got, KeyRange, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes,
-    RangeDeleted, ReadTerms, Service, ServiceError, Show,
+    BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes, ReadTerms,
+    Service, ServiceError,
 };
 use model::Key;
 

@@ -1,18 +1,25 @@
 //! What the service in memory says of ranges, exports and imports.
 
-use api::{Imported, Refused, TreeEntry, TreePart};
+use api::{Imported, Refused, TreeEntry, TreePart, TreeRange};
 use futures_util::{StreamExt, stream};
-use http_api::{
-    CompareView, DifferView, ExportStream, ImportRequest, PartView, ServiceError, TreePath, TreeView,
-};
+use http_api::{CompareView, DifferView, ExportStream, ImportRequest, PartView, ServiceError, TreePath};
 use model::{ClusterId, Key, NodeId};
 
-pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeView {
+pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeRange {
     let entries: Vec<_> =
         keys.map(|key| TreeEntry { key: Key::new(key.clone()).unwrap(), hash: [1; 16] }).collect();
     let all = TreePart { count: entries.len() as u64, hash: [0xab; 16] };
     let (cluster, node_id, node) = (ClusterId([9; 16]), NodeId(1), "a".to_owned());
-    TreeView { cluster, node_id, node, path, all, parts: vec![all; 2], entries: Some(entries) }
+    TreeRange {
+        cluster,
+        node_id,
+        node,
+        path: path.shown(),
+        count: all.count,
+        hash: all.hash,
+        parts: vec![all; 2],
+        entries: Some(entries),
+    }
 }
 
 /// Whatever is here is not there.
