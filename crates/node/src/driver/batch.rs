@@ -11,7 +11,7 @@ use model::{Entry, Key};
 use storage::Seq;
 
 use super::listing::WRITES_AT_A_TIME;
-use super::member::Member;
+use super::member::ActiveMember;
 use super::outcome::version;
 use super::quorum::Quorum;
 use super::service::{NodeService, Taking, apply, failed, put};
@@ -41,7 +41,7 @@ struct Done {
 
 /// Writes that nobody has been told of. What is left when this is dropped is news.
 struct Untold {
-    member: Arc<Member>,
+    member: Arc<ActiveMember>,
     written: BTreeMap<Key, (Entry, bool)>,
 }
 
@@ -103,7 +103,7 @@ impl NodeService {
 }
 
 impl Done {
-    async fn get(&mut self, member: &Member, key: &Key) {
+    async fn get(&mut self, member: &ActiveMember, key: &Key) {
         let got = member.at_disk.run(|| got(member, key)).await.and_then(|got| {
             let bytes = got.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.values_bytes + bytes > VALUES_BYTES_MAX {
@@ -147,7 +147,7 @@ impl Done {
     }
 
     /// Waits once for all writes, and gives them to be told to others. Where it fails none of them is acknowledged.
-    async fn durable(&mut self, member: &Arc<Member>, quorum: Quorum) -> Option<Untold> {
+    async fn durable(&mut self, member: &Arc<ActiveMember>, quorum: Quorum) -> Option<Untold> {
         let seq = self.last?;
         let durable = match quorum.is_one() {
             true => member.durable(seq).await,
@@ -198,7 +198,7 @@ impl Drop for Untold {
     }
 }
 
-fn got(member: &Member, key: &Key) -> Result<Got, ServiceError> {
+fn got(member: &ActiveMember, key: &Key) -> Result<Got, ServiceError> {
     let Some(entry) = member.store.get(key).map_err(|error| failed(&error))? else {
         return Ok(Got::default());
     };

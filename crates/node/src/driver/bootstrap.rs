@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Incoming, Transport};
 
 use super::clock::SharedClock;
-use super::member::Present;
+use super::member::NodeState;
 use super::{Timeline, random_bytes};
 use crate::exit::Fatal;
 
@@ -28,7 +28,7 @@ pub struct Bootstrap<'a> {
     /// Whom to ask.
     pub seeds: Vec<String>,
     /// Says why the node is not ready.
-    pub present: &'a Arc<Present>,
+    pub node_state: &'a Arc<NodeState>,
     /// Carries requests and answers.
     pub transport: &'a Transport,
     /// Whether it founds only with all its seeds there.
@@ -88,7 +88,7 @@ fn report(
 ) {
     let now = line.now();
     let report = founding.report(now);
-    bootstrap.present.set_starting(report.to_string());
+    bootstrap.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
         news(report.seeds, now.mono, told).for_each(|(seed, said)| tracing::info!(%seed, "{said}"));
     }

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use transport::Identity;
 
 use super::Node;
-use super::member::Member;
+use super::member::ActiveMember;
 use crate::exit::Fatal;
 
 /// A copy has ended before that.
@@ -54,7 +54,7 @@ impl Node {
 
     /// Waits until it turns out that this process is to give way to another one, mostly for ever. From then on it is silent:
     /// what it says would be taken for the other one's word.
-    pub(super) async fn until_copy(&self, member: &Arc<Member>) -> Fatal {
+    pub(super) async fn until_copy(&self, member: &Arc<ActiveMember>) -> Fatal {
         let why = member.refusals.until_copy().await;
         self.transport.isolate(Some(SILENT_FOR));
         // Nobody would count on this disk.

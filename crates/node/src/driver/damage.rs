@@ -13,7 +13,7 @@ use storage::{DamagedRecord, Engine, MovedAside, keep_damaged};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 
 /// What this node has lost.
 #[derive(Debug, Default)]
@@ -111,23 +111,23 @@ impl Damage {
     }
 
     /// Looks, once the member serves again, what has become of what was lost, and says so. Ends with the member.
-    pub fn follow(present: &Arc<Present>, member: &Arc<Member>) {
-        if present.damage.unhealed().is_none() {
+    pub fn follow(node_state: &Arc<NodeState>, member: &Arc<ActiveMember>) {
+        if node_state.damage.unhealed().is_none() {
             return;
         }
-        let (present, mut status, member) =
-            (Arc::clone(present), member.status.clone(), Arc::downgrade(member));
+        let (node_state, mut status, member) =
+            (Arc::clone(node_state), member.status.clone(), Arc::downgrade(member));
         tokio::spawn(async move {
             let serves = status.wait_for(|status| status.serving == Serving::Yes).await.is_ok();
             let Some(member) = member.upgrade().filter(|_| serves) else { return };
-            let looked = tokio::task::spawn_blocking(move || present.damage.look(&member)).await;
+            let looked = tokio::task::spawn_blocking(move || node_state.damage.look(&member)).await;
             if let Err(error) = looked {
                 tracing::error!(%error, "what became of lost records could not be looked into");
             }
         });
     }
 
-    fn look(&self, member: &Member) {
+    fn look(&self, member: &ActiveMember) {
         let keys = self.lock().as_mut().map(|found| std::mem::take(&mut found.keys)).unwrap_or_default();
         let (mut again, mut none) = (0, 0);
         for key in &keys {
@@ -160,7 +160,7 @@ impl Damage {
     }
 }
 
-impl Present {
+impl NodeState {
     /// The engine folders beside this node's that were moved aside and that no person has taken away yet, the oldest first.
     /// As of the last look at the disk, some tenths of a second ago; it waits for none.
     pub fn moved_aside(&self) -> Arc<[MovedAside]> {
@@ -180,7 +180,7 @@ impl Present {
 
 /// Waits until the store has stopped, and resolves if that was for damaged records alone. Otherwise the protocol learns
 /// of it, and this never ends.
-pub async fn until_damaged(member: &Arc<Member>) -> Arc<dyn Engine> {
+pub async fn until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let stopped = CancellationToken::new();
     let tell = stopped.clone();
     member.store.on_stop(Box::new(move || tell.cancel()));

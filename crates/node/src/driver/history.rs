@@ -9,7 +9,7 @@ use http_api::{ClusterView, SAMPLED_EVERY, SAMPLES_MAX, SampleView};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
-use super::member::Present;
+use super::member::NodeState;
 
 /// The samples of a node.
 #[derive(Debug, Default)]
@@ -24,17 +24,17 @@ struct Counts {
 
 impl History {
     /// Takes samples until the node stops.
-    pub fn begin(present: &Arc<Present>, stop: CancellationToken) {
-        let present = Arc::clone(present);
+    pub fn begin(node_state: &Arc<NodeState>, stop: CancellationToken) {
+        let node_state = Arc::clone(node_state);
         tokio::spawn(async move {
             let mut before = Counts::default();
             while stop.run_until_cancelled(tokio::time::sleep(SAMPLED_EVERY)).await.is_some() {
-                let now = present.counts();
-                let looking = Arc::clone(&present);
+                let now = node_state.counts();
+                let looking = Arc::clone(&node_state);
                 let looked = tokio::task::spawn_blocking(move || looking.cluster_view()).await;
                 let Ok(view) = looked else { continue };
                 let sample = sample(&view, before, now);
-                present.history.push(sample);
+                node_state.history.push(sample);
                 before = now;
             }
         });
@@ -59,7 +59,7 @@ impl History {
     }
 }
 
-impl Present {
+impl NodeState {
     fn counts(&self) -> Counts {
         let repair_bytes = self.member().map_or(0, |member| repair_bytes(&member.status.borrow()));
         Counts { requests: self.requests.ended_so_far(), repair_bytes }

@@ -13,7 +13,7 @@ use http_api::{ActRefused, Moment, ServiceError};
 use model::NodeId;
 use storage::{Store, StoreError};
 
-use super::member::Member;
+use super::member::ActiveMember;
 use super::removed::unsearched;
 use super::replies::Unanswered;
 use crate::named::named;
@@ -26,7 +26,7 @@ const LEFT_WITHIN: Duration = Duration::from_secs(10);
 const BYTES_A_STEP: usize = 1 << 20;
 const ROWS_A_STEP: usize = 1_024;
 
-impl Member {
+impl ActiveMember {
     /// How far this node is that leaves, or what it would leave behind. Changes nothing.
     pub async fn leaving(&self) -> Result<Leave, ServiceError> {
         let status = self.status.borrow().clone();

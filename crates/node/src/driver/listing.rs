@@ -11,7 +11,7 @@ use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Conditions, Entry, Hlc, Key};
 use storage::{LIST_BYTES_MAX, Listing, Page, Row};
 
-use super::member::Member;
+use super::member::ActiveMember;
 use super::service::{NodeService, Taking, apply, failed};
 
 /// Keys counted between two looks at whether anybody still waits.
@@ -131,7 +131,7 @@ fn within(range: KeyRange) -> Listing {
 
 /// Reads a page, and makes of it what is wanted, off the runtime's threads.
 async fn read<T: Send + 'static>(
-    member: Arc<Member>,
+    member: Arc<ActiveMember>,
     listing: Listing,
     limit: usize,
     make: impl FnOnce(Page) -> T + Send + 'static,

@@ -32,7 +32,7 @@ use super::watches::Watches;
 use crate::driver::unmet::Refusals;
 
 /// A member at work: what clients' requests need of it.
-pub struct Member {
+pub struct ActiveMember {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// The cluster's digest key.
@@ -119,7 +119,7 @@ impl Drop for WriteUnderWay<'_> {
     }
 }
 
-impl Member {
+impl ActiveMember {
     /// Waits until all that can be read now is durable.
     pub async fn durable_now(&self) -> Result<(), StoreError> {
         let written = self.at_disk.run(|| self.store.written()).await;
@@ -150,7 +150,7 @@ impl Member {
 }
 
 /// The node at this moment.
-pub struct Present {
+pub struct NodeState {
     /// Its id.
     pub node: NodeId,
     /// Its name.
@@ -183,10 +183,10 @@ pub struct Present {
 
 enum Phase {
     Starting(String),
-    Member(Arc<Member>),
+    Member(Arc<ActiveMember>),
 }
 
-impl Present {
+impl NodeState {
     /// A node that looks for its cluster.
     pub fn starting(
         node: NodeId,
@@ -224,7 +224,7 @@ impl Present {
     }
 
     /// The member, if it is one.
-    pub fn member(&self) -> Option<Arc<Member>> {
+    pub fn member(&self) -> Option<Arc<ActiveMember>> {
         match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
             Phase::Starting(_) => None,
             Phase::Member(member) => Some(Arc::clone(member)),
@@ -245,7 +245,7 @@ impl Present {
     }
 
     /// It is a member now.
-    pub fn set_member(&self, member: Arc<Member>) {
+    pub fn set_member(&self, member: Arc<ActiveMember>) {
         *self.phase.write().unwrap_or_else(PoisonError::into_inner) = Phase::Member(member);
     }
 }

@@ -106,7 +106,7 @@ use gossip::meta::Meta;
 use gossip::pace::GovernorConfig;
 use gossip::session::{Prefer, SessionConfig};
 use gossip::wire::WIRE_VERSION;
-use member::{Member, Present, Writes, not_yet};
+use member::{ActiveMember, NodeState, Writes, not_yet};
 use model::{TokenKey, WriterId};
 use protocol::{Back, Protocol};
 use storage::{Engine, Flusher};
@@ -145,7 +145,7 @@ pub(crate) struct Node {
     files: Arc<NodeFiles>,
     clock: Arc<SharedClock>,
     transport: Transport,
-    present: Arc<Present>,
+    node_state: Arc<NodeState>,
     request: JoinRequest,
 }
 
@@ -158,7 +158,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         return Ok(());
     }
     // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
-    let holder: Arc<std::sync::OnceLock<Arc<Present>>> = Arc::default();
+    let holder: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let taking = Ground::take(&settings, transport_runtime::gate(Arc::clone(&holder)));
     let Some(ground) = shutdown.run_until_cancelled(taking).await.transpose()? else { return Ok(()) };
     let Ground { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
@@ -185,9 +185,9 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let measuring = measures::Measuring::new(&settings.data_dir, transport.clone(), certificate);
     let (traces, sending) = traces::begin(&settings, &name)?.unzip();
     let parts = (drills, measuring, transport.clone());
-    let present = Present::starting(node_id, name.clone(), reached, limits, parts, traces);
-    let present = Arc::clone(holder.get_or_init(|| Arc::new(present)));
-    transport.set_answerer(quorum::answerer(&present));
+    let node_state = NodeState::starting(node_id, name.clone(), reached, limits, parts, traces);
+    let node_state = Arc::clone(holder.get_or_init(|| Arc::new(node_state)));
+    transport.set_answerer(quorum::answerer(&node_state));
     let request = JoinRequest {
         node: node_id,
         name,
@@ -197,7 +197,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         may_found: settings.found != Found::No,
         cluster: None,
     };
-    let node = Node { settings, files, clock, transport, present, request };
+    let node = Node { settings, files, clock, transport, node_state, request };
     let data = crate::settings::values::whole(&node.settings.data_dir);
     tracing::info!(name = %node.request.name, id = %node_id, http = %http, gossip = %node.transport.local_address(), data = %data.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     let server = node.serve(listener, tls, &draining);
@@ -206,7 +206,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     draining.cancel();
     let _ = server.await;
     tokio::join!(node.transport.shutdown(LEAVE_TIME_MAX), traces::finish(sending));
-    let Some(member) = node.present.member() else { return ended };
+    let Some(member) = node.node_state.member() else { return ended };
     // Nothing is written from here on.
     let flushed = tokio::task::spawn_blocking(move || member.store.note_clean_stop()).await;
     ended.and(match flushed {
@@ -258,7 +258,7 @@ impl Node {
         bootstrap::Bootstrap {
             request: self.request.clone(),
             seeds: self.settings.join.clone(),
-            present: &self.present,
+            node_state: &self.node_state,
             transport: &self.transport,
             together: self.settings.found == Found::Together,
             clock: &self.clock,
@@ -280,7 +280,7 @@ impl Node {
         let Some(opened) = self.open_store(meta, engine, tokens.0).await? else { return Ok(Ended::Stopped) };
         let opening::Opened { store, meta, began_ms } = opened;
         let (clock, incarnation) = (IncarnationClock::begin(&self.clock), WriterId(rand::random()));
-        let stamp = first_stamp(&meta, &clock, wall_ms(), self.present.limits.rules)
+        let stamp = first_stamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable("the clock's reservation cannot be written"))?;
         let contact = self.request.contact(stamp);
         self.identify(&meta, incarnation, &contact, with_data).await?;
@@ -289,12 +289,12 @@ impl Node {
         let flusher = Flusher::spawn(Arc::clone(&store))
             .map_err(|error| Fatal::Failed(format!("no thread for the flusher: {error}")))?;
         let scrubbing = scrub::Scrubbing::new(self.settings.scrub_bytes_per_second, &store, began_ms);
-        let member = Arc::new(Member {
+        let member = Arc::new(ActiveMember {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
             token_key: TokenKey::derive(&meta.digest_key),
             incarnation,
-            limits: self.present.limits,
+            limits: self.node_state.limits,
             store,
             at_disk: at_disk::AtDisk::here(),
             flusher,
@@ -313,14 +313,14 @@ impl Node {
             files: Arc::clone(&self.files),
         });
         scrub::Scrubbing::begin(&member)?;
-        self.present.measuring.hear_flushes(&member.store);
+        self.node_state.measuring.hear_flushes(&member.store);
         watches::begin(&member, tokens.1.clone());
         let env = Env { now: member.line.now(), store: &member.store, time: &*member.clock };
         let (core, first) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = Protocol {
             core,
             member: Arc::clone(&member),
-            present: Arc::clone(&self.present),
+            node_state: Arc::clone(&self.node_state),
             transport: self.transport.clone(),
             files: Arc::clone(&self.files),
             status,
@@ -342,9 +342,9 @@ impl Node {
         (shutdown, draining): (&CancellationToken, &CancellationToken),
     ) -> Result<Ended, Fatal> {
         let member = Arc::clone(&protocol.member);
-        self.present.set_member(Arc::clone(&member));
-        damage::Damage::follow(&self.present, &member);
-        if let Some(traces) = &self.present.traces {
+        self.node_state.set_member(Arc::clone(&member));
+        damage::Damage::follow(&self.node_state, &member);
+        if let Some(traces) = &self.node_state.traces {
             traces::follow(traces, &member);
         }
         let stop = CancellationToken::new();

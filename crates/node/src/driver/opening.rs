@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::files::NodeFiles;
-use super::member::Present;
+use super::member::NodeState;
 use super::patience::Patience;
 use super::{Node, systemd, wall_ms};
 use crate::driver::files::NODE;
@@ -33,7 +33,7 @@ pub struct Opened {
 /// What opening needs, on a thread that may wait for the disk.
 struct Opening {
     files: Arc<NodeFiles>,
-    present: Arc<Present>,
+    node_state: Arc<NodeState>,
     meta: Meta,
     cache_bytes: u64,
     /// The engine that was asked for.
@@ -54,13 +54,13 @@ impl Node {
         engine: Option<Arc<dyn Engine>>,
         shutdown: &CancellationToken,
     ) -> Result<Option<Opened>, Fatal> {
-        let (files, present) = (Arc::clone(&self.files), Arc::clone(&self.present));
+        let (files, node_state) = (Arc::clone(&self.files), Arc::clone(&self.node_state));
         let (cache_bytes, asked) = (self.settings.cache_memory, self.settings.engine);
-        let mut opening = Opening { files, present, meta, cache_bytes, asked };
+        let mut opening = Opening { files, node_state, meta, cache_bytes, asked };
         let mut patience = Patience::new(self.settings.start_wait);
         let opened = tokio::task::spawn_blocking(move || {
             let began_ms = wall_ms();
-            opening.present.set_starting("opening the store".into());
+            opening.node_state.set_starting("opening the store".into());
             let mut opened = match engine {
                 Some(engine) => opening.open_in(engine),
                 None => opening.open(),
@@ -69,7 +69,7 @@ impl Node {
                 match opened {
                     Ok(store) => break store,
                     Err(why) => {
-                        opening.present.set_starting(why.to_string());
+                        opening.node_state.set_starting(why.to_string());
                         std::thread::sleep(patience.pause(why)?);
                     }
                 }
@@ -103,7 +103,7 @@ impl Opening {
         if !self.files.has_engine() {
             // Who has just joined, or founded, had none.
             if self.meta.caught_up && self.meta.counts_losses() {
-                self.present.damage.lost("the engine's folder was gone");
+                self.node_state.damage.lost("the engine's folder was gone");
             }
             self.note_lost()?;
         }
@@ -147,7 +147,7 @@ impl Opening {
         })?;
         let OpenedEngine { engine, losses, created } = opened;
         if let Some(losses) = &losses {
-            self.present.damage.lost(losses);
+            self.node_state.damage.lost(losses);
         }
         if created || losses.is_some() {
             self.note_lost()?;
@@ -158,18 +158,18 @@ impl Opening {
 
     /// Opens the store in an engine, without the records that are damaged.
     fn open_in(&mut self, engine: Arc<dyn Engine>) -> Result<Store, Fatal> {
-        let (present, files, file) = (&self.present, &self.files, self.files.damaged());
+        let (node_state, files, file) = (&self.node_state, &self.files, self.files.damaged());
         let mut progress = |entries: u64| {
-            present.set_starting(format!("opening the store: {entries} entries read"));
+            node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
         let mut lost = |record: &mut Meta| note_lost(files, record).map_err(|error| error.to_string());
         let mut set_aside = |loss: Loss<'_>| match loss {
             Loss::Gap => {
-                present.damage.lost(Loss::GAP);
+                node_state.damage.lost(Loss::GAP);
                 Ok(())
             }
             Loss::Damaged(records) => {
-                let kept = present.damage.set_aside(&file, records);
+                let kept = node_state.damage.set_aside(&file, records);
                 kept.map_err(|error| format!("{}: {error}", file.display()))
             }
         };

@@ -7,7 +7,7 @@ use http_api::{Deleted, ServiceError, Version, Written};
 use model::{Entry, Key, Seen, Sibling, context_token};
 use storage::StoreError;
 
-use super::member::Member;
+use super::member::ActiveMember;
 use super::service::failed;
 
 /// What clients are shown of an entry now, the sibling of the greatest dot first.
@@ -25,7 +25,7 @@ pub(super) fn version(sibling: &Sibling, time: ExpiryTime) -> Version {
     }
 }
 
-impl Member {
+impl ActiveMember {
     /// By what values expire here now.
     pub(super) fn expiry_time(&self) -> ExpiryTime {
         self.clock.expiry(self.store.marks().horizon, self.line.now(), self.limits.rules)

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Incoming, JoinReply, OutFrame, RefusalCode, SendError, Transport, WIRE_FORGETS, Way};
 
 use super::files::NodeFiles;
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 use super::merges::Merges;
 use super::news::FETCHED_EVERY;
 use super::requests::WINDOW;
@@ -30,9 +30,9 @@ pub struct Protocol {
     /// The state machine.
     pub core: Core,
     /// The member it belongs to.
-    pub member: Arc<Member>,
+    pub member: Arc<ActiveMember>,
     /// The node.
-    pub present: Arc<Present>,
+    pub node_state: Arc<NodeState>,
     /// Moves frames.
     pub transport: Transport,
     /// Keeps the durable record.
@@ -95,8 +95,8 @@ impl Protocol {
                     Event::Wrote { keys }
                 }
                 () = sleep_until(window_ends) => {
-                    told_unmet.look(&self.present);
-                    let window = self.present.requests.take();
+                    told_unmet.look(&self.node_state);
+                    let window = self.node_state.requests.take();
                     // Without clients and repair there is nothing to be quick about.
                     let quick = window.requests > 0 || self.core.is_repairing();
                     window_ends = Instant::now() + if quick { WINDOW } else { 4 * WINDOW };
@@ -203,7 +203,7 @@ impl Protocol {
 
     /// Ends the span of a question that this frame answers.
     fn trace_answer(&mut self, to: model::NodeId, frame: &Frame, after: Seq) {
-        if let Some(traces) = &self.present.traces
+        if let Some(traces) = &self.node_state.traces
             && let Some(question) = self.traced.answered(to, frame)
         {
             traces.answered(question, &self.member.flusher, after);
@@ -257,7 +257,7 @@ impl Protocol {
             }
             Incoming::Frame { peer, incarnation, bytes } => match wire::decode(&bytes) {
                 Ok(frame) => {
-                    if let Some(traces) = &self.present.traces {
+                    if let Some(traces) = &self.node_state.traces {
                         self.traced.came(peer, &frame, traces);
                     }
                     Some(Event::Frame { from: peer, incarnation, frame })
@@ -291,7 +291,7 @@ impl Protocol {
 }
 
 /// What clients have written, from an instant on.
-async fn news(member: &Member, from: Instant) -> Vec<Key> {
+async fn news(member: &ActiveMember, from: Instant) -> Vec<Key> {
     sleep_until(from).await;
     member.news.fetch().await
 }

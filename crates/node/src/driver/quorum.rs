@@ -17,7 +17,7 @@ use storage::Seq;
 use tokio::sync::Notify;
 use transport::{Answerer, Heard};
 
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 use super::replies::Unanswered;
 use super::traces::Question;
 
@@ -50,7 +50,7 @@ impl Quorum {
     }
 }
 
-impl Member {
+impl ActiveMember {
     /// How many members that are, unless it is known already that as many do not answer.
     ///
     /// # Errors
@@ -101,7 +101,7 @@ impl Member {
     /// and say so at once; only where one does not has the protocol something to do.
     ///
     /// # Errors
-    /// As [`Member::shown_by`].
+    /// As [`ActiveMember::shown_by`].
     pub async fn agreed_by(
         &self,
         quorum: Quorum,
@@ -194,17 +194,17 @@ impl Member {
 }
 
 /// Answers members that ask whether this node holds the same of a key, on the runtime from which this is called.
-pub fn answerer(present: &Arc<Present>) -> Answerer {
-    let present = Arc::downgrade(present);
+pub fn answerer(node_state: &Arc<NodeState>) -> Answerer {
+    let node_state = Arc::downgrade(node_state);
     Answerer::new(move |from, question| {
-        present.upgrade().and_then(|present| answer(&present, from, question))
+        node_state.upgrade().and_then(|node_state| answer(&node_state, from, question))
     })
 }
 
 /// None: whoever asks is no member, or asks something else.
-fn answer(present: &Present, from: NodeId, question: &[u8]) -> Option<(Bytes, Seq)> {
+fn answer(node_state: &NodeState, from: NodeId, question: &[u8]) -> Option<(Bytes, Seq)> {
     let since = Instant::now();
-    let member = present.member()?;
+    let member = node_state.member()?;
     let alike = Alike::decode(question)?;
     let may = {
         let status = member.status.borrow();
@@ -215,7 +215,7 @@ fn answer(present: &Present, from: NodeId, question: &[u8]) -> Option<(Bytes, Se
     let is_held = || member.at_disk.run_now(|| alike.is_held(&member.store, &member.digest_key).ok());
     let held = may.then(is_held).flatten();
     let (is_held, after) = held.unwrap_or((false, Seq::default()));
-    if let (Some(traces), Some(above)) = (&present.traces, alike.trace) {
+    if let (Some(traces), Some(above)) = (&node_state.traces, alike.trace) {
         traces.answered(Question { from, name: "replica read", above, since }, &member.flusher, after);
     }
     Some((Alike::answer(is_held), after))

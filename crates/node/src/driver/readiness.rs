@@ -8,9 +8,9 @@ use http_api::{Moment, Warning, sentence};
 use storage::MovedAside;
 
 use super::leave_evict::waiting;
-use super::member::Present;
+use super::member::NodeState;
 
-impl Present {
+impl NodeState {
     /// Why clients are not served, as a sentence, or none when they are.
     pub fn why_not(&self) -> Option<String> {
         self.reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
@@ -73,7 +73,7 @@ fn why_behind(status: &Status, damage: Option<String>) -> String {
 // What somebody should look into although this node serves: made anew at each request, so that each warning ends with its
 // cause.
 
-impl Present {
+impl NodeState {
     /// All of it, as it is now.
     pub(super) fn warnings(&self) -> Vec<Warning> {
         let isolated = self.unmet().map(|unmet| Warning {

@@ -4,9 +4,9 @@
 use gossip::core::Status;
 use gossip::meta::Meta;
 
-use super::member::Member;
+use super::member::ActiveMember;
 
-impl Member {
+impl ActiveMember {
     /// What became of a node that was removed by others.
     pub(super) fn removed(&self, status: &Status) -> String {
         removed(status, self.files.quarantine_bytes())

@@ -11,10 +11,10 @@ use http_api::ServiceError;
 
 use super::clock::wall_ms;
 use super::leave_evict::no_such_member;
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 use crate::named::named;
 
-impl Present {
+impl NodeState {
     /// The sessions of this node; none before it is a member.
     pub fn repairs_view(&self) -> Repairs {
         let mut view = Repairs {
@@ -43,7 +43,7 @@ impl Present {
     }
 }
 
-impl Member {
+impl ActiveMember {
     /// Asks for a session with the member of this name or id.
     pub async fn repair_with(&self, wanted: &str) -> Result<RepairBegun, ServiceError> {
         let begun = self.peer_of(wanted)?;

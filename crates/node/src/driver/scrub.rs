@@ -10,7 +10,7 @@ use gossip::core::Event;
 use storage::{Scrub, ScrubNext, StoreError};
 
 use super::clock::wall_ms;
-use super::member::Member;
+use super::member::ActiveMember;
 use crate::exit::Fatal;
 
 /// The longest sleep in one piece, so that the thread of a member that is no more ends.
@@ -36,7 +36,7 @@ impl Scrubbing {
     ///
     /// # Errors
     /// The system gives no thread.
-    pub fn begin(member: &Arc<Member>) -> Result<(), Fatal> {
+    pub fn begin(member: &Arc<ActiveMember>) -> Result<(), Fatal> {
         if member.scrubbing.scrub.is_some() {
             let weak = Arc::downgrade(member);
             let begun = thread::Builder::new().name("scrub".into()).spawn(move || run(&weak));
@@ -63,7 +63,7 @@ impl Scrubbing {
     }
 }
 
-fn run(member: &Weak<Member>) {
+fn run(member: &Weak<ActiveMember>) {
     while let Some(member) = member.upgrade() {
         let Some(rest) = step(&member) else { return };
         drop(member);
@@ -72,7 +72,7 @@ fn run(member: &Weak<Member>) {
 }
 
 /// Reads a little, and says how long to wait then. None: no more is to be read in this incarnation.
-fn step(member: &Member) -> Option<Duration> {
+fn step(member: &ActiveMember) -> Option<Duration> {
     let scrub = member.scrubbing.scrub.as_ref()?;
     let lock = || scrub.lock().unwrap_or_else(PoisonError::into_inner);
     let next = lock().next(wall_ms());
@@ -98,7 +98,7 @@ fn step(member: &Member) -> Option<Duration> {
 }
 
 /// Damage stops the store, as when a client's read meets it; the protocol must know.
-fn tell(member: &Member, error: &StoreError) {
+fn tell(member: &ActiveMember, error: &StoreError) {
     tracing::error!(%error, "the scrub has ended");
     if let Some(reason) = member.store.failure() {
         let _ = member.events.blocking_send(Event::StoreStopped { reason });

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use super::Node;
 use super::bootstrap::ask;
-use super::member::Member;
+use super::member::ActiveMember;
 use crate::exit::Fatal;
 
 impl Node {
@@ -33,7 +33,7 @@ impl Node {
     }
 }
 
-fn facts(member: &Member) -> ClusterFacts {
+fn facts(member: &ActiveMember) -> ClusterFacts {
     let members = member.status.borrow().members.len();
     member.at_disk.run_now(|| ClusterFacts::of(member.cluster, members, &member.store))
 }
@@ -43,7 +43,11 @@ fn facts(member: &Member) -> ClusterFacts {
 ///
 /// # Errors
 /// [`Fatal::OtherCluster`], by the first round only.
-pub(super) async fn until_dissolved(node: &Node, member: &Arc<Member>, with_data: bool) -> Result<(), Fatal> {
+pub(super) async fn until_dissolved(
+    node: &Node,
+    member: &Arc<ActiveMember>,
+    with_data: bool,
+) -> Result<(), Fatal> {
     let mut started_on_data = with_data;
     // Before the protocol has spoken it is not known how many members there are.
     if member.status.clone().wait_for(|status| !status.members.is_empty()).await.is_err() {
@@ -62,7 +66,7 @@ pub(super) async fn until_dissolved(node: &Node, member: &Arc<Member>, with_data
 }
 
 /// Takes in what the seeds have answered; whether the node's cluster has given way.
-async fn heard(node: &Node, member: &Member, round: Round, may_refuse: bool) -> Result<bool, Fatal> {
+async fn heard(node: &Node, member: &ActiveMember, round: Round, may_refuse: bool) -> Result<bool, Fatal> {
     if !round.strangers.is_empty() && met_strangers(node, member, &round, may_refuse).await? {
         return Ok(true);
     }
@@ -73,7 +77,12 @@ async fn heard(node: &Node, member: &Member, round: Round, may_refuse: bool) -> 
 }
 
 /// Some seeds are of another cluster; whether the node's has given way to it.
-async fn met_strangers(node: &Node, member: &Member, round: &Round, may_refuse: bool) -> Result<bool, Fatal> {
+async fn met_strangers(
+    node: &Node,
+    member: &ActiveMember,
+    round: &Round,
+    may_refuse: bool,
+) -> Result<bool, Fatal> {
     if give_way(node, member, round).await {
         return Ok(true);
     }
@@ -92,7 +101,7 @@ async fn met_strangers(node: &Node, member: &Member, round: &Round, may_refuse: 
 }
 
 /// Closes the door to clients' writes if this cluster is to give way, and does so if none came through before.
-async fn give_way(node: &Node, member: &Member, round: &Round) -> bool {
+async fn give_way(node: &Node, member: &ActiveMember, round: &Round) -> bool {
     if round.gives_way_to(facts(member)).is_none() {
         return false;
     }
@@ -103,6 +112,6 @@ async fn give_way(node: &Node, member: &Member, round: &Round) -> bool {
         return false;
     };
     tracing::warn!(ours = %own.cluster, theirs = %theirs.cluster, "this cluster of one without keys gives way to the seed's");
-    node.present.set_starting("giving way to the cluster of the seeds".into());
+    node.node_state.set_starting("giving way to the cluster of the seeds".into());
     true
 }

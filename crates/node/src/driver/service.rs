@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::batch::{BATCHES_MAX, COPIES_MAX};
 use super::clock::wall_ms;
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 use super::outcome::versions;
 use super::transfer::{self, EXPORTS_MAX};
 use super::tree::{self, TREE_READS_MAX};
@@ -35,7 +35,7 @@ use super::watches;
 /// The node as the HTTP API sees it.
 #[derive(Clone)]
 pub struct NodeService {
-    pub(super) present: Arc<Present>,
+    pub(super) node_state: Arc<NodeState>,
     /// Ends when the node begins to stop.
     draining: CancellationToken,
     /// Places for readers of ranges, and for exports.
@@ -48,15 +48,15 @@ pub struct NodeService {
 }
 
 /// The member that takes a write, and by what it was found fit to.
-pub(super) type Taking = (Arc<Member>, Basis);
+pub(super) type Taking = (Arc<ActiveMember>, Basis);
 
 impl NodeService {
     /// Over whatever the node is at the time of each request, until `draining`.
-    pub fn new(present: Arc<Present>, draining: CancellationToken) -> Self {
+    pub fn new(node_state: Arc<NodeState>, draining: CancellationToken) -> Self {
         let places = |most| Arc::new(Semaphore::new(most));
         let (tree_reads, exports) = (places(TREE_READS_MAX), places(EXPORTS_MAX));
         Self {
-            present,
+            node_state,
             draining,
             tree_reads,
             exports,
@@ -66,7 +66,7 @@ impl NodeService {
     }
 
     /// The member that answers clients, or why there is none.
-    pub(super) fn serving(&self) -> Result<Arc<Member>, ServiceError> {
+    pub(super) fn serving(&self) -> Result<Arc<ActiveMember>, ServiceError> {
         Ok(self.serves(Intent::Read)?.0)
     }
 
@@ -76,18 +76,18 @@ impl NodeService {
     }
 
     fn serves(&self, intent: Intent) -> Result<Taking, ServiceError> {
-        let member = self.present.member().ok_or_else(|| self.not_ready())?;
+        let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
         let basis = requests::serves(&member.status.borrow(), intent, member.limits.rules);
         basis.map(|basis| (member, basis)).ok_or_else(|| self.not_ready())
     }
 
     /// Whether the disk has room for what clients write; deletes and repair take what is kept free for them.
     pub(super) fn room(&self) -> Result<(), ServiceError> {
-        self.present.space.room()
+        self.node_state.space.room()
     }
 
     pub(super) fn not_ready(&self) -> ServiceError {
-        ServiceError::NotReady { reason: self.present.why_not().unwrap_or_else(|| "starting".into()) }
+        ServiceError::NotReady { reason: self.node_state.why_not().unwrap_or_else(|| "starting".into()) }
     }
 
     /// Makes a client's write, if its conditions hold, and makes it durable, here and at as many members as its terms say.
@@ -97,11 +97,11 @@ impl NodeService {
         token: Option<&str>,
         terms: &WriteTerms,
         change: &Change,
-    ) -> Result<(Arc<Member>, bool, Entry), ServiceError> {
+    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
         let taker = self.taking()?;
         let member = &taker.0;
         let quorum = member.quorum(terms.w, terms.timeout, terms.trace)?;
-        let timed = self.present.requests.begin();
+        let timed = self.node_state.requests.begin();
         let under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
         let (created, updated) = apply(&taker, key, token, &terms.conditions, change).await?;
         // What is sent to others is on this node's disk, whenever its own clients are answered.
@@ -163,7 +163,7 @@ pub(super) fn put(request: PutRequest) -> Change {
 }
 
 /// Puts a reservation for the clock on disk, off the runtime's threads.
-pub(super) async fn reserve(member: &Arc<Member>, need: NeedReservation) -> Result<(), ServiceError> {
+pub(super) async fn reserve(member: &Arc<ActiveMember>, need: NeedReservation) -> Result<(), ServiceError> {
     let clock = Arc::clone(&member.clock);
     let reserved = tokio::task::spawn_blocking(move || clock.reserve(need.at_least)).await;
     match reserved {
@@ -209,7 +209,7 @@ impl Service for NodeService {
     async fn get(&self, key: Key, terms: ReadTerms) -> Result<Option<Read>, ServiceError> {
         let (member, Basis { watermark, .. }) = self.serves(Intent::Read)?;
         let quorum = member.quorum(terms.r, terms.timeout, terms.trace)?;
-        let timed = self.present.requests.begin();
+        let timed = self.node_state.requests.begin();
         let seen = terms.context.map(|text| member.open_token(&key, &text)).transpose()?;
         let held = member.at_disk.run(|| member.store.get(&key)).await;
         let mut held = held.map_err(|error| failed(&error))?;
@@ -261,7 +261,7 @@ impl Service for NodeService {
     }
 
     async fn tree(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
-        let node = (self.present.node, self.present.name.clone());
+        let node = (self.node_state.node, self.node_state.name.clone());
         tree::tree(self.serving()?, node, path, &self.tree_reads).await
     }
 
@@ -303,26 +303,26 @@ impl Service for NodeService {
     }
 
     async fn cluster(&self) -> ClusterView {
-        match self.present.member() {
-            Some(member) => member.at_disk.run(|| self.present.cluster_view()).await,
-            None => self.present.cluster_view(),
+        match self.node_state.member() {
+            Some(member) => member.at_disk.run(|| self.node_state.cluster_view()).await,
+            None => self.node_state.cluster_view(),
         }
     }
 
     fn pairs(&self) -> Vec<PairView> {
-        self.present.pairs()
+        self.node_state.pairs()
     }
 
     fn repairs(&self) -> impl Future<Output = Repairs> + Send {
-        std::future::ready(self.present.repairs_view())
+        std::future::ready(self.node_state.repairs_view())
     }
 
     async fn measure(&self, page: &mut Page) {
-        self.present.measure(page).await;
+        self.node_state.measure(page).await;
     }
 
     async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
-        let member = self.present.member().ok_or_else(|| self.not_ready())?;
+        let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
         if matches!(member.status.borrow().serving, Serving::Removed | Serving::Stopping) {
             return Err(self.not_ready());
         }
@@ -330,19 +330,19 @@ impl Service for NodeService {
     }
 
     async fn leaving(&self) -> Result<Leave, ServiceError> {
-        self.present.member().ok_or_else(|| self.not_ready())?.leaving().await
+        self.node_state.member().ok_or_else(|| self.not_ready())?.leaving().await
     }
 
     async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.present.member().ok_or_else(|| self.not_ready())?.leave(force).await
+        self.node_state.member().ok_or_else(|| self.not_ready())?.leave(force).await
     }
 
     async fn evict(&self, member: String, force: bool) -> Result<Evicted, ServiceError> {
-        self.present.member().ok_or_else(|| self.not_ready())?.evict(&member, force).await
+        self.node_state.member().ok_or_else(|| self.not_ready())?.evict(&member, force).await
     }
 
     fn history(&self) -> Vec<SampleView> {
-        self.present.history.samples()
+        self.node_state.history.samples()
     }
 
     fn stopping(&self) -> impl Future<Output = ()> + Send + 'static {
@@ -350,15 +350,15 @@ impl Service for NodeService {
     }
 
     fn drills(&self) -> Drills {
-        self.present.drills.view()
+        self.node_state.drills.view()
     }
 
     fn isolate(&self, time: Duration) -> Result<Drills, ServiceError> {
-        self.present.drills.isolate(time)
+        self.node_state.drills.isolate(time)
     }
 
     fn agreed(&self) -> Option<u64> {
-        let member = self.present.member()?;
+        let member = self.node_state.member()?;
         let status = member.status.borrow();
         // Who is alone is most of its members.
         let agreed = if status.members.len() == 1 { Some(wall_ms()) } else { status.agreed_ms };
@@ -366,23 +366,23 @@ impl Service for NodeService {
     }
 
     fn span(&self, above: Option<TraceParent>) -> Option<SpanRef> {
-        self.present.traces.as_ref()?.request(above)
+        self.node_state.traces.as_ref()?.request(above)
     }
 
     fn traced(&self, request: TracedRequest) {
-        if let Some(traces) = &self.present.traces {
+        if let Some(traces) = &self.node_state.traces {
             traces.requested(request);
         }
     }
 
     fn ready(&self) -> Readiness {
-        match self.present.why_not() {
+        match self.node_state.why_not() {
             Some(reason) => Readiness::NotReady(reason),
-            None => Readiness::Ready(self.present.warnings()),
+            None => Readiness::Ready(self.node_state.warnings()),
         }
     }
 
     fn limits(&self) -> Limits {
-        Limits { value_bytes_max: self.present.limits.value_bytes_max }
+        Limits { value_bytes_max: self.node_state.limits.value_bytes_max }
     }
 }

@@ -22,10 +22,10 @@ impl Node {
         draining: &CancellationToken,
     ) -> JoinHandle<()> {
         let (settings, limits) = (&self.settings, limits::of(&self.settings));
-        history::History::begin(&self.present, draining.clone());
-        space::follow(&self.present, settings.data_dir.clone(), settings.disk_kept_free, draining.clone());
-        systemd::follow(&self.present, draining.clone());
-        let service = NodeService::new(Arc::clone(&self.present), draining.clone());
+        history::History::begin(&self.node_state, draining.clone());
+        space::follow(&self.node_state, settings.data_dir.clone(), settings.disk_kept_free, draining.clone());
+        systemd::follow(&self.node_state, draining.clone());
+        let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
         let options = RouterOptions {
             hosts: settings.hosts(),
             tokens: settings.require_token,

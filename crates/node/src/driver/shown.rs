@@ -14,10 +14,10 @@ use model::{Hlc, NodeId};
 use storage::Waiting;
 
 use super::clock::wall_ms;
-use super::member::Present;
+use super::member::NodeState;
 use crate::driver::unmet::Refusals;
 
-impl Present {
+impl NodeState {
     /// What this node knows of itself and its cluster.
     pub(super) fn cluster_view(&self) -> ClusterView {
         let reason = self.why_not();

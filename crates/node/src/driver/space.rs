@@ -13,7 +13,7 @@ use http_api::ServiceError;
 use tokio_util::sync::CancellationToken;
 
 use super::measures;
-use super::member::Present;
+use super::member::NodeState;
 
 /// How often the disk is looked at. Between two looks clients can write some hundred MB on the fastest ones.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
@@ -62,19 +62,19 @@ pub fn kept(said: Option<u64>, size: u64) -> u64 {
 }
 
 /// Looks at the disk until the node stops.
-pub fn follow(present: &Arc<Present>, data_dir: PathBuf, said: Option<u64>, stop: CancellationToken) {
-    let present = Arc::clone(present);
+pub fn follow(node_state: &Arc<NodeState>, data_dir: PathBuf, said: Option<u64>, stop: CancellationToken) {
+    let node_state = Arc::clone(node_state);
     tokio::spawn(async move {
         loop {
             let data_dir = data_dir.clone();
             // A disk that hangs keeps this thread, and no other one.
             let look = move || (measures::room(&data_dir), storage::moved_aside(&data_dir.join("engine")));
             let (room, aside) = tokio::task::spawn_blocking(look).await.unwrap_or_default();
-            present.set_moved_aside(aside);
+            node_state.set_moved_aside(aside);
             if let Some((free, size)) = room {
                 let kept = kept(said, size);
-                if present.space.looked(free, kept) {
-                    tell(present.space.room().is_ok(), free, kept);
+                if node_state.space.looked(free, kept) {
+                    tell(node_state.space.room().is_ok(), free, kept);
                 }
             }
             if stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_none() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio_util::sync::CancellationToken;
 
-use super::member::Present;
+use super::member::NodeState;
 
 /// How often the node looks at itself for the manager.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -18,16 +18,17 @@ const STOPS_TOLD_MAX: u32 = 60;
 
 /// Tells it until `draining`. The node counts as started once its ports are open: one that waits for others would be
 /// ended after a while, and those that wait for it would go on waiting.
-pub fn follow(present: &Arc<Present>, draining: CancellationToken) {
+pub fn follow(node_state: &Arc<NodeState>, draining: CancellationToken) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    let present = Arc::clone(present);
+    let node_state = Arc::clone(node_state);
     tokio::spawn(async move {
         tell(&NotifyState::Ready);
         let mut told = String::new();
         loop {
-            let state = present.why_not().unwrap_or_else(|| serves(present.space.room().is_ok()).to_owned());
+            let state =
+                node_state.why_not().unwrap_or_else(|| serves(node_state.space.room().is_ok()).to_owned());
             if state != told {
                 status(&state);
                 told = state;
@@ -37,7 +38,7 @@ pub fn follow(present: &Arc<Present>, draining: CancellationToken) {
             }
         }
         tell(&NotifyState::Stopping);
-        drop(present);
+        drop(node_state);
         // Until the process ends.
         for _ in 0..STOPS_TOLD_MAX {
             tell(&NotifyState::ExtendTimeoutUsec(STOP_MORE_US));

@@ -18,7 +18,7 @@ use model::{
 use serde::{Deserialize, Serialize};
 use storage::{LIST_BYTES_MAX, Listing, Row};
 
-use super::member::Member;
+use super::member::ActiveMember;
 use super::service::{NodeService, failed, put};
 use crate::access_token::{AccessToken, OPERATOR};
 
@@ -83,7 +83,7 @@ impl NodeService {
         })?;
         let hash = token.hash();
         if token.name == OPERATOR {
-            let operators = self.present.operators();
+            let operators = self.node_state.operators();
             let rights = Rights { admin: true, ..Rights::default() };
             return match operators.contains(&hash) {
                 true => Ok(Access { name: Some(token.name), rights }),
@@ -93,7 +93,7 @@ impl NodeService {
             };
         }
         // Also of one that does not serve: who looks after nodes needs it most then. Keys are refused later.
-        let member = self.present.member().ok_or_else(|| self.not_ready())?;
+        let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
         let Some(key) = key(&token.name) else { return Err(unknown()) };
         let held = member.at_disk.run(|| member.store.get(&key)).await;
         let held = held.map_err(|error| failed(&error))?.ok_or_else(unknown)?;
@@ -163,7 +163,7 @@ impl NodeService {
     }
 }
 
-fn listed(member: &Arc<Member>) -> Result<Vec<http_api::AccessToken>, ServiceError> {
+fn listed(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, ServiceError> {
     let time = member.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
     let mut listing = Listing { prefix: folder(), entries: true, now, reserved: true, ..Listing::default() };

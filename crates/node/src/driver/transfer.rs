@@ -15,7 +15,7 @@ use storage::{Listing, Marks, Row, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::clock::wall_ms;
-use super::member::Member;
+use super::member::ActiveMember;
 use super::service::{failed, reserve};
 use super::tree::shown_hash;
 
@@ -29,7 +29,7 @@ const PIECE_ROWS: usize = 2_048;
 
 /// Streams all entries of a member that have a value, in token order; those of a prefix in key order, so that no others
 /// are read. Made by a thread that waits for whoever reads, and ends when nobody does.
-pub fn export(member: Arc<Member>, prefix: Vec<u8>, place: OwnedSemaphorePermit) -> ExportStream {
+pub fn export(member: Arc<ActiveMember>, prefix: Vec<u8>, place: OwnedSemaphorePermit) -> ExportStream {
     let (to, from) = mpsc::channel(PIECES_MAX);
     tokio::task::spawn_blocking(move || {
         let _place = place;
@@ -53,7 +53,7 @@ struct Exporting<'a> {
 }
 
 impl<'a> Exporting<'a> {
-    fn begin(member: &'a Member, prefix: Vec<u8>) -> Self {
+    fn begin(member: &'a ActiveMember, prefix: Vec<u8>) -> Self {
         let mut out = Vec::new();
         let head = ExportHead { cluster: member.cluster, begun_ms: wall_ms(), prefix: prefix.clone() };
         let writer = ExportWriter::begin(&head, &mut out);
@@ -135,7 +135,7 @@ impl<'a> Exporting<'a> {
 
 /// Takes back what an export has, each entry for itself, and answers once all is durable.
 pub async fn import(
-    member: &Arc<Member>,
+    member: &Arc<ActiveMember>,
     watermark: Hlc,
     request: ImportRequest,
 ) -> Result<Imported, ServiceError> {
@@ -174,7 +174,7 @@ enum Halt {
 
 /// An entry with these values, each as a write of its own: beside what it holds, or, where they `replace`, the first of them in its place.
 fn with_writes<'a>(
-    member: &Member,
+    member: &ActiveMember,
     watermark: Hlc,
     mut entry: Entry,
     coming: impl IntoIterator<Item = &'a Sibling>,
@@ -196,7 +196,7 @@ fn with_writes<'a>(
 }
 
 struct Importing<'a> {
-    member: &'a Arc<Member>,
+    member: &'a Arc<ActiveMember>,
     watermark: Hlc,
     is_ours: bool,
     bring_back: bool,

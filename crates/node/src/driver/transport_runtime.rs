@@ -8,7 +8,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::{BindError, DurableGate, Inbox, Keys, Limits, Transport};
 
 use super::keys::Proofs;
-use super::member::Present;
+use super::member::NodeState;
 use crate::exit::Fatal;
 use crate::settings::Settings;
 
@@ -67,9 +67,9 @@ impl Drop for TransportRuntime {
 }
 
 /// Lets nothing out before it is durable, in the store that the node has at that time.
-pub fn gate(holder: Arc<OnceLock<Arc<Present>>>) -> DurableGate {
+pub fn gate(holder: Arc<OnceLock<Arc<NodeState>>>) -> DurableGate {
     DurableGate::new(move |seq| {
-        let member = holder.get().and_then(|present| present.member());
+        let member = holder.get().and_then(|node_state| node_state.member());
         async move {
             match member {
                 Some(member) => member.flusher.durable(seq).await.map_err(|error| error.to_string()),

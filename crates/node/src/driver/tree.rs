@@ -16,7 +16,7 @@ use model::{Key, NodeId, ShownHash};
 use storage::{Store, ViewId};
 use tokio::sync::Semaphore;
 
-use super::member::Member;
+use super::member::ActiveMember;
 use super::service::failed;
 
 /// Ranges that are read at once: the store has few frozen views, and sessions need them.
@@ -42,7 +42,7 @@ impl Drop for OpenView<'_> {
 
 /// Reads one range.
 pub async fn tree(
-    member: Arc<Member>,
+    member: Arc<ActiveMember>,
     (node_id, node): (NodeId, String),
     path: TreePath,
     places: &Arc<Semaphore>,
@@ -55,7 +55,7 @@ pub async fn tree(
 
 /// Where this member differs from another in one range, which that one is asked for.
 pub async fn compare(
-    member: Arc<Member>,
+    member: Arc<ActiveMember>,
     peer: &str,
     path: TreePath,
     places: &Arc<Semaphore>,
@@ -102,7 +102,7 @@ fn range(path: TreePath) -> Result<Prefix, ServiceError> {
 
 /// Reads a range of this node's store, off the runtime's threads.
 async fn held(
-    member: Arc<Member>,
+    member: Arc<ActiveMember>,
     range: Prefix,
     most: u64,
     places: &Arc<Semaphore>,

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use transport::{Refusal, RefusalCode};
 
 use super::clock::wall_ms;
-use super::member::{Member, Present};
+use super::member::{ActiveMember, NodeState};
 
 /// Heartbeats that come later than this do not get through: they take longer than connections only at a start.
 const UNHEARD_FOR: Duration = Duration::from_secs(5);
@@ -44,7 +44,7 @@ impl Unmet {
     }
 }
 
-impl Present {
+impl NodeState {
     /// Since when this node has exchanged nothing with any other member, and why; none where it has, or has nobody to meet.
     /// It may serve all the same: what it is told meanwhile it keeps to itself.
     pub fn unmet(&self) -> Option<Unmet> {
@@ -90,25 +90,25 @@ pub struct Told {
 
 impl Told {
     /// Tells the log when it begins, when its cause is another one, and when it ends. To be called now and then.
-    pub fn look(&mut self, present: &Present) {
+    pub fn look(&mut self, node_state: &NodeState) {
         let now = Instant::now();
         if self.looked.is_some_and(|at| now.duration_since(at) < LOOKED_EVERY) {
             return;
         }
         self.looked = Some(now);
-        let unmet = present.unmet().map(|unmet| unmet.said());
+        let unmet = node_state.unmet().map(|unmet| unmet.said());
         match unmet {
             Some(said) if self.is_news(&said, now) => tracing::warn!("{said}"),
             None if self.unmet.take().is_some() => tracing::info!("other members are met again"),
             _ => {}
         }
-        match (self.no_datagrams, present.no_datagrams()) {
+        match (self.no_datagrams, node_state.no_datagrams()) {
             (false, Some(why)) => {
                 self.no_datagrams = true;
                 tracing::warn!("{why}");
             }
             // Where nobody answers nobody can tell.
-            (true, None) if present.hears_somebody() => {
+            (true, None) if node_state.hears_somebody() => {
                 self.no_datagrams = false;
                 tracing::info!("heartbeats (UDP) get through to every member that answers");
             }
@@ -130,7 +130,7 @@ impl Told {
 }
 
 /// The names of the members that connections reach and heartbeats do not.
-fn unheard(member: &Member) -> Vec<String> {
+fn unheard(member: &ActiveMember) -> Vec<String> {
     let now = member.line.now().mono;
     let is_unheard =
         |other: &&MemberStatus| other.unheard_since.is_some_and(|since| now >= since + UNHEARD_FOR);
@@ -150,7 +150,7 @@ pub(crate) enum Way {
 }
 
 impl Way {
-    fn to(member: &Member, other: NodeId) -> Way {
+    fn to(member: &ActiveMember, other: NodeId) -> Way {
         match member.transport.trouble(other) {
             Some(trouble) => Way::Fails(trouble),
             None if member.transport.is_connected(other) => Way::Stands,

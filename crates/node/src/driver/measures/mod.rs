@@ -14,7 +14,7 @@ use walkdir::WalkDir;
 
 use self::process::ProcessMeasured;
 use super::https::Shown;
-use super::member::Present;
+use super::member::NodeState;
 
 /// A disk that has not answered by then is left out of this scrape.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(1);
@@ -95,7 +95,7 @@ impl Measuring {
     }
 }
 
-impl Present {
+impl NodeState {
     /// Writes down all of it, as it is now.
     pub(super) async fn measure(&self, page: &mut Page) {
         let (member, measuring) = (self.member(), &self.measuring);

@@ -23,7 +23,7 @@ pub use sending::{begin, finish};
 use storage::{Flusher, Seq};
 use tokio::sync::mpsc::Sender;
 
-use crate::driver::member::Member;
+use crate::driver::member::ActiveMember;
 use crate::driver::traces::sending::{Attribute, Kind, number, text};
 
 /// In what `trace_ratio` is kept.
@@ -223,7 +223,7 @@ impl Question {
 
 /// Makes a span of each repair of this member that ends from now on. A session that found equal roots at once is none: they come
 /// all the time.
-pub fn follow(traces: &Arc<Traces>, member: &Member) {
+pub fn follow(traces: &Arc<Traces>, member: &ActiveMember) {
     let (traces, mut status) = (Arc::clone(traces), member.status.clone());
     tokio::spawn(async move {
         let mut seen = BTreeSet::new();

@@ -8,7 +8,7 @@ use tokio::sync::mpsc::{Receiver, channel};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::driver::member::Member;
+use crate::driver::member::ActiveMember;
 
 /// Where one value after the other expires, several are told at a time.
 const TOLD_EVERY: Duration = Duration::from_millis(250);
@@ -16,7 +16,7 @@ const TOLD_EVERY: Duration = Duration::from_millis(250);
 const LOOKED_AT_EVERY: Duration = Duration::from_secs(60);
 
 /// Follows what expires in a member's store, until the node stops or the store is no more.
-pub fn begin(member: &Arc<Member>, draining: CancellationToken) {
+pub fn begin(member: &Arc<ActiveMember>, draining: CancellationToken) {
     let (ring, rung) = channel(1);
     // The store has the only sender.
     member.store.on_sooner_expiry(Box::new(move || _ = ring.try_send(())));
@@ -24,7 +24,7 @@ pub fn begin(member: &Arc<Member>, draining: CancellationToken) {
     tokio::spawn(draining.run_until_cancelled_owned(async move { run(&member, rung).await }));
 }
 
-async fn run(member: &Weak<Member>, mut rung: Receiver<()>) {
+async fn run(member: &Weak<ActiveMember>, mut rung: Receiver<()>) {
     loop {
         let Some(own) = member.upgrade() else { return };
         let told = move || own.store.tell_expired(Hlc::new(own.expiry_time().now_ms, u16::MAX));

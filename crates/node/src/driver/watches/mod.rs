@@ -29,7 +29,7 @@ pub use reader::{bell, watch};
 use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::member::Member;
+use super::member::ActiveMember;
 pub use crate::driver::watches::reader::begin;
 
 /// Changes that are taken up in one go.
@@ -105,7 +105,7 @@ impl Drop for Seated {
 }
 
 /// Whether a member tells changes: it is neither behind nor stopped.
-fn serves(member: &Member) -> bool {
+fn serves(member: &ActiveMember) -> bool {
     matches!(member.status.borrow().serving, Serving::Yes | Serving::Leaving)
 }
 

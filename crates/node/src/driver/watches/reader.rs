@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::line::Taken;
 use super::{Found, Seated, Table, Told, Wants, Watches, expiring, serves};
-use crate::driver::member::Member;
+use crate::driver::member::ActiveMember;
 use crate::driver::outcome::versions;
 
 /// Where nothing happens, this often something is said, so that both sides notice a connection that is dead.
@@ -33,7 +33,7 @@ const PIECE_BYTES_MAX: usize = 256 << 10;
 struct Reader {
     watches: Arc<Watches>,
     /// It must not keep a member that is no more.
-    member: Weak<Member>,
+    member: Weak<ActiveMember>,
     prefix: Vec<u8>,
     values: bool,
     /// To be said first.
@@ -48,7 +48,7 @@ struct Reader {
 }
 
 /// Tells what changes under a prefix.
-pub fn watch(member: &Arc<Member>, request: WatchRequest) -> Result<Watch, ServiceError> {
+pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch, ServiceError> {
     let place = member.watches.place().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let mut reader = Reader {
         watches: Arc::clone(&member.watches),
@@ -77,7 +77,7 @@ pub fn watch(member: &Arc<Member>, request: WatchRequest) -> Result<Watch, Servi
 }
 
 /// Rings at each change of one key.
-pub fn bell(member: &Arc<Member>, key: &Key) -> Result<Bell, ServiceError> {
+pub fn bell(member: &Arc<ActiveMember>, key: &Key) -> Result<Bell, ServiceError> {
     let place = member.watches.place().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let key = key.as_bytes();
     let mut table = member.watches.current(&member.store);
@@ -129,7 +129,7 @@ impl Reader {
     }
 
     /// Takes a seat where the task is now. What was before is not told any more, for this reason if it was asked for.
-    fn sit_down(&mut self, member: &Member, reason: Option<ResetReason>) {
+    fn sit_down(&mut self, member: &ActiveMember, reason: Option<ResetReason>) {
         let watches = Arc::clone(&self.watches);
         let table = watches.current(&member.store);
         let from = watches.id(table.taken_up);
@@ -137,7 +137,7 @@ impl Reader {
         self.seat(member, table);
     }
 
-    fn seat(&mut self, member: &Member, mut table: MutexGuard<'_, Table>) {
+    fn seat(&mut self, member: &ActiveMember, mut table: MutexGuard<'_, Table>) {
         let seat = self.watches.seat(&mut table, &self.prefix, Wants::Events { values: self.values });
         let closed = table.closed;
         drop(table);
@@ -150,7 +150,7 @@ impl Reader {
 
     /// Looks for the next changes in the log. Once that has come to where the task is it takes a seat, in one step with
     /// the look, so that no change is told by neither.
-    fn look_back(&mut self, member: &Member) {
+    fn look_back(&mut self, member: &ActiveMember) {
         let watches = Arc::clone(&self.watches);
         let table = watches.current(&member.store);
         let Some(changes) = member.store.changes_after(self.after, PAST_TOGETHER_MAX, false) else {
@@ -178,7 +178,7 @@ impl Reader {
     }
 
     /// The log does not reach back to where it was.
-    fn lost(&mut self, member: &Member) {
+    fn lost(&mut self, member: &ActiveMember) {
         if !self.was_seated {
             return self.sit_down(member, Some(ResetReason::TooOld));
         }
@@ -243,7 +243,7 @@ impl Drop for Closing {
 }
 
 /// Follows a member's store, until the node stops or the member is no more.
-pub fn begin(member: &Arc<Member>, draining: CancellationToken) {
+pub fn begin(member: &Arc<ActiveMember>, draining: CancellationToken) {
     let bell = Arc::clone(&member.watches.bell);
     member.store.on_change(Box::new(move || bell.notify_one()));
     let closing = Closing(Arc::clone(&member.watches));
@@ -251,7 +251,7 @@ pub fn begin(member: &Arc<Member>, draining: CancellationToken) {
     tokio::spawn(run(Arc::downgrade(member), closing, draining));
 }
 
-async fn run(member: Weak<Member>, closing: Closing, draining: CancellationToken) {
+async fn run(member: Weak<ActiveMember>, closing: Closing, draining: CancellationToken) {
     let watches = &closing.0;
     let Some(mut status) = member.upgrade().map(|member| member.status.clone()) else { return };
     let mut next = Instant::now();
@@ -292,7 +292,7 @@ async fn run(member: Weak<Member>, closing: Closing, draining: CancellationToken
 }
 
 /// Tells the next changes, and says how many were followed; none where there was no change.
-async fn some(member: &Member) -> Result<Option<usize>, StoreError> {
+async fn some(member: &ActiveMember) -> Result<Option<usize>, StoreError> {
     let Some((found, upto)) = member.watches.take_up(&member.store) else { return Ok(None) };
     let count = found.len();
     if member.acknowledge_early && !found.is_empty() {
@@ -319,7 +319,7 @@ async fn some(member: &Member) -> Result<Option<usize>, StoreError> {
 }
 
 /// Once all that was read for them is durable.
-async fn hand_out(member: &Member, events: &[Told], upto: Seq) -> Result<(), StoreError> {
+async fn hand_out(member: &ActiveMember, events: &[Told], upto: Seq) -> Result<(), StoreError> {
     if !events.is_empty() {
         member.durable_now().await?;
     }
@@ -328,14 +328,14 @@ async fn hand_out(member: &Member, events: &[Told], upto: Seq) -> Result<(), Sto
 }
 
 /// What a client would be shown of a key now, the latest first.
-async fn versions_of(member: &Member, key: &Key) -> Result<Vec<Version>, StoreError> {
+async fn versions_of(member: &ActiveMember, key: &Key) -> Result<Vec<Version>, StoreError> {
     let held = member.at_disk.run(|| member.store.get(key)).await?;
     Ok(held.map(|entry| versions(&entry, member.expiry_time())).unwrap_or_default())
 }
 
 /// The events of keys that changed some time ago, as one piece, and how many of the keys it has.
 async fn of_the_past(
-    member: &Member,
+    member: &ActiveMember,
     changed: &[(Seq, Key)],
     values: bool,
     bytes_max: usize,
