@@ -49,7 +49,7 @@ fn no_id_of_a_write_is_used_twice_whatever_becomes_of_disk_and_clock() {
     let mut writers = BTreeSet::new();
     let mut note = |dots: Vec<String>| {
         assert_eq!(dots.iter().map(|dot| writer(dot)).collect::<BTreeSet<_>>().len(), 1, "{dots:?}");
-        assert!(writers.insert(writer(&dots[0]).to_owned()), "each life is a new writer: {dots:?}");
+        assert!(writers.insert(writer(&dots[0]).to_owned()), "each incarnation is a new writer: {dots:?}");
         assert!(dots.is_sorted_by(|one, next| time(one) < time(next)), "they rise: {dots:?}");
         dots.into_iter().for_each(|dot| assert!(seen.insert(dot.clone()), "{dot} twice"));
     };

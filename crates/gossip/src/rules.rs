@@ -44,7 +44,7 @@ rules! {
     /// Acts where a delete is coordinated.
     H1 = "a delete makes a dot, so that it stays until everyone knows of it",
     /// Acts in the driver: the writer id of an incarnation, and the gate that frames pass.
-    H2 = "each life is a new writer, and nothing leaves a node before it is durable there",
+    H2 = "each incarnation is a new writer, and nothing leaves a node before it is durable there",
     /// Acts where a write is coordinated.
     H3 = "a context is a floor and the greatest time of each writer; only the watermark makes it shorter, never a guess",
     /// Acts where a read is answered.
@@ -86,11 +86,11 @@ rules! {
     /// Acts where a node is let in.
     H23 = "a node that joins under the name of a member that is down takes its place",
     /// Acts in the driver: what follows when a record is found lost.
-    H24 = "a node that finds a record lost begins a new life",
+    H24 = "a node that finds a record lost begins a new incarnation",
     /// Acts where a node begins an incarnation.
     H25 = "until a session has completed a node's own component is what its disk says was last published",
     /// Acts where members learn of another's new incarnation.
-    H26 = "a new life is an adoption, not for its own node alone, but for all that learn of it",
+    H26 = "a new incarnation is an adoption, not for its own node alone, but for all that learn of it",
     /// Acts where rumors are taken and sent.
     H27 = "a node that is behind neither takes, sends nor passes rumors",
     /// Acts in a session of two nodes that are behind.

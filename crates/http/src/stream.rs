@@ -168,12 +168,12 @@ pub(crate) fn add(text: &mut Vec<u8>, line: &impl Serialize) {
 
 // The events of a watch, as server-sent events.
 
-/// How far a watch has come: a change of one life of a node. Nothing is missing up to there.
+/// How far a watch has come: a change of one incarnation of a node. Nothing is missing up to there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventId {
-    /// The node's life.
-    pub life: WriterId,
-    /// The number of the change in that life.
+    /// The node's incarnation.
+    pub incarnation: WriterId,
+    /// The number of the change in that incarnation.
     pub change: u64,
 }
 
@@ -184,7 +184,7 @@ pub struct EventIdError;
 
 impl fmt::Display for EventId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.life, self.change)
+        write!(formatter, "{}-{}", self.incarnation, self.change)
     }
 }
 
@@ -192,10 +192,10 @@ impl FromStr for EventId {
     type Err = EventIdError;
 
     fn from_str(text: &str) -> Result<Self, EventIdError> {
-        let (life, change) = text.split_once('-').ok_or(EventIdError)?;
+        let (incarnation, change) = text.split_once('-').ok_or(EventIdError)?;
         let digits = !change.is_empty() && change.bytes().all(|byte| byte.is_ascii_digit());
         let change = change.parse().ok().filter(|_| digits).ok_or(EventIdError)?;
-        Ok(EventId { life: life.parse().map_err(|_| EventIdError)?, change })
+        Ok(EventId { incarnation: incarnation.parse().map_err(|_| EventIdError)?, change })
     }
 }
 
@@ -298,7 +298,7 @@ mod tests {
 
     use super::*;
 
-    const ID: EventId = EventId { life: WriterId(0xab), change: 17 };
+    const ID: EventId = EventId { incarnation: WriterId(0xab), change: 17 };
 
     fn version(value: &'static str) -> Version {
         let dot = Dot { hlc: Hlc::new(1_700_000_000_123, 0), writer: WriterId(1) };

@@ -455,7 +455,7 @@ impl Core {
             return;
         }
         if self.peers.get(&from).is_some_and(|known| known.left == Some(incarnation)) {
-            tracing::debug!(%from, "a frame of an earlier life is refused");
+            tracing::debug!(%from, "a frame of an earlier incarnation is refused");
             return;
         }
         if let Frame::Roster(roster) = frame {

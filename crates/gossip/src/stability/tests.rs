@@ -346,7 +346,7 @@ fn what_was_held_of_times_that_come_again_is_forgotten() {
     kept.incarnation_began(id(2), at(101));
     assert_eq!((kept.vector.get(id(2)), kept.vector.get(id(3))), (at(101), at(90)));
     kept.incarnation_began(id(3), at(95));
-    assert_eq!(kept.vector.get(id(3)), at(90), "a life that begins later changes nothing");
+    assert_eq!(kept.vector.get(id(3)), at(90), "an incarnation that begins later changes nothing");
     kept.incarnation_began(id(2), at(50));
     assert_eq!(kept.vector.get(id(2)), at(60), "what everybody knows stays so: this node is not behind");
     let mut known = Publications::default();

@@ -22,7 +22,7 @@ async fn a_watch_is_a_stream_of_events() {
     // Who connects again by itself sends the header, with the parameters of the first time.
     let again = "/v1/watch?last_event_id=0000000000000001-1";
     api.call("GET", again, &[("last-event-id", ID)], "").await;
-    let after = Some(EventId { life: WriterId(0xab), change: 17 });
+    let after = Some(EventId { incarnation: WriterId(0xab), change: 17 });
     let watch = |prefix: &str, values, after| WatchRequest { prefix: prefix.into(), values, after };
     assert_eq!(
         api.fake.state.lock().unwrap().watches,

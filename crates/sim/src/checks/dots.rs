@@ -22,7 +22,7 @@ impl World {
         } else if of_writer.is_some_and(|last| last >= dot.hlc) {
             Err(format!("{host} made {dot} after a later one of the same writer"))
         } else if of_node.is_some_and(|last| last >= dot.hlc) {
-            Err(format!("{host} made {dot} under a time that it had used in an earlier life"))
+            Err(format!("{host} made {dot} under a time that it had used in an earlier incarnation"))
         } else if dot.hlc <= watermark {
             Err(format!("{host} made {dot} under a watermark, {watermark}: others take it for long replaced"))
         } else {

@@ -120,7 +120,7 @@ mod tests {
             .values()
             .filter_map(|host| host.member().map(|member| member.core.roster_version()))
             .collect();
-        assert_eq!(versions.len(), 1, "not all know of each life");
+        assert_eq!(versions.len(), 1, "not all know of each incarnation");
         let sent = &world.watch.as_ref().unwrap().sent;
         let frames = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
         let bytes = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);

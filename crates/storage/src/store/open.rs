@@ -118,7 +118,7 @@ impl Store {
     }
 
     /// Opens the store as [`Store::open`] does, without damaged records: each is handed to `set_aside` and removed, and
-    /// the store then takes writes. What it lacks must come from other members, and a new life must begin before its
+    /// the store then takes writes. What it lacks must come from other members, and a new incarnation must begin before its
     /// first write. More than [`DAMAGED_TAKEN_OUT_MAX`] of them, and what the engine cannot read, stay where they are.
     ///
     /// # Errors

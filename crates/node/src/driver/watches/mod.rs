@@ -148,7 +148,7 @@ impl Watches {
     }
 
     fn id(&self, change: Seq) -> EventId {
-        EventId { life: self.incarnation, change: change.0 }
+        EventId { incarnation: self.incarnation, change: change.0 }
     }
 
     /// Seats somebody, who is told all changes that have not been taken up yet.

@@ -65,8 +65,8 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch,
     };
     match request.after {
         None => reader.sit_down(member, None),
-        Some(EventId { life, change })
-            if life == member.incarnation && Seq(change) <= member.store.last_change() =>
+        Some(EventId { incarnation, change })
+            if incarnation == member.incarnation && Seq(change) <= member.store.last_change() =>
         {
             reader.after = Seq(change);
             reader.first = Some(beat(reader.watches.id(reader.after)));
@@ -342,7 +342,7 @@ async fn of_the_past(
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut piece, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let id = EventId { life: member.incarnation, change: seq.0 };
+        let id = EventId { incarnation: member.incarnation, change: seq.0 };
         piece.extend_from_slice(&changed_event(id, key, &versions_of(member, key).await?, values));
         count += 1;
         if piece.len() >= bytes_max {
