@@ -133,9 +133,11 @@ impl Shared {
 
     fn synced(&self, to: i64) {
         let mut state = self.lock();
-        state.synced = state.synced.max(to);
-        drop(state);
-        self.bell.notify_all();
+        if to > state.synced {
+            state.synced = to;
+            drop(state);
+            self.bell.notify_all();
+        }
     }
 
     fn run(&self, sync: &mut dyn FnMut(i64) -> io::Result<()>) {

@@ -34,7 +34,7 @@ pub struct Flusher {
 struct Shared {
     store: Arc<Store>,
     state: Mutex<State>,
-    /// Rung when someone waits, at the first write after a rest, and on shutdown.
+    /// Rung by the first who waits, at the first write after a rest, and on shutdown.
     bell: Condvar,
 }
 
@@ -80,9 +80,13 @@ impl Flusher {
             drop(state);
             return then(Err(StoreError::FlusherGone));
         }
+        // The thread sleeps only while nobody waits, and each ring is a call into the system.
+        let is_first = state.waiting.is_empty();
         state.waiting.entry(seq).or_default().push(then);
         drop(state);
-        self.shared.bell.notify_one();
+        if is_first {
+            self.shared.bell.notify_one();
+        }
     }
 
     /// Resolves once the write of this number is durable. It waits whether or not it is polled, and may be
