@@ -10,6 +10,7 @@ mod batch;
 mod cluster;
 pub mod format;
 mod list;
+pub mod operations;
 mod problem;
 mod repairs;
 mod short;

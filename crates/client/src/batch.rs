@@ -1,12 +1,12 @@
 //! Many operations in one request.
 
+use api::operations::{BatchForm, Op, OperationForm, TagsForm};
 use api::{ResultView, ResultsView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
-use model::{Key, Tags};
-use serde::Serialize;
+use model::Key;
 
 use crate::send::{Answer, Call};
 use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOptions, Read, Value, Written};
@@ -46,47 +46,6 @@ pub enum Outcome {
     Get(Read),
     /// Of a delete.
     Delete(Deleted),
-}
-
-#[derive(Serialize)]
-struct BatchForm<'a> {
-    operations: Vec<OperationForm<'a>>,
-}
-
-#[derive(Default, Serialize)]
-struct OperationForm<'a> {
-    op: &'static str,
-    key: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    content_type: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    context: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    add: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    if_match: Option<TagsForm<'a>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    if_none_match: Option<TagsForm<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum TagsForm<'a> {
-    Any(&'static str),
-    These(&'a [String]),
-}
-
-impl<'a> From<&'a Tags> for TagsForm<'a> {
-    fn from(tags: &'a Tags) -> Self {
-        match tags {
-            Tags::Any => Self::Any("*"),
-            Tags::These(tags) => Self::These(tags),
-        }
-    }
 }
 
 impl Client {
@@ -145,34 +104,28 @@ fn call_of(content_type: &str, options: BatchOptions) -> Result<Call, Error> {
     options.apply(Call::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
 }
 
-fn form(operation: &Operation) -> Result<OperationForm<'_>, Error> {
+fn form(operation: &Operation) -> Result<OperationForm, Error> {
     let (form, terms) = match operation {
         Operation::Put { key, value, options } => {
             let form = OperationForm {
-                op: "put",
-                key: key.to_percent(),
                 value: Some(STANDARD.encode(value)),
-                content_type: options.content_type.as_deref(),
+                content_type: options.content_type.clone(),
                 ttl: options.ttl.map(|ttl| format!("{}ms", ttl.as_millis())),
-                context: options.context.as_deref(),
+                context: options.context.clone(),
                 add: options.add.then_some(true),
                 if_match: options.if_match.as_ref().map(TagsForm::from),
                 if_none_match: options.if_none_match.as_ref().map(TagsForm::from),
+                ..OperationForm::new(Op::Put, key.to_percent())
             };
             (form, BatchOptions { w: options.w, timeout: options.timeout })
         }
-        Operation::Get { key } => {
-            let form = OperationForm { op: "get", key: key.to_percent(), ..OperationForm::default() };
-            (form, BatchOptions::default())
-        }
+        Operation::Get { key } => (OperationForm::new(Op::Get, key.to_percent()), BatchOptions::default()),
         Operation::Delete { key, options } => {
             let form = OperationForm {
-                op: "delete",
-                key: key.to_percent(),
-                context: options.context.as_deref(),
+                context: options.context.clone(),
                 if_match: options.if_match.as_ref().map(TagsForm::from),
                 if_none_match: options.if_none_match.as_ref().map(TagsForm::from),
-                ..OperationForm::default()
+                ..OperationForm::new(Op::Delete, key.to_percent())
             };
             (form, BatchOptions { w: options.w, timeout: options.timeout })
         }

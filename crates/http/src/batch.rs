@@ -2,7 +2,6 @@
 
 mod parse;
 
-use std::fmt;
 use std::sync::Arc;
 
 use api::{Content, ResultView, ResultsView};
@@ -11,13 +10,11 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use model::{Key, Tags};
-use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
+use model::Key;
 
 use super::terms;
 use crate::access::{Access, Permission};
 use crate::app::{App, json};
-use crate::batch::parse::at_most;
 use crate::body::{BodyLimits, Upload};
 use crate::budget::counted;
 use crate::error::ServiceError;
@@ -78,7 +75,7 @@ fn read(bytes: &Bytes, form: Form) -> Result<(Vec<Asked>, Vec<Operation>), Probl
     let mut asked = Vec::with_capacity(forms.len());
     let mut operations = Vec::with_capacity(forms.len());
     for (at, form) in forms.into_iter().enumerate() {
-        let (one, operation) = form.operation(at + 1)?;
+        let (one, operation) = parse::operation(form, at + 1)?;
         asked.push(one);
         operations.push(operation);
     }
@@ -249,101 +246,5 @@ impl Known {
                 }
             }
         }
-    }
-}
-
-// Fields of an operation that may be of two kinds. They are read as they come: what serde makes for this keeps all of a field in
-// memory before it looks, and an array of numbers takes sixteen times its text there.
-
-/// Entity tags in one condition: as many as a key has siblings at most.
-pub(crate) const TAGS_MAX: usize = 64;
-
-/// Entity tags, as `etag` has them in answers; `*` is any.
-#[derive(Debug)]
-pub(crate) enum TagsForm {
-    One(String),
-    Several(Vec<String>),
-}
-
-impl TagsForm {
-    /// None where one of them is no tag, or there is none.
-    fn tags(self) -> Option<Tags> {
-        let tags = match self {
-            Self::One(any) if any == "*" => return Some(Tags::Any),
-            Self::One(tag) => vec![tag],
-            Self::Several(tags) => tags,
-        };
-        let is_tag = |tag: &String| {
-            !tag.is_empty() && tag.bytes().all(|byte| byte > b' ' && !b"\"*\x7f".contains(&byte))
-        };
-        (!tags.is_empty() && tags.iter().all(is_tag)).then_some(Tags::These(tags))
-    }
-}
-
-impl<'de> Deserialize<'de> for TagsForm {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct OneOrSeveral;
-        impl<'de> Visitor<'de> for OneOrSeveral {
-            type Value = TagsForm;
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("a condition: \"*\", an entity tag, or an array of them")
-            }
-            fn visit_str<E: Error>(self, tag: &str) -> Result<TagsForm, E> {
-                Ok(TagsForm::One(tag.to_owned()))
-            }
-            fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<TagsForm, A::Error> {
-                let too_many = format_args!("a condition has at most {TAGS_MAX} entity tags");
-                at_most(TAGS_MAX, array, too_many).map(TagsForm::Several)
-            }
-        }
-        from.deserialize_any(OneOrSeveral)
-    }
-}
-
-/// `text`: for a put the value; for a get whether it is wanted as text.
-#[derive(Debug)]
-pub(crate) enum Text {
-    Value(String),
-    Wanted(bool),
-}
-
-impl<'de> Deserialize<'de> for Text {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct ValueOrWanted;
-        impl Visitor<'_> for ValueOrWanted {
-            type Value = Text;
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("a string, or true or false")
-            }
-            fn visit_str<E: Error>(self, value: &str) -> Result<Text, E> {
-                Ok(Text::Value(value.to_owned()))
-            }
-            fn visit_string<E: Error>(self, value: String) -> Result<Text, E> {
-                Ok(Text::Value(value))
-            }
-            fn visit_bool<E: Error>(self, wanted: bool) -> Result<Text, E> {
-                Ok(Text::Wanted(wanted))
-            }
-        }
-        from.deserialize_any(ValueOrWanted)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_of_neither_kind_is_refused_where_it_begins() {
-        let many = format!("[{}0]", "0,".repeat(10_000));
-        for error in [
-            serde_json::from_str::<Text>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many.replace('0', "\"a\"")).unwrap_err(),
-        ] {
-            assert!(error.is_data() && error.column() <= 4 * TAGS_MAX + 8, "{error}");
-        }
-        assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(Text::Value(text)) if text == "a\n"));
-        assert!(matches!(serde_json::from_str("false"), Ok(Text::Wanted(false))));
     }
 }

@@ -54,6 +54,7 @@ mod watch;
 use std::time::Duration;
 
 pub use access::{Access, Rights};
+pub use api::operations::BATCH_OPERATIONS_MAX;
 pub use app::{RouterOptions, router};
 pub use error::{ActRefused, ServiceError};
 pub use many::{BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes};
@@ -94,9 +95,6 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
 
 /// Greatest length of a batch in bytes: one value of the greatest size fits, in base64.
 pub const BATCH_BYTES_MAX: usize = 32 * 1024 * 1024;
-
-/// Greatest number of operations in a batch.
-pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 
 /// Greatest number of keys on one page of a listing.
 pub const LIST_LIMIT_MAX: usize = 1_000;

@@ -1,18 +1,13 @@
 //! Reading a batch: all of it, before anything is done.
 
-use std::fmt;
-use std::marker::PhantomData;
-
+use api::operations::{AN_OBJECT, BatchForm, Object, Op, OperationForm, TOO_MANY, TagsForm, Text};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use model::text::MARK;
 use model::{Conditions, Key};
-use serde::Deserialize;
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::{Asked, Form, TagsForm, Text, too_many};
+use super::{Asked, Form, too_many};
 use crate::fields::unmarked;
 use crate::many::Operation;
 use crate::problem::{Problem, ProblemKind, bad_ttl, sentence};
@@ -22,104 +17,13 @@ use crate::ttl::parse_ttl;
 use crate::{BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
 
 const EXAMPLE: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
-/// What serde says where there are more operations than are taken.
-const TOO_MANY: &str = "too many operations";
-const AN_OBJECT: &str = "a JSON object";
-
-/// One operation as it is sent.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct OperationForm {
-    op: Op,
-    key: String,
-    value: Option<String>,
-    /// For a put the value; for a get whether it is wanted as text.
-    text: Option<Text>,
-    content_type: Option<String>,
-    ttl: Option<String>,
-    context: Option<String>,
-    add: Option<bool>,
-    if_match: Option<TagsForm>,
-    if_none_match: Option<TagsForm>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-enum Op {
-    Put,
-    Get,
-    Delete,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BatchForm {
-    operations: Operations,
-}
-
-/// A JSON object, and not the array of values that serde would take for one.
-struct Object<T>(T);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Map<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Map<T> {
-            type Value = Object<T>;
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str(AN_OBJECT)
-            }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object<T>, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
-            }
-        }
-        from.deserialize_map(Map(PhantomData))
-    }
-}
-
-/// Some operations, and never more than are taken.
-struct Operations(Vec<OperationForm>);
-
-impl<'de> Deserialize<'de> for Operations {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Array;
-        impl<'de> Visitor<'de> for Array {
-            type Value = Operations;
-            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str("an array of operations")
-            }
-            fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<Operations, A::Error> {
-                let operations = at_most(BATCH_OPERATIONS_MAX, array, TOO_MANY)?;
-                Ok(Operations(operations.into_iter().map(|Object(operation)| operation).collect()))
-            }
-        }
-        from.deserialize_seq(Array)
-    }
-}
-
-/// What an array has; an error once that is more than `max`.
-pub(super) fn at_most<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(
-    max: usize,
-    mut array: A,
-    too_many: impl fmt::Display,
-) -> Result<Vec<T>, A::Error> {
-    let mut all = Vec::new();
-    while let Some(one) = array.next_element()? {
-        if all.len() == max {
-            return Err(A::Error::custom(too_many));
-        }
-        all.push(one);
-    }
-    Ok(all)
-}
 
 /// The operations as they stand in a body.
 pub(super) fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationForm>, Problem> {
     let bytes = unmarked(bytes)?;
     if form == Form::Json {
         let batch: Result<Object<BatchForm>, _> = serde_json::from_slice(bytes);
-        return batch
-            .map(|Object(batch)| batch.operations.0)
-            .map_err(|error| unreadable(&error, error.line()));
+        return batch.map(|Object(batch)| batch.operations).map_err(|error| unreadable(&error, error.line()));
     }
     let mut operations = Vec::new();
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
@@ -159,88 +63,90 @@ fn unreadable(error: &serde_json::Error, line: usize) -> Problem {
     Problem::new(kind, detail)
 }
 
-impl OperationForm {
-    /// The operation, the `number`th of its batch.
-    pub fn operation(self, number: usize) -> Result<(Asked, Operation), Problem> {
-        let wrong = |what: String| {
-            let detail = format!("Operation {number}: {} Nothing was done.", sentence(&what));
-            Problem::new(ProblemKind::BadField, detail)
-        };
-        let key = Key::from_percent(&self.key).map_err(|error| wrong(error.to_string()))?;
-        let is_put = self.op == Op::Put;
-        for (given, name) in [
-            (self.value.is_some(), "value"),
-            (self.content_type.is_some(), "content_type"),
-            (self.ttl.is_some(), "ttl"),
-            (self.add.is_some(), "add"),
-        ] {
-            if given && !is_put {
-                return Err(wrong(format!("'{name}' goes with a put")));
-            }
+/// The operation, the `number`th of its batch.
+pub(super) fn operation(form: OperationForm, number: usize) -> Result<(Asked, Operation), Problem> {
+    let wrong = |what: String| {
+        let detail = format!("Operation {number}: {} Nothing was done.", sentence(&what));
+        Problem::new(ProblemKind::BadField, detail)
+    };
+    let key = Key::from_percent(&form.key).map_err(|error| wrong(error.to_string()))?;
+    let is_put = form.op == Op::Put;
+    for (given, name) in [
+        (form.value.is_some(), "value"),
+        (form.content_type.is_some(), "content_type"),
+        (form.ttl.is_some(), "ttl"),
+        (form.add.is_some(), "add"),
+    ] {
+        if given && !is_put {
+            return Err(wrong(format!("'{name}' goes with a put")));
         }
-        for (given, name) in [
-            (self.context.is_some(), "context"),
-            (self.if_match.is_some(), "if_match"),
-            (self.if_none_match.is_some(), "if_none_match"),
-        ] {
-            if given && self.op == Op::Get {
-                return Err(wrong(format!("'{name}' goes with a put or a delete")));
-            }
-        }
-        let as_text = match (self.op, &self.text) {
-            (Op::Get, Some(Text::Wanted(wanted))) => *wanted,
-            (Op::Put, Some(Text::Value(_))) | (_, None) => false,
-            (Op::Get, _) => return Err(wrong("'text' of a get is true or false".to_owned())),
-            (Op::Put, _) => return Err(wrong("'text' of a put is its value, a string".to_owned())),
-            (Op::Delete, _) => return Err(wrong("'text' goes with a put or a get".to_owned())),
-        };
-        let is_word = self.value.as_deref().is_some_and(is_word);
-        let mut asked = Asked { key: key.clone(), as_text, may_be_text: false };
-        let operation = match self.op {
-            Op::Get => Operation::Get(key),
-            Op::Delete => {
-                let terms = terms((self.if_match, self.if_none_match), &wrong)?;
-                Operation::Delete(DeleteRequest { key, context: self.context, terms })
-            }
-            Op::Put => {
-                let put = self.put(key, number, &wrong)?;
-                asked.may_be_text = is_word && std::str::from_utf8(&put.value).is_err();
-                Operation::Put(put)
-            }
-        };
-        Ok((asked, operation))
     }
+    for (given, name) in [
+        (form.context.is_some(), "context"),
+        (form.if_match.is_some(), "if_match"),
+        (form.if_none_match.is_some(), "if_none_match"),
+    ] {
+        if given && form.op == Op::Get {
+            return Err(wrong(format!("'{name}' goes with a put or a delete")));
+        }
+    }
+    let as_text = match (form.op, &form.text) {
+        (Op::Get, Some(Text::Wanted(wanted))) => *wanted,
+        (Op::Put, Some(Text::Value(_))) | (_, None) => false,
+        (Op::Get, _) => return Err(wrong("'text' of a get is true or false".to_owned())),
+        (Op::Put, _) => return Err(wrong("'text' of a put is its value, a string".to_owned())),
+        (Op::Delete, _) => return Err(wrong("'text' goes with a put or a get".to_owned())),
+    };
+    let is_word = form.value.as_deref().is_some_and(is_word);
+    let mut asked = Asked { key: key.clone(), as_text, may_be_text: false };
+    let operation = match form.op {
+        Op::Get => Operation::Get(key),
+        Op::Delete => {
+            let terms = terms((form.if_match, form.if_none_match), &wrong)?;
+            Operation::Delete(DeleteRequest { key, context: form.context, terms })
+        }
+        Op::Put => {
+            let put = put(form, key, number, &wrong)?;
+            asked.may_be_text = is_word && std::str::from_utf8(&put.value).is_err();
+            Operation::Put(put)
+        }
+    };
+    Ok((asked, operation))
+}
 
-    fn put(self, key: Key, number: usize, wrong: &impl Fn(String) -> Problem) -> Result<PutRequest, Problem> {
-        let terms = terms((self.if_match, self.if_none_match), wrong)?;
-        let value = match (self.value, self.text) {
-            (Some(value), None) => {
-                let decoded = STANDARD.decode(value).map(Bytes::from);
-                decoded
-                    .map_err(|error| wrong(format!("'value' is no base64 ({error}); 'text' takes text")))?
-            }
-            (None, Some(Text::Value(text))) => Bytes::from(text),
-            _ => return Err(wrong("a put has either 'value', in base64, or 'text'".to_owned())),
-        };
-        let content_type = self.content_type.filter(|text| !text.is_empty());
-        let is_odd = |text: &String| {
-            text.len() > CONTENT_TYPE_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
-        };
-        if content_type.as_ref().is_some_and(is_odd) {
-            return Err(wrong(format!(
-                "'content_type' is printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
-            )));
+fn put(
+    form: OperationForm,
+    key: Key,
+    number: usize,
+    wrong: &impl Fn(String) -> Problem,
+) -> Result<PutRequest, Problem> {
+    let terms = terms((form.if_match, form.if_none_match), wrong)?;
+    let value = match (form.value, form.text) {
+        (Some(value), None) => {
+            let decoded = STANDARD.decode(value).map(Bytes::from);
+            decoded.map_err(|error| wrong(format!("'value' is no base64 ({error}); 'text' takes text")))?
         }
-        let ttl = self.ttl.as_deref().map(parse_ttl).transpose();
-        let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {number}: {error}")))?;
-        let add = self.add.unwrap_or(false);
-        if add && self.context.is_some() {
-            return Err(wrong(
-                "'add' replaces nothing, and a context token says what to replace; send one".to_owned(),
-            ));
-        }
-        Ok(PutRequest { key, value, content_type, context: self.context, add, ttl, terms })
+        (None, Some(Text::Value(text))) => Bytes::from(text),
+        _ => return Err(wrong("a put has either 'value', in base64, or 'text'".to_owned())),
+    };
+    let content_type = form.content_type.filter(|text| !text.is_empty());
+    let is_odd = |text: &String| {
+        text.len() > CONTENT_TYPE_BYTES_MAX || !text.bytes().all(|byte| (b' '..=b'~').contains(&byte))
+    };
+    if content_type.as_ref().is_some_and(is_odd) {
+        return Err(wrong(format!(
+            "'content_type' is printable ASCII of at most {CONTENT_TYPE_BYTES_MAX} bytes"
+        )));
     }
+    let ttl = form.ttl.as_deref().map(parse_ttl).transpose();
+    let ttl = ttl.map_err(|error| bad_ttl(&format!("operation {number}: {error}")))?;
+    let add = form.add.unwrap_or(false);
+    if add && form.context.is_some() {
+        return Err(wrong(
+            "'add' replaces nothing, and a context token says what to replace; send one".to_owned(),
+        ));
+    }
+    Ok(PutRequest { key, value, content_type, context: form.context, add, ttl, terms })
 }
 
 /// Whether people write so. Base64 of a few bytes may look like that, too: it is taken for what it says it is.

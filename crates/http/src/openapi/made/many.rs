@@ -8,11 +8,11 @@ use utoipa::openapi::{HttpMethod, KnownFormat, SchemaFormat};
 use super::describe::{At, Described, Shape, bytes, json, json_like, lines, text};
 use super::keys::COMMON;
 use super::parameters as take;
-use crate::batch::TAGS_MAX;
 use crate::problem::ProblemKind::{self, *};
 use crate::stream::End;
 use crate::transfer::EXPORT_TYPE;
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX, IMPORT_BYTES_MAX};
+use api::operations::TAGS_MAX;
 use api::{DeletedView, ListView, ResultView, ResultsView, RowView};
 
 /// Under which heading these stand.

@@ -1,0 +1,249 @@
+//! The operations of a batch, as clients send them.
+//!
+//! A node reads them from anybody. So each array has a limit, and a field of two kinds is read as it comes: what serde makes for
+//! those keeps all of a field in memory before it looks, and an array of numbers takes sixteen times its text there.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use model::Tags;
+use serde::de::value::MapAccessDeserializer;
+use serde::de::{Error, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// Greatest number of operations in a batch.
+pub const BATCH_OPERATIONS_MAX: usize = 10_000;
+/// Entity tags in one condition: as many as a key has siblings at most.
+pub const TAGS_MAX: usize = 64;
+/// How serde's error begins where a batch has more operations than that.
+pub const TOO_MANY: &str = "too many operations";
+/// How serde's error ends where an [`Object`] is none.
+pub const AN_OBJECT: &str = "a JSON object";
+
+/// A batch in one object.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct BatchForm {
+    /// In the order in which they are done.
+    #[serde(deserialize_with = "operations")]
+    pub operations: Vec<OperationForm>,
+}
+
+/// One operation. Which fields go together is checked by the node.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OperationForm {
+    /// What is to be done.
+    pub op: Op,
+    /// The key, percent-encoded.
+    pub key: String,
+    /// The value of a put, in base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    /// For a put the value; for a get whether it is wanted as text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub text: Option<Text>,
+    /// Of the value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<String>,
+    /// How long the value lives, such as `30s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl: Option<String>,
+    /// A context token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub context: Option<String>,
+    /// Whether a put replaces nothing.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub add: Option<bool>,
+    /// As the header `If-Match`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_match: Option<TagsForm>,
+    /// As the header `If-None-Match`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub if_none_match: Option<TagsForm>,
+}
+
+impl OperationForm {
+    /// With nothing but its key, which is percent-encoded.
+    pub fn new(op: Op, key: String) -> Self {
+        OperationForm {
+            op,
+            key,
+            value: None,
+            text: None,
+            content_type: None,
+            ttl: None,
+            context: None,
+            add: None,
+            if_match: None,
+            if_none_match: None,
+        }
+    }
+}
+
+/// The kinds of operations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Op {
+    /// Writes a value.
+    Put,
+    /// Reads one.
+    Get,
+    /// Deletes a key.
+    Delete,
+}
+
+/// Entity tags, as `etag` has them in answers; `*` is any.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub enum TagsForm {
+    /// A string.
+    One(String),
+    /// An array.
+    Several(Vec<String>),
+}
+
+impl From<&Tags> for TagsForm {
+    fn from(tags: &Tags) -> Self {
+        match tags {
+            Tags::Any => Self::One("*".to_owned()),
+            Tags::These(tags) => Self::Several(tags.clone()),
+        }
+    }
+}
+
+impl TagsForm {
+    /// None where one of them is no tag, or there is none.
+    pub fn tags(self) -> Option<Tags> {
+        let tags = match self {
+            Self::One(any) if any == "*" => return Some(Tags::Any),
+            Self::One(tag) => vec![tag],
+            Self::Several(tags) => tags,
+        };
+        let is_tag = |tag: &String| {
+            !tag.is_empty() && tag.bytes().all(|byte| byte > b' ' && !b"\"*\x7f".contains(&byte))
+        };
+        (!tags.is_empty() && tags.iter().all(is_tag)).then_some(Tags::These(tags))
+    }
+}
+
+/// The field `text`.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub enum Text {
+    /// Of a put: the value.
+    Value(String),
+    /// Of a get: whether the value is wanted as text.
+    Wanted(bool),
+}
+
+/// A JSON object, and not the array of values that serde would take for one.
+pub struct Object<T>(pub T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct Map<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for Map<T> {
+            type Value = Object<T>;
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str(AN_OBJECT)
+            }
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object<T>, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
+            }
+        }
+        from.deserialize_map(Map(PhantomData))
+    }
+}
+
+fn operations<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<OperationForm>, D::Error> {
+    struct Array;
+    impl<'de> Visitor<'de> for Array {
+        type Value = Vec<OperationForm>;
+        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("an array of operations")
+        }
+        fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<Self::Value, A::Error> {
+            let operations = at_most(BATCH_OPERATIONS_MAX, array, TOO_MANY)?;
+            Ok(operations.into_iter().map(|Object(operation)| operation).collect())
+        }
+    }
+    from.deserialize_seq(Array)
+}
+
+/// What an array has; an error once that is more than `max`.
+fn at_most<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(
+    max: usize,
+    mut array: A,
+    too_many: impl fmt::Display,
+) -> Result<Vec<T>, A::Error> {
+    let mut all = Vec::new();
+    while let Some(one) = array.next_element()? {
+        if all.len() == max {
+            return Err(A::Error::custom(too_many));
+        }
+        all.push(one);
+    }
+    Ok(all)
+}
+
+impl<'de> Deserialize<'de> for TagsForm {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct OneOrSeveral;
+        impl<'de> Visitor<'de> for OneOrSeveral {
+            type Value = TagsForm;
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str("a condition: \"*\", an entity tag, or an array of them")
+            }
+            fn visit_str<E: Error>(self, tag: &str) -> Result<TagsForm, E> {
+                Ok(TagsForm::One(tag.to_owned()))
+            }
+            fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<TagsForm, A::Error> {
+                let too_many = format_args!("a condition has at most {TAGS_MAX} entity tags");
+                at_most(TAGS_MAX, array, too_many).map(TagsForm::Several)
+            }
+        }
+        from.deserialize_any(OneOrSeveral)
+    }
+}
+
+impl<'de> Deserialize<'de> for Text {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        struct ValueOrWanted;
+        impl Visitor<'_> for ValueOrWanted {
+            type Value = Text;
+            fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+                formatter.write_str("a string, or true or false")
+            }
+            fn visit_str<E: Error>(self, value: &str) -> Result<Text, E> {
+                Ok(Text::Value(value.to_owned()))
+            }
+            fn visit_string<E: Error>(self, value: String) -> Result<Text, E> {
+                Ok(Text::Value(value))
+            }
+            fn visit_bool<E: Error>(self, wanted: bool) -> Result<Text, E> {
+                Ok(Text::Wanted(wanted))
+            }
+        }
+        from.deserialize_any(ValueOrWanted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_of_neither_kind_is_refused_where_it_begins() {
+        let many = format!("[{}0]", "0,".repeat(10_000));
+        for error in [
+            serde_json::from_str::<Text>(&many).unwrap_err(),
+            serde_json::from_str::<TagsForm>(&many).unwrap_err(),
+            serde_json::from_str::<TagsForm>(&many.replace('0', "\"a\"")).unwrap_err(),
+        ] {
+            assert!(error.is_data() && error.column() <= 4 * TAGS_MAX + 8, "{error}");
+        }
+        assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(Text::Value(text)) if text == "a\n"));
+        assert!(matches!(serde_json::from_str("false"), Ok(Text::Wanted(false))));
+    }
+}
