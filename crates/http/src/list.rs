@@ -75,7 +75,7 @@ async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Res
     json(&ListView::Page(PageView {
         prefixes: folds.then(|| rows.iter().filter_map(folder).collect()),
         items: rows
-            .iter()
+            .into_iter()
             .filter(|row| matches!(row, ListRow::Key(..)))
             .map(|row| row::view(row, as_text))
             .collect(),

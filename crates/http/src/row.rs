@@ -31,32 +31,22 @@ pub(crate) fn content(value: Option<&Bytes>, as_text: bool) -> Content {
 }
 
 /// One row of a listing.
-pub(crate) fn view(row: &ListRow, as_text: bool) -> RowView {
+pub(crate) fn view(row: ListRow, as_text: bool) -> RowView {
     match row {
-        ListRow::Folder(prefix) => RowView::Folder(FolderView { prefix: prefix.clone() }),
-        ListRow::Key(key, None) => RowView::Name(NameView { key: key.clone() }),
+        ListRow::Folder(prefix) => RowView::Folder(FolderView { prefix }),
+        ListRow::Key(key, None) => RowView::Name(NameView { key }),
         ListRow::Key(key, Some(item)) => {
             let Content { value, text } = content(item.value.as_ref(), as_text);
-            RowView::Item(ItemView { listed: Listed { value, ..listed(key, item.clone()) }, text })
+            RowView::Item(ItemView { listed: Listed { value, ..listed(key, item) }, text })
         }
     }
 }
 
 /// A key with what there is to know of it.
-pub(crate) fn listed(key: &Key, item: ListItem) -> Listed {
+pub(crate) fn listed(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
-    Listed {
-        key: key.clone(),
-        size,
-        etag,
-        content_type,
-        dot: dot.to_string(),
-        time,
-        siblings,
-        expires,
-        value,
-    }
+    Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
 }
 
 #[cfg(test)]

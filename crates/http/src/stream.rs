@@ -117,13 +117,12 @@ impl Lines {
                 last => {
                     let next = last.as_ref().map(Key::to_percent);
                     let end = End { complete: true, count, next, problem: None };
-                    return tell.send(self.text(&page, Some(&end))).await;
+                    return tell.send(self.text(page, Some(&end))).await;
                 }
             };
             self.go_on_from(&next);
             let following = service.list(self.next_request());
-            let (following, sent) =
-                tokio::join!(following, async { tell.send(self.text(&page, None)).await });
+            let (following, sent) = tokio::join!(following, async { tell.send(self.text(page, None)).await });
             sent?;
             page = match following {
                 Ok(page) => page,
@@ -131,7 +130,7 @@ impl Lines {
                     let problem = self.access.told(Problem::from(error));
                     let (next, problem) = (Some(next.to_percent()), Some(problem.document()));
                     let end = End { complete: false, count, next, problem };
-                    return tell.send(self.text(&ListPage::default(), Some(&end))).await;
+                    return tell.send(self.text(ListPage::default(), Some(&end))).await;
                 }
             };
         }
@@ -146,9 +145,9 @@ impl Lines {
         }
     }
 
-    fn text(&self, page: &ListPage, end: Option<&End>) -> Bytes {
+    fn text(&self, page: ListPage, end: Option<&End>) -> Bytes {
         let mut text = Vec::with_capacity(page.rows.len() * 256 + 64);
-        for row in &page.rows {
+        for row in page.rows {
             add(&mut text, &row::view(row, self.as_text));
         }
         if let Some(end) = end {
@@ -246,7 +245,7 @@ pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool)
     let Some(winner) = siblings.first() else {
         return event("delete", Some(id), &DeletedKey { key: key.to_percent() });
     };
-    let put = row::listed(key, ListItem::of(winner, siblings.len(), values));
+    let put = row::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
 }
 
