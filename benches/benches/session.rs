@@ -1,5 +1,5 @@
 //! A whole anti-entropy session: both sides in one thread, every frame through its wire form, stores of 20,000 keys
-//! on the memory engine. What a core adds to it (the roster's check, the pacing) is left out.
+//! on the memory engine. What a core adds to it (the membership's check, the pacing) is left out.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 use std::cell::Cell;
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use gossip::roster::RosterVersion;
+use gossip::membership::MembershipVersion;
 use gossip::session::{
     Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Stability, Step,
 };
@@ -50,7 +50,7 @@ impl<'a> Side<'a> {
     fn begin(&self) -> Begin {
         Begin {
             peer: self.peer,
-            roster: RosterVersion([0; 16]),
+            membership: MembershipVersion([0; 16]),
             behind: false,
             prefer: merkle::Prefer::Auto,
             stability: Stability::default(),

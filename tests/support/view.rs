@@ -22,7 +22,7 @@ pub struct Itself {
     pub gossip: String,
 }
 
-/// One member of the roster.
+/// One member of the cluster.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Member {
     pub id: String,

@@ -49,7 +49,7 @@ pub struct ClusterView<Time = String> {
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,
-    /// Every member of the roster, the answering node included.
+    /// Every member of the cluster, the answering node included.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<MemberView>))]
     pub members: Vec<MemberView<Time>>,
     /// Who was removed or has left, the latest first. In the end the cluster forgets them.
@@ -117,7 +117,7 @@ pub struct NodeView<Time = String> {
     #[serde(with = "text")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub id: NodeId,
-    /// Its name, unique in the roster.
+    /// Its name, unique in the cluster.
     pub name: String,
     /// The program's version.
     pub version: String,
@@ -134,7 +134,7 @@ pub struct NodeView<Time = String> {
     pub gossip: String,
 }
 
-/// One member of the roster.
+/// One member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct MemberView<Time = String> {
@@ -178,7 +178,7 @@ pub struct MemberView<Time = String> {
     pub gossip: Option<String>,
 }
 
-/// Whether a member answers. Belonging to the roster is another matter.
+/// Whether a member answers. Belonging to the cluster is another matter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -189,7 +189,7 @@ pub enum Liveness {
     Suspect,
     /// It was declared down.
     Down,
-    /// It left the roster.
+    /// It left the cluster.
     Left,
     /// A word of a later version.
     #[serde(other)]

@@ -16,7 +16,7 @@ use crate::{Client, Error};
 pub type ClusterView = api::ClusterView<String>;
 /// The node that answered.
 pub type NodeView = api::NodeView<String>;
-/// One member of the roster.
+/// One member of the cluster.
 pub type MemberView = api::MemberView<String>;
 /// A node that was a member.
 pub type RemovedView = api::RemovedView<String>;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use model::{Context, Dot, Entry, Expiry, Hlc, Seen, Sibling, WriterId};
 use thiserror::Error;
 
-use crate::roster::RosterVersion;
+use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
 /// The longest value a configuration may allow, in bytes.
@@ -116,9 +116,9 @@ pub fn expiry(ttl: Option<Duration>, wall_ms: u64, horizon: Hlc, rules: Rules) -
     Ok(Expiry::at(at.min(Hlc::new(Hlc::MILLIS_MAX, 0))))
 }
 
-/// What a write with a client's context replaces at a node with this roster and this watermark (H40).
-pub fn replaced(seen: &Seen, roster: RosterVersion, watermark: Hlc, rules: Rules) -> Context {
-    if rules.hold(Rule::H40) { seen.within(roster.short(), watermark) } else { seen.context().clone() }
+/// What a write with a client's context replaces at a node with this membership and this watermark (H40).
+pub fn replaced(seen: &Seen, membership: MembershipVersion, watermark: Hlc, rules: Rules) -> Context {
+    if rules.hold(Rule::H40) { seen.within(membership.short(), watermark) } else { seen.context().clone() }
 }
 
 /// What a read shows of an entry at this time of the node's clock: ascending, as [`Entry::siblings`].

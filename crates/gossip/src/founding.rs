@@ -31,7 +31,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::roster::{Contact, IDS_HARD_MAX, Roster};
+use crate::membership::{Contact, IDS_HARD_MAX, Membership};
 use crate::time::Now;
 
 /// The pause between rounds of asking starts here and doubles.
@@ -73,7 +73,7 @@ pub enum FoundingStep {
         /// The seed as it was given.
         seed: String,
     },
-    /// The node founds: a roster of itself alone, on disk before anything else. The last step.
+    /// The node founds: a membership of itself alone, on disk before anything else. The last step.
     Founded {
         /// The new cluster.
         cluster: ClusterId,
@@ -86,8 +86,8 @@ pub enum FoundingStep {
         cluster: ClusterId,
         /// Its digest key.
         digest_key: DigestKey,
-        /// Its roster, with this node in it.
-        roster: Box<Roster>,
+        /// Its membership, with this node in it.
+        membership: Box<Membership>,
     },
 }
 
@@ -221,10 +221,10 @@ impl Founding {
             return Vec::new();
         }
         let seen = match result {
-            SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, roster }) => {
-                if roster.contains(self.settings.request.node) {
+            SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, membership }) => {
+                if membership.contains(self.settings.request.node) {
                     self.done = true;
-                    return vec![FoundingStep::Joined { cluster, digest_key, roster }];
+                    return vec![FoundingStep::Joined { cluster, digest_key, membership }];
                 }
                 Seed::BadAnswer
             }
@@ -351,7 +351,7 @@ const VERSION: u8 = 2;
 /// The longest request, bytes.
 const REQUEST_BYTES_MAX: usize = 2_048;
 
-/// The longest answer, bytes: a full roster.
+/// The longest answer, bytes: a full membership.
 const ANSWER_BYTES_MAX: usize = 1_024 * IDS_HARD_MAX;
 
 /// The wire versions that a node speaks, both included.
@@ -399,8 +399,8 @@ pub enum JoinAnswer {
         cluster: ClusterId,
         /// The key of its digests.
         digest_key: DigestKey,
-        /// Its roster, with the asker in it.
-        roster: Box<Roster>,
+        /// Its membership, with the asker in it.
+        membership: Box<Membership>,
     },
     /// The seed is a member and does not let the asker in, now or ever.
     Refused(JoinRefusal),
@@ -413,7 +413,7 @@ pub enum JoinAnswer {
     },
 }
 
-/// Why a member does not let a node in. The roster is unchanged.
+/// Why a member does not let a node in. The membership is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinRefusal {
     /// The asker is a member of another cluster than the one asked.
@@ -447,7 +447,7 @@ pub enum JoinRefusal {
     /// No wire version in common.
     #[error("the member speaks wire versions {} to {}, upgrade the older of the two", .0.oldest, .0.newest)]
     Wire(WireVersions),
-    /// The roster is full.
+    /// The membership is full.
     #[error("the cluster has had as many members as it can")]
     Full,
     /// The request breaks a rule.

@@ -14,11 +14,11 @@ use model::{
 };
 
 use crate::founding::{ClusterFacts, JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
+use crate::membership::{Add, Contact, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
 use crate::promise::{Answer, Ask, Promises, Refusal, Verdict};
 use crate::quorum::{self, Alike, KeyAnswer, KeyAsk};
 use crate::ranges::{Held, RangeAsk};
-use crate::roster::{Add, Contact, Removal, Roster, RosterVersion};
 use crate::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pack_wants};
 use crate::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 use crate::stability::{
@@ -41,21 +41,26 @@ fn key(text: &'static str) -> Key {
 }
 
 /// Four were added; one is leaving, and one was removed.
-fn roster() -> Roster {
-    let mut roster = Roster::default();
+fn membership() -> Membership {
+    let mut membership = Membership::default();
     for n in 1..=4 {
         let id = NodeId(n << 56);
-        roster.add(id, Add { at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") }).unwrap();
+        membership.add(id, Add { at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") }).unwrap();
         let (gossip, http) = (format!("n{n}.example:7001"), format!("n{n}.example:7000"));
-        roster.set_contact(id, Contact { stamp: at(10 * n), gossip, http }).unwrap();
+        membership.set_contact(id, Contact { stamp: at(10 * n), gossip, http }).unwrap();
     }
-    roster.leave(NodeId(3 << 56), at(50)).unwrap();
-    roster.remove(NodeId(4 << 56), Removal { at: at(60), by: NodeId(2 << 56) }).unwrap();
-    roster
+    membership.leave(NodeId(3 << 56), at(50)).unwrap();
+    membership.remove(NodeId(4 << 56), Removal { at: at(60), by: NodeId(2 << 56) }).unwrap();
+    membership
 }
 
 fn ask() -> Ask {
-    Ask { evictor: NodeId(1 << 56), target: NodeId(2 << 56), stamp: at(70), roster: roster().version() }
+    Ask {
+        evictor: NodeId(1 << 56),
+        target: NodeId(2 << 56),
+        stamp: at(70),
+        membership: membership().version(),
+    }
 }
 
 /// Two siblings, one of which expires and has a type.
@@ -76,12 +81,12 @@ fn deleted() -> Entry {
 }
 
 fn stability() -> Stability {
-    let roster = roster();
-    let members: Vec<NodeId> = roster.members().collect();
-    let places = Places { members: &members, version: roster.version() };
+    let membership = membership();
+    let members: Vec<NodeId> = membership.members().collect();
+    let places = Places { members: &members, version: membership.version() };
     let vector: Vector =
         members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START + 9_000 * n, n as u16))).collect();
-    let own = Own { roster: places.version, adopted: at(100), unproven: true };
+    let own = Own { membership: places.version, adopted: at(100), unproven: true };
     let mut published = Published::new(members[0], own, &vector, &Publications::default());
     published.meets = Adoptions::of([(members[0], Some(at(1)))]);
     published.agreed = Agreed::of([(members[1], START)]);
@@ -116,7 +121,8 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
     let item = |place, delta: &Delta| Item { place, delta: delta.clone(), sibling_bytes: 0 };
     let data =
         [item(Place::Key(key("a")), &all), item(Place::Name(2), &part), item(Place::Next, &Delta::default())];
-    let open = Open { roster: roster().version(), behind: true, tree: *opening(), stability: stability() };
+    let open =
+        Open { membership: membership().version(), behind: true, tree: *opening(), stability: stability() };
     let (find, _): (FindMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
     let remainder = opening().root;
@@ -136,7 +142,7 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
     let opened = each!(Opened {
         Identical "identical" = Opened::Identical { behind: false, stability: Stability::default() },
         Differ "differ" = Opened::Differ { behind: true, tree: opening(), stability: stability() },
-        RosterFirst "the roster first" = Opened::RosterFirst(Box::new(roster())),
+        MembershipFirst "the roster first" = Opened::MembershipFirst(Box::new(membership())),
         Busy "busy, by itself" = Opened::Busy,
         MarksFirst "watermark and horizon first" = Opened::MarksFirst(stability()),
     });
@@ -171,10 +177,10 @@ fn answers() -> Vec<(&'static str, Frame)> {
     });
     let verdicts = each!(Verdict {
         Promised "promised" = Verdict::Promised,
-        Refused "not promised: another roster" = Verdict::Refused(Refusal::RosterDiffers),
+        Refused "not promised: another roster" = Verdict::Refused(Refusal::MembershipDiffers),
     });
     let refusals = each!(Refusal {
-        RosterDiffers "not promised: the roster" = Refusal::RosterDiffers,
+        MembershipDiffers "not promised: the roster" = Refusal::MembershipDiffers,
         NotTwoMembers "not promised: not two members" = Refusal::NotTwoMembers,
         TargetAnswers "not promised: it answers" = Refusal::TargetAnswers,
         EvictorLeaves "not promised: the evictor leaves" = Refusal::EvictorLeaves,
@@ -192,7 +198,7 @@ type KeyQuestion = quorum::Ask;
 #[test]
 fn frames_keep_their_form() {
     let id = SessionId { initiator: NodeId(1 << 56), number: 300 };
-    let versions = (RosterVersion([1; 16]), RosterVersion([2; 16]));
+    let versions = (MembershipVersion([1; 16]), MembershipVersion([2; 16]));
     let items = vec![(key("a"), entry()), (key("b"), deleted())];
     let held = Held {
         parts: vec![RangeDigest::of(3); 2],
@@ -200,13 +206,13 @@ fn frames_keep_their_form() {
         entries: Some(vec![(key("a"), 5)]),
     };
     let mut frames = each!(Frame {
-        Roster "a roster" = Frame::Roster(Box::new(roster())),
+        Membership "a roster" = Frame::Membership(Box::new(membership())),
         Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, answer: true, told: vec![NodeId(1), NodeId(u64::MAX)], items }),
         RumorAnswer "the answer to a rumor" = Frame::RumorAnswer { batch: 300, known: vec![0, 70_000] },
         PromiseAsk "a promise is asked for" = Frame::PromiseAsk(ask()),
         Goodbye "goodbye" = Frame::Goodbye,
-        RosterIs "the versions of a roster" = Frame::RosterIs { members: versions.0, contacts: versions.1 },
-        RosterNews "news of a roster" = Frame::RosterNews(Box::new(roster())),
+        MembershipIs "the versions of a roster" = Frame::MembershipIs { members: versions.0, contacts: versions.1 },
+        MembershipNews "news of a roster" = Frame::MembershipNews(Box::new(membership())),
         RangeAsk "a range is asked for" = Frame::RangeAsk(RangeAsk { number: 8, of: Prefix::new(12, 0xabc).unwrap() }),
         RangeAnswer "a range" = Frame::RangeAnswer { number: 8, held: Some(Box::new(held)) },
         // More of these follow.
@@ -245,7 +251,7 @@ fn joining_keeps_its_form() {
     let request = JoinRequest { node, name, gossip, http, wire, may_found: true, cluster: Some(CLUSTER) };
     golden.holds("a request", &request, &request.encode(), JoinRequest::decode);
     let answers = each!(JoinAnswer {
-        Joined "joined" = JoinAnswer::Joined { cluster: CLUSTER, digest_key: KEY, roster: Box::new(roster()) },
+        Joined "joined" = JoinAnswer::Joined { cluster: CLUSTER, digest_key: KEY, membership: Box::new(membership()) },
         Refused "refused" = JoinAnswer::Refused(JoinRefusal::NotReady),
         NotJoinedYet "not joined yet" = JoinAnswer::NotJoinedYet { node, may_found: false },
     });
@@ -269,13 +275,13 @@ fn joining_keeps_its_form() {
 
 #[test]
 fn a_members_record_keeps_its_form() {
-    let (_, promises) = Promises::default().answer(NodeId(3 << 56), &roster(), &ask(), true);
+    let (_, promises) = Promises::default().answer(NodeId(3 << 56), &membership(), &ask(), true);
     let meta = |stability| Meta {
         node: NodeId(1 << 56),
         name: "n1".into(),
         cluster: CLUSTER,
         digest_key: KEY,
-        roster: roster(),
+        membership: membership(),
         promises: promises.clone().unwrap(),
         caught_up: true,
         stability,

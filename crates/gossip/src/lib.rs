@@ -15,7 +15,7 @@
 //! | [`liveness`] | who answers (SWIM) |
 //! | `quorum` | questions about one key, for clients of other members |
 //! | [`ranges`] | what a member holds in a range of tokens, for people |
-//! | [`roster`] | who belongs |
+//! | [`membership`] | who belongs |
 //! | [`founding`] | how a node without a cluster comes to one |
 //! | [`pace`] | how fast repair may go |
 //! | [`stability`] | what every member is known to hold, and what may be forgotten |
@@ -34,12 +34,12 @@ pub mod founding;
 mod frozen;
 pub mod import;
 pub mod liveness;
+pub mod membership;
 pub mod meta;
 pub mod pace;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;
-pub mod roster;
 pub mod rules;
 pub mod rumor;
 pub mod session;

@@ -4,7 +4,7 @@
 //! A member answers while heartbeats say so, or, where they do not get through, while connections with it stand: see
 //! `Reached`. Whom to repair with, tell news and ask all follows from that.
 //!
-//! Foca keeps the member list of everyone it hears of; here it is held to the roster: packets from, and
+//! Foca keeps the member list of everyone it hears of; here it is held to the membership: packets from, and
 //! news about, ids that are no members are dropped before foca sees them. What is added to it:
 //!
 //! * A member that is down is announced to again and again, for ever, also by a node that sees nobody
@@ -99,7 +99,7 @@ pub struct Liveness {
     config: LivenessConfig,
     inner: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
-    /// The other members of the roster, as heartbeats have it.
+    /// The other members, as heartbeats have it.
     members: BTreeMap<NodeId, Seen>,
     /// How many of them are down, as heartbeats have it.
     down: usize,
@@ -117,7 +117,7 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// A node that knows nobody yet; add the members of the roster next.
+    /// A node that knows nobody yet; add the members next.
     ///
     /// `epoch` must rise with each start of the node: the others may still hold its last one for down. The
     /// milliseconds of its clock leave room for the renewals of one run and are short to send; if it does not
@@ -147,7 +147,7 @@ impl Liveness {
         liveness
     }
 
-    /// A member of the roster: from now on it is probed, and announced to while it is down, as it is until
+    /// A member: from now on it is probed, and announced to while it is down, as it is until
     /// it answers: at once in a cluster that is not large, in turn in one that is. Known ones and this node itself
     /// change nothing.
     pub fn add_member(&mut self, now: Now, node: NodeId) {
@@ -420,7 +420,7 @@ fn foca_config(config: &LivenessConfig) -> foca::Config {
         num_indirect_probes: at_least_one(config.indirect_probes),
         max_transmissions: NonZeroU8::new(config.transmissions).unwrap_or(NonZeroU8::MIN),
         suspect_to_down_after: config.suspect_to_down_after,
-        // Members are forgotten when they leave the roster, and come back under a later epoch.
+        // Members are forgotten when they leave the membership, and come back under a later epoch.
         remove_down_after: None,
         max_packet_size: at_least_one(BODY_BYTES_MAX),
         notify_down_members: true,

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::founding::JoinRequest;
+use crate::membership::{Membership, MembershipError};
 use crate::promise::Promises;
-use crate::roster::{Roster, RosterError};
 use crate::rules::{Rule, Rules};
 use crate::stability::{Cause, Kept};
 
@@ -28,7 +28,7 @@ pub struct Meta {
     /// Made at founding, handed over in a join.
     pub digest_key: DigestKey,
     /// Who belongs.
-    pub roster: Roster,
+    pub membership: Membership,
     /// Evictions this node has promised to take part in.
     pub promises: Promises,
     /// Whether a first session with a member that is not behind was completed. Until then the node is behind.
@@ -58,13 +58,18 @@ pub enum MetaError {
 
 impl Meta {
     /// The first record of a node that was let into a cluster by this request. It holds nothing yet, and so is behind.
-    pub fn joined(request: &JoinRequest, cluster: ClusterId, digest_key: DigestKey, roster: Roster) -> Self {
+    pub fn joined(
+        request: &JoinRequest,
+        cluster: ClusterId,
+        digest_key: DigestKey,
+        membership: Membership,
+    ) -> Self {
         Self {
             node: request.node,
             name: request.name.clone(),
             cluster,
             digest_key,
-            roster,
+            membership,
             promises: Promises::default(),
             caught_up: false,
             stability: Kept { behind: Some(Cause::Joined), ..Kept::default() },
@@ -83,29 +88,29 @@ impl Meta {
         cluster: ClusterId,
         digest_key: DigestKey,
         at: Hlc,
-    ) -> Result<Self, RosterError> {
-        let roster = Roster::found(request.node, &request.name, request.contact(at))?;
+    ) -> Result<Self, MembershipError> {
+        let membership = Membership::found(request.node, &request.name, request.contact(at))?;
         let stability = Kept { founded_now: true, ..Kept::default() };
-        Ok(Self { caught_up: true, stability, ..Self::joined(request, cluster, digest_key, roster) })
+        Ok(Self { caught_up: true, stability, ..Self::joined(request, cluster, digest_key, membership) })
     }
 
     /// What all times of a new incarnation have to lie above: the node's own addition, and what it has said of itself since.
     pub fn own_past(&self) -> Hlc {
-        let added = self.roster.added(self.node).map(|add| add.at);
-        let told = self.roster.contact(self.node).map(|contact| contact.stamp);
+        let added = self.membership.added(self.node).map(|add| add.at);
+        let told = self.membership.contact(self.node).map(|contact| contact.stamp);
         added.map_or(Hlc::ZERO, |added| added.max(told.unwrap_or_default()))
     }
 
-    /// Whether this node has removed itself from the roster, and others hold what it held. Where its disk was put back to before
+    /// Whether this node has removed itself from the membership, and others hold what it held. Where its disk was put back to before
     /// that, they may not: then it is as if others had removed it.
     pub fn has_left(&self) -> bool {
-        let by_itself = self.roster.removal(self.node).is_some_and(|removal| removal.by == self.node);
+        let by_itself = self.membership.removal(self.node).is_some_and(|removal| removal.by == self.node);
         by_itself && (self.caught_up || self.stability.behind != Some(Cause::Restored))
     }
 
     /// Whether somebody else belongs, so far as this node knows: who could hold what it has lost.
     pub fn has_others(&self) -> bool {
-        self.roster.members().any(|id| id != self.node)
+        self.membership.members().any(|id| id != self.node)
     }
 
     /// Whether lost records matter: somebody else belongs, or may as soon as it is heard of, since the disk may be a backup from

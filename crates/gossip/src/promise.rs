@@ -1,11 +1,11 @@
 //! Evicting a member that is down, by promises that cannot cross.
 //!
-//! Two members that cannot see each other must never evict each other: the merged roster would hold
+//! Two members that cannot see each other must never evict each other: the merged membership would hold
 //! neither, and acknowledged writes with them (H15). So a member that wants to remove another (also to let
 //! a wiped node come back under its name, H34) first collects promises, each on the promiser's disk before
 //! it is answered. An eviction needs promises
 //!
-//! * from more than half of the **whole** roster, the member that is down counted in (its own promise is
+//! * from more than half of the **whole** membership, the member that is down counted in (its own promise is
 //!   never given, the evictor's own counts);
 //! * and from more than half of those members whose add every member knows, if there are any, so that a
 //!   cut-off member cannot outvote the others with members that it added itself (H33). Known is what lies at
@@ -14,18 +14,18 @@
 //!
 //! A member refuses its promise
 //!
-//! 1. unless it sees the same roster, the evictor in it, and the target down;
+//! 1. unless it sees the same membership, the evictor in it, and the target down;
 //! 2. when it has promised anyone to remove the evictor;
 //! 3. when it has promised the *target* to remove somebody, unless the ask's stamp is later than that
 //!    promise's.
 //!
-//! Why this suffices, for evictions under one roster: any two have a promiser in common, since both have
+//! Why this suffices, for evictions under one membership: any two have a promiser in common, since both have
 //! more than half. If A evicts B and B evicts C, that promiser gave A its promise last (by rule 2 it would
 //! have refused B otherwise), so by rule 3 A's stamp is later than B's. Around a circle of evictions the
 //! stamps would fall for ever; so there is no circle, of two (already by rule 2) or of more, and the
 //! members that are left are never none. `promise/tests.rs` tries all orders.
 //!
-//! What follows from "more than half of the whole roster": **a cluster of two cannot replace a member that
+//! What follows from "more than half of the whole membership": **a cluster of two cannot replace a member that
 //! is down**, since one of two is not more than half, and no rule could tell a dead member from one that
 //! serves its own clients across a cut. Removing it takes an operator's force, spelled out, which is not
 //! in this module but in `core/eviction`.
@@ -36,7 +36,7 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::roster::{Roster, RosterVersion};
+use crate::membership::{Membership, MembershipVersion};
 
 #[cfg(test)]
 mod tests;
@@ -50,8 +50,8 @@ pub struct Ask {
     pub target: NodeId,
     /// When this eviction began, by the evictor's clock; later for each new attempt.
     pub stamp: Hlc,
-    /// The roster whose members are counted.
-    pub roster: RosterVersion,
+    /// The membership whose members are counted.
+    pub membership: MembershipVersion,
 }
 
 /// The answer to an [`Ask`].
@@ -75,9 +75,9 @@ pub enum Verdict {
 /// Why a promise is refused. The refuser's state is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Rosters are to be merged first, then asked again.
+    /// Memberships are to be merged first, then asked again.
     #[error("it sees another roster")]
-    RosterDiffers,
+    MembershipDiffers,
     /// Evictor or target do not belong, or are one and the same.
     #[error("evictor and target are not two members")]
     NotTwoMembers,
@@ -108,11 +108,11 @@ impl Promises {
     pub fn answer(
         &self,
         me: NodeId,
-        roster: &Roster,
+        membership: &Membership,
         ask: &Ask,
         target_down: bool,
     ) -> (Answer, Option<Self>) {
-        match self.consider(me, roster, ask, target_down) {
+        match self.consider(me, membership, ask, target_down) {
             Err(refusal) => (Answer { ask: *ask, verdict: Verdict::Refused(refusal) }, None),
             Ok(promises) => {
                 (Answer { ask: *ask, verdict: Verdict::Promised }, (promises != *self).then_some(promises))
@@ -121,12 +121,19 @@ impl Promises {
     }
 
     /// The promises with one for `ask` among them.
-    fn consider(&self, me: NodeId, roster: &Roster, ask: &Ask, target_down: bool) -> Result<Self, Refusal> {
-        if !roster.contains(ask.evictor) || !roster.contains(ask.target) || ask.evictor == ask.target {
+    fn consider(
+        &self,
+        me: NodeId,
+        membership: &Membership,
+        ask: &Ask,
+        target_down: bool,
+    ) -> Result<Self, Refusal> {
+        if !membership.contains(ask.evictor) || !membership.contains(ask.target) || ask.evictor == ask.target
+        {
             return Err(Refusal::NotTwoMembers);
         }
-        if roster.version() != ask.roster {
-            return Err(Refusal::RosterDiffers);
+        if membership.version() != ask.membership {
+            return Err(Refusal::MembershipDiffers);
         }
         if !target_down || ask.target == me {
             return Err(Refusal::TargetAnswers);
@@ -155,11 +162,11 @@ impl Promises {
 
     /// Drops the promises that a removal has settled: those about a target, or to an evictor, that is no
     /// member any more. True when some were dropped; forgetting to write that to disk is harmless.
-    pub fn release(&mut self, roster: &Roster) -> bool {
+    pub fn release(&mut self, membership: &Membership) -> bool {
         let before = self.len();
         self.given.retain(|target, evictors| {
-            evictors.retain(|evictor, _| roster.contains(*evictor));
-            roster.contains(*target) && !evictors.is_empty()
+            evictors.retain(|evictor, _| membership.contains(*evictor));
+            membership.contains(*target) && !evictors.is_empty()
         });
         self.len() != before
     }
@@ -201,7 +208,7 @@ impl Promises {
 pub struct Tally {
     /// Members that promised, the evictor among them.
     pub promised: usize,
-    /// Promises needed of the whole roster.
+    /// Promises needed of the whole membership.
     pub needed: usize,
     /// Promises of members whose add every member knows.
     pub elders_promised: usize,
@@ -245,24 +252,24 @@ impl Eviction {
         me: NodeId,
         target: NodeId,
         stamp: Hlc,
-        roster: &Roster,
+        membership: &Membership,
         watermark: Hlc,
         own: &Promises,
         target_down: bool,
     ) -> Result<(Self, Promises), Refusal> {
-        let ask = Ask { evictor: me, target, stamp, roster: roster.version() };
-        let promises = own.consider(me, roster, &ask, target_down)?;
-        let members = roster.members().collect();
+        let ask = Ask { evictor: me, target, stamp, membership: membership.version() };
+        let promises = own.consider(me, membership, &ask, target_down)?;
+        let members = membership.members().collect();
         let elders = BTreeSet::new();
         let mut eviction = Self { ask, members, elders, promised: [me].into(), refused: BTreeMap::new() };
-        eviction.watermark_rose(roster, watermark);
+        eviction.watermark_rose(membership, watermark);
         Ok((eviction, promises))
     }
 
     /// Whose additions lie at or under this watermark counts among the elders. To be said whenever the watermark rises: by
     /// another one the promises that were enough may be those of one side of a cut alone.
-    pub fn watermark_rose(&mut self, roster: &Roster, watermark: Hlc) {
-        let is_elder = |id: &NodeId| roster.added(*id).is_some_and(|add| add.at <= watermark);
+    pub fn watermark_rose(&mut self, membership: &Membership, watermark: Hlc) {
+        let is_elder = |id: &NodeId| membership.added(*id).is_some_and(|add| add.at <= watermark);
         self.elders.extend(self.members.iter().copied().filter(is_elder));
     }
 
@@ -319,10 +326,10 @@ impl Eviction {
         }
     }
 
-    /// Whether the target may now be removed: enough promises, and the roster is still the one they were
-    /// counted under. A roster that changed meanwhile takes a new attempt.
-    pub fn may_remove(&self, roster: &Roster) -> bool {
-        roster.version() == self.ask.roster && self.tally().enough()
+    /// Whether the target may now be removed: enough promises, and the membership is still the one they were
+    /// counted under. A membership that changed meanwhile takes a new attempt.
+    pub fn may_remove(&self, membership: &Membership) -> bool {
+        membership.version() == self.ask.membership && self.tally().enough()
     }
 
     /// Who refused, and why.

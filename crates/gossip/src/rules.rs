@@ -63,9 +63,9 @@ rules! {
     H10 = "vectors merge, and are published, once what they speak of is durable",
     /// Acts where a node takes up its clock.
     H11 = "a member's times lie above its addition and above the watermark",
-    /// Acts where rosters are compared.
+    /// Acts where memberships are compared.
     H12 = "a roster's version is the hash of all that is in it",
-    /// Acts where another roster is adopted.
+    /// Acts where another membership is adopted.
     H13 = "the watermark counts only once all have exchanged whole states since the roster last changed",
     /// Acts where a node leaves.
     H14 = "a node leaves once a session, begun after its last write, has completed",
@@ -101,7 +101,7 @@ rules! {
     H30 = "a node whose own watermark lies above what it holds is behind, too",
     /// Acts where a delete is coordinated.
     H31 = "a delete with a context token makes a dot, whatever is held",
-    /// Acts where rosters are merged.
+    /// Acts where memberships are merged.
     H32 = "an addition at or under a node's own watermark is answered by a removal",
     /// Acts where a member is removed.
     H33 = "a removal needs the promises of most of those, too, whose additions everybody knows",
@@ -135,7 +135,7 @@ rules! {
     H47 = "the horizon follows no clock that has jumped ahead before that has shown so for a while",
     /// Acts where values expire, and where a node publishes.
     H48 = "where horizon or times lie ahead of the clock they go on by the time that passes",
-    /// Acts where a roster has grown large.
+    /// Acts where a membership has grown large.
     H49 = "who was removed is forgotten once every member knows all additions up to then",
 }
 

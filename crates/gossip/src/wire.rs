@@ -8,10 +8,10 @@ use model::{Entry, Hlc, Key, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::membership::{Membership, MembershipVersion};
 use crate::promise::{Answer, Ask};
 use crate::quorum::{KeyAnswer, KeyAsk};
 use crate::ranges::{Held, RangeAsk};
-use crate::roster::{Roster, RosterVersion};
 use crate::session::{SessionFrame, SessionId};
 
 /// The version of what is sent; the first byte of a frame.
@@ -22,8 +22,8 @@ pub const FRAME_BYTES_MAX: usize = 4 << 20;
 /// Everything that members say to each other over a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Frame {
-    /// The sender's roster, to be merged into the receiver's.
-    Roster(Box<Roster>),
+    /// The sender's membership, to be merged into the receiver's.
+    Membership(Box<Membership>),
     /// Entries that the sender has just learned of.
     Rumor(Rumor),
     /// Which entries of a rumor the receiver knew already.
@@ -46,16 +46,16 @@ pub enum Frame {
     },
     /// The sender stops now: it is down at once.
     Goodbye,
-    /// The versions of the sender's roster and of the contacts in it, where the roster itself is long.
-    RosterIs {
+    /// The versions of the sender's membership and of the contacts in it, where the membership itself is long.
+    MembershipIs {
         /// Who belongs.
-        members: RosterVersion,
+        members: MembershipVersion,
         /// Where they are reached.
-        contacts: RosterVersion,
+        contacts: MembershipVersion,
     },
-    /// What the sender has just learned of the roster: all it knows of some ids, to be merged like a whole roster. Of the
+    /// What the sender has just learned of the membership: all it knows of some ids, to be merged like a whole membership. Of the
     /// others it says nothing.
-    RosterNews(Box<Roster>),
+    MembershipNews(Box<Membership>),
     /// A question about one key, for a client of the sender.
     KeyAsk(Box<KeyAsk>),
     /// The answer to it.

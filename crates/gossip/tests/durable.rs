@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gossip::roster::RosterVersion;
+use gossip::membership::MembershipVersion;
 use gossip::session::{Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Step};
 use gossip::time::Now;
 use merkle::Prefer;
@@ -36,9 +36,9 @@ fn store(rows: impl Iterator<Item = (u64, u64)>) -> Store {
 }
 
 fn begin(peer: u64) -> Begin {
-    let roster = RosterVersion::default();
+    let membership = MembershipVersion::default();
     let (stability, rules) = Default::default();
-    Begin { peer: NodeId(peer), roster, behind: false, prefer: Prefer::Auto, stability, rules }
+    Begin { peer: NodeId(peer), membership, behind: false, prefer: Prefer::Auto, stability, rules }
 }
 
 fn session_env(store: &Store) -> SessionEnv<'_> {

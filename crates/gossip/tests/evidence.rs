@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::core::{CoreConfig, Status};
+use gossip::membership::Add;
 use gossip::meta::Meta;
-use gossip::roster::Add;
 use gossip::stability::Kept;
 use gossip::wire::Frame;
 use model::Hlc;
@@ -93,14 +93,20 @@ fn nobody_claims_that_all_hold_the_same_while_who_has_joined_is_empty() {
 
     let joined = now_ms(&cluster);
     let introducer = cluster.nodes[&id(1)].meta.clone();
-    let mut roster = introducer.roster.clone();
-    roster.add(id(4), Add { at: Hlc::new(joined, 0), introducer: id(1), name: "n4".into() }).unwrap();
+    let mut membership = introducer.membership.clone();
+    membership.add(id(4), Add { at: Hlc::new(joined, 0), introducer: id(1), name: "n4".into() }).unwrap();
     cluster.cut.insert(id(4));
     let (stability, identical) = (Kept::default(), Default::default());
-    let meta =
-        Meta { node: id(4), name: "n4".into(), roster: roster.clone(), stability, identical, ..introducer };
+    let meta = Meta {
+        node: id(4),
+        name: "n4".into(),
+        membership: membership.clone(),
+        stability,
+        identical,
+        ..introducer
+    };
     cluster.start(Meta { caught_up: false, converged_ms: 0, ..meta }, Arc::new(MemoryEngine::new()));
-    cluster.inject(id(2), id(1), Frame::Roster(Box::new(roster)));
+    cluster.inject(id(2), id(1), Frame::Membership(Box::new(membership)));
     for _ in 0..60 {
         cluster.run(Duration::from_secs(1));
         for at in 1..=4 {
@@ -133,7 +139,7 @@ fn who_has_lost_its_records_takes_the_claim_with_it_until_it_has_them_again() {
     lost.meta.lost_records();
     cluster.restart(id(3));
     let incarnation =
-        |cluster: &Cluster, at| cluster.nodes[&id(at)].meta.roster.contact(id(3)).unwrap().stamp;
+        |cluster: &Cluster, at| cluster.nodes[&id(at)].meta.membership.contact(id(3)).unwrap().stamp;
     let mut looked = 0;
     while cluster.get(id(3), &key("k")).is_none() {
         for at in 1..=3 {

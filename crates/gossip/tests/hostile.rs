@@ -99,9 +99,9 @@ impl Stage {
     /// Opens a session, saying that it holds so many entries.
     fn open(&mut self, count: u64) {
         self.session += 1;
-        let roster = self.cluster.nodes[&id(1)].meta.roster.incarnations_version();
+        let membership = self.cluster.nodes[&id(1)].meta.membership.incarnations_version();
         let tree = Opening { root: RangeDigest { count, sum: 77 }, ..Opening::default() };
-        let open = Open { roster, behind: false, tree, stability: Stability::default() };
+        let open = Open { membership, behind: false, tree, stability: Stability::default() };
         self.say(SessionFrame::Open(Box::new(open)));
     }
 

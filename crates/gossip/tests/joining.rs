@@ -56,7 +56,9 @@ fn a_wiped_node_is_let_in_at_once_where_it_has_its_name_and_address() {
     (1..=2).for_each(|at| ask(&mut cluster, at, "n3:7711"));
     cluster.run(AT_ONCE);
     for at in 1..=2 {
-        assert!(matches!(answers(&cluster, at), [JoinAnswer::Joined { roster, .. }] if roster.len() == 3));
+        assert!(
+            matches!(answers(&cluster, at), [JoinAnswer::Joined { membership, .. }] if membership.len() == 3)
+        );
     }
 }
 
@@ -79,7 +81,7 @@ fn who_asks_for_the_name_and_address_of_a_member_that_answers_is_refused() {
     cluster.run(3 * AT_ONCE);
     let refused = JoinAnswer::Refused(JoinRefusal::NameInUse { by: id(3) });
     assert_eq!(answers(&cluster, 1), vec![refused; 100]);
-    assert_eq!(cluster.nodes[&id(2)].meta.roster.members().collect::<Vec<_>>(), [id(1), id(2), id(3)]);
+    assert_eq!(cluster.nodes[&id(2)].meta.membership.members().collect::<Vec<_>>(), [id(1), id(2), id(3)]);
 }
 
 /// A twin with its settings waits for its place. Its connections stand while it pauses.
@@ -95,7 +97,10 @@ fn a_member_that_pauses_is_not_replaced_at_once() {
     cluster.cut.clear();
     cluster.run(10 * AT_ONCE);
     for at in 1..=3 {
-        assert_eq!(cluster.nodes[&id(at)].meta.roster.members().collect::<Vec<_>>(), [id(1), id(2), id(3)]);
+        assert_eq!(
+            cluster.nodes[&id(at)].meta.membership.members().collect::<Vec<_>>(),
+            [id(1), id(2), id(3)]
+        );
     }
 }
 
@@ -129,7 +134,7 @@ fn nobody_is_removed_for_an_asker_that_has_gone() {
     ask(&mut cluster, 1, "elsewhere:7711");
     cluster.event(id(1), Event::NotWanted { reply: ReplyId(1) });
     cluster.run(10 * AT_ONCE);
-    assert!(answers(&cluster, 1).is_empty() && cluster.nodes[&id(1)].meta.roster.contains(id(3)));
+    assert!(answers(&cluster, 1).is_empty() && cluster.nodes[&id(1)].meta.membership.contains(id(3)));
 }
 
 #[test]
@@ -143,7 +148,7 @@ fn two_that_were_wiped_together_do_not_wait_for_each_other() {
     }
     cluster.run(AT_ONCE);
     assert!(matches!(answers(&cluster, 1), [JoinAnswer::Joined { .. }, JoinAnswer::Joined { .. }]));
-    let members: Vec<_> = cluster.nodes[&id(5)].meta.roster.members().collect();
+    let members: Vec<_> = cluster.nodes[&id(5)].meta.membership.members().collect();
     assert_eq!(members, [1, 2, 5, 93, 94].map(id));
 }
 

@@ -16,7 +16,7 @@ fn secs(seconds: u64) -> Duration {
 }
 
 fn members(cluster: &Cluster, at: u64) -> Vec<NodeId> {
-    cluster.nodes[&id(at)].meta.roster.members().collect()
+    cluster.nodes[&id(at)].meta.membership.members().collect()
 }
 
 fn serving(cluster: &Cluster, at: u64) -> Serving {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use gossip::core::{Answered, CoreConfig, Event, ReadWanted, ReplyId, StoreWanted};
 use gossip::liveness::LivenessState;
+use gossip::membership::Add;
 use gossip::quorum::{Alike, Ask, KeyAnswer, KeyAsk, Unmet, held_digest};
-use gossip::roster::Add;
 use gossip::session::{Open, SessionFrame, SessionId, Stability};
 use gossip::wire::Frame;
 use merkle::Opening;
@@ -274,9 +274,9 @@ fn who_has_fallen_behind_since_it_asked_takes_no_answer() {
     read(&mut cluster, id(1), &k, 2, None);
     let number = asked(&cluster);
     let watermark = Hlc::new((newer.context().newest().millis() / 10_000 + 2) * 10_000, 0);
-    let roster = cluster.nodes[&id(1)].meta.roster.incarnations_version();
+    let membership = cluster.nodes[&id(1)].meta.membership.incarnations_version();
     let stability = Stability { watermark, ..Stability::default() };
-    let open = Open { roster, behind: false, tree: Opening::default(), stability };
+    let open = Open { membership, behind: false, tree: Opening::default(), stability };
     let body = SessionFrame::Open(Box::new(open));
     cluster.inject(id(2), id(1), Frame::Session { id: SessionId { initiator: id(2), number: 1 }, body });
     assert!(!cluster.nodes[&id(1)].meta.caught_up, "it is behind now");
@@ -428,8 +428,8 @@ fn who_joins_while_a_write_waits_does_not_count_for_it() {
     cluster.event(id(1), Event::StoreWanted(Box::new(wanted)));
     let mut meta = cluster.nodes[&id(1)].meta.clone();
     (meta.node, meta.name) = (id(4), "n4".to_owned());
-    let at = Hlc::new(cluster.nodes[&id(1)].meta.roster.added(id(3)).unwrap().at.millis() + 1, 0);
-    meta.roster.add(id(4), Add { at, introducer: id(1), name: "n4".to_owned() }).unwrap();
+    let at = Hlc::new(cluster.nodes[&id(1)].meta.membership.added(id(3)).unwrap().at.millis() + 1, 0);
+    meta.membership.add(id(4), Add { at, introducer: id(1), name: "n4".to_owned() }).unwrap();
     cluster.start(meta, Arc::new(MemoryEngine::new()));
     cluster.meet(id(1), id(4));
     cluster.run(3 * SECOND);

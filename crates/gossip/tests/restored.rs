@@ -254,7 +254,7 @@ fn check_marks(cluster: &Cluster, marks: &mut BTreeMap<NodeId, Hlc>, seed: u64) 
         let now = node.meta.stability.watermark;
         let before = marks.insert(*at, now).unwrap_or_default();
         assert!(now >= before, "seed {seed}: the watermark of {at} fell");
-        let stable = node.meta.stability.stable(*at, &node.meta.roster);
+        let stable = node.meta.stability.stable(*at, &node.meta.membership);
         assert!(!node.meta.caught_up || now <= stable, "seed {seed}: {at} counts on more than it holds");
     }
 }
@@ -273,13 +273,13 @@ fn backed_up_and_told_to_leave(seed: u64) -> (Cluster, Backup) {
 fn a_node_that_is_put_back_to_before_it_was_told_to_leave_leaves_all_the_same() {
     let (mut cluster, old) = backed_up_and_told_to_leave(7);
     cluster.run(Duration::from_micros(600));
-    assert!(cluster.nodes[&id(2)].meta.roster.is_leaving(id(1)));
+    assert!(cluster.nodes[&id(2)].meta.membership.is_leaving(id(1)));
     old.restore(&mut cluster);
-    assert!(!cluster.nodes[&id(1)].meta.roster.is_leaving(id(1)));
+    assert!(!cluster.nodes[&id(1)].meta.membership.is_leaving(id(1)));
     cluster.put(id(1), &key("k"), "written before it has heard", None);
     cluster.run(secs(10));
     assert!(cluster.nodes[&id(1)].left, "{:?}", status(&cluster, 1).serving);
-    assert_eq!(cluster.nodes[&id(3)].meta.roster.members().collect::<Vec<_>>(), [id(2), id(3)]);
+    assert_eq!(cluster.nodes[&id(3)].meta.membership.members().collect::<Vec<_>>(), [id(2), id(3)]);
     assert_eq!(cluster.values(id(3), &key("k")), ["written before it has heard"]);
 }
 

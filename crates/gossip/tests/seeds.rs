@@ -95,8 +95,8 @@ fn seeds() -> BTreeMap<String, Vec<u8>> {
         }
     }
     let node = &cluster.nodes[&id(1)];
-    let roster = Frame::Roster(Box::new(node.meta.roster.clone()));
-    seeds.insert("frame-roster-1".into(), seed("frame", &wire::encode(&roster).unwrap()));
+    let membership = Frame::Membership(Box::new(node.meta.membership.clone()));
+    seeds.insert("frame-roster-1".into(), seed("frame", &wire::encode(&membership).unwrap()));
     seeds.insert("record".into(), seed("record", &node.meta.encode()));
     let entry = node.store.get(&key("k")).unwrap().unwrap();
     seeds.insert("entry".into(), seed("entry", &stored::encode(&entry)));
@@ -120,7 +120,7 @@ fn seeds() -> BTreeMap<String, Vec<u8>> {
     let joined = JoinAnswer::Joined {
         cluster: meta.cluster,
         digest_key: meta.digest_key.clone(),
-        roster: Box::new(meta.roster.clone()),
+        membership: Box::new(meta.membership.clone()),
     };
     for (name, answer) in [("joined", joined), ("refused", JoinAnswer::Refused(JoinRefusal::NotReady))] {
         seeds.insert(format!("join-answer-{name}"), seed("join-answer", &answer.encode()));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::core::{CoreConfig, Event, Serving};
-use gossip::roster::Contact;
+use gossip::membership::Contact;
 use model::{Hlc, WriterId};
 use storage::MemoryEngine;
 
@@ -55,14 +55,14 @@ fn a_joiner_whose_store_stops_answers_no_reads_either() {
 fn a_member_that_moved_is_found_whatever_a_fast_clock_has_said_of_where_it_was() {
     let mut cluster = Cluster::new(2, 1, CoreConfig::default());
     cluster.run(Duration::from_secs(3));
-    let mut roster = cluster.nodes[&id(1)].meta.roster.clone();
+    let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
     let stamp = Hlc::new(1_700_000_060_000, 0);
     let former = Contact { stamp, gossip: "before:7711".into(), http: "before:7710".into() };
-    roster.set_contact(id(2), former).unwrap();
-    cluster.event(id(1), Event::RosterHeard { roster: Box::new(roster) });
+    membership.set_contact(id(2), former).unwrap();
+    cluster.event(id(1), Event::MembershipHeard { membership: Box::new(membership) });
     cluster.run(Duration::from_secs(12));
     for node in [id(1), id(2)] {
-        assert_eq!(cluster.nodes[&node].meta.roster.contact(id(2)).unwrap().gossip, "n2:7711");
+        assert_eq!(cluster.nodes[&node].meta.membership.contact(id(2)).unwrap().gossip, "n2:7711");
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gossip::core::{CoreConfig, Serving, Status};
-use gossip::roster::Add;
+use gossip::membership::Add;
 use gossip::stability::Cause;
 use gossip::wire::{Frame, Rumor};
 use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
@@ -213,27 +213,27 @@ fn an_add_under_the_own_watermark_is_answered_by_a_removal() {
     let mut cluster = Cluster::new(2, 41, sessions_only());
     cluster.run(secs(60));
     let add = |at: Hlc, name: &str| Add { at, introducer: id(1), name: name.into() };
-    let mut roster = cluster.nodes[&id(1)].meta.roster.clone();
+    let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
     let own = watermark(&cluster, 2);
-    roster.add(id(8), add(own, "late")).unwrap();
-    roster.add(id(9), add(own.next().unwrap(), "early")).unwrap();
-    cluster.inject(id(1), id(2), Frame::Roster(Box::new(roster)));
-    let known = &cluster.nodes[&id(2)].meta.roster;
+    membership.add(id(8), add(own, "late")).unwrap();
+    membership.add(id(9), add(own.next().unwrap(), "early")).unwrap();
+    cluster.inject(id(1), id(2), Frame::Membership(Box::new(membership)));
+    let known = &cluster.nodes[&id(2)].meta.membership;
     assert!(known.removal(id(8)).is_some() && known.contains(id(9)));
     cluster.run(secs(1));
-    assert!(cluster.nodes[&id(1)].meta.roster.removal(id(8)).is_some(), "and told on");
+    assert!(cluster.nodes[&id(1)].meta.membership.removal(id(8)).is_some(), "and told on");
 }
 
-/// H13: nothing counts that was exchanged before the last roster was adopted; a new member holds up the watermark until
+/// H13: nothing counts that was exchanged before the last membership was adopted; a new member holds up the watermark until
 /// it has met the others.
 #[test]
-fn a_roster_with_a_member_that_nobody_has_met_stalls_the_watermark() {
+fn a_membership_with_a_member_that_nobody_has_met_stalls_the_watermark() {
     let mut cluster = Cluster::new(2, 42, sessions_only());
     cluster.run(secs(60));
     let at = Hlc::new(1_700_000_000_000 + 60_000, 0);
-    let mut roster = cluster.nodes[&id(1)].meta.roster.clone();
-    roster.add(id(9), Add { at, introducer: id(1), name: "n9".into() }).unwrap();
-    cluster.inject(id(1), id(2), Frame::Roster(Box::new(roster)));
+    let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
+    membership.add(id(9), Add { at, introducer: id(1), name: "n9".into() }).unwrap();
+    cluster.inject(id(1), id(2), Frame::Membership(Box::new(membership)));
     cluster.run(secs(90));
     for member in 1..=2 {
         assert!(watermark(&cluster, member) <= at);

@@ -24,7 +24,7 @@ impl Serialize for Moment {
 pub type ClusterView = api::ClusterView<Moment>;
 /// The node that answers.
 pub type NodeView = api::NodeView<Moment>;
-/// One member of the roster.
+/// One member of the cluster.
 pub type MemberView = api::MemberView<Moment>;
 /// A node that was a member.
 pub type RemovedView = api::RemovedView<Moment>;

@@ -1,7 +1,7 @@
 //! What a client has seen of a key, as it carries it: opaque text, bound to one key of one cluster by a MAC, so that a
 //! token of another key, of another cluster, or made up, is refused.
 //!
-//! Form: base64url without padding over version (1), roster (8), last expiry (8), canonical context, the dots shown that only
+//! Form: base64url without padding over version (1), membership (8), last expiry (8), canonical context, the dots shown that only
 //! its floor covers (16 each, ascending), MAC (16: keyed BLAKE3 over version, cluster, key length (2), key, and all between).
 
 use base64::Engine;
@@ -56,10 +56,10 @@ fn mac(with: &TokenKey, cluster: &ClusterId, key: &Key, body: &[u8]) -> [u8; MAC
 /// The token of who has seen this of this key.
 pub fn mint(with: &TokenKey, cluster: &ClusterId, key: &Key, seen: &Seen) -> String {
     let named = seen.context().components() + seen.under_floor().len();
-    // Version, roster, expiry, floor and number, 16 a component or dot, MAC.
+    // Version, membership, expiry, floor and number, 16 a component or dot, MAC.
     let mut bytes = Vec::with_capacity(1 + 8 + 8 + 12 + 16 * named + MAC_BYTES);
     bytes.push(VERSION);
-    bytes.extend_from_slice(&seen.roster().to_be_bytes());
+    bytes.extend_from_slice(&seen.membership().to_be_bytes());
     bytes.extend_from_slice(&seen.last_expiry().bits().to_be_bytes());
     canonical::context(&mut bytes, seen.context());
     for dot in seen.under_floor() {
@@ -93,7 +93,7 @@ pub fn open(with: &TokenKey, cluster: &ClusterId, key: &Key, token: &str) -> Res
 }
 
 fn parse(body: &[u8]) -> Option<Seen> {
-    let (roster, rest) = body.split_first_chunk::<8>()?;
+    let (membership, rest) = body.split_first_chunk::<8>()?;
     let (expiry, rest) = rest.split_first_chunk::<8>()?;
     let (floor, rest) = rest.split_first_chunk::<8>()?;
     let (count, rest) = rest.split_first_chunk::<4>()?;
@@ -103,7 +103,7 @@ fn parse(body: &[u8]) -> Option<Seen> {
     context.raise_floor(Hlc::from_u64(u64::from_be_bytes(*floor)));
     dots(components)?.into_iter().for_each(|dot| context.insert(dot));
     let last_expiry = Expiry::at(Hlc::from_u64(u64::from_be_bytes(*expiry)));
-    Some(Seen::from_parts(context, dots(shown)?, u64::from_be_bytes(*roster), last_expiry))
+    Some(Seen::from_parts(context, dots(shown)?, u64::from_be_bytes(*membership), last_expiry))
 }
 
 /// Dots of 16 bytes each: writer and time.

@@ -14,22 +14,22 @@ use crate::{Context, Dot, Entry, Expiry, Hlc, Sibling};
 pub struct Seen {
     context: Context,
     under_floor: Vec<Dot>,
-    roster: u64,
+    membership: u64,
     last_expiry: Expiry,
 }
 
 impl Seen {
-    /// What a client has seen that is shown all of this entry's siblings, by a node with this roster: a hash of who belongs.
-    pub fn of(entry: &Entry, roster: u64) -> Self {
+    /// What a client has seen that is shown all of this entry's siblings, by a node with this membership: a hash of who belongs.
+    pub fn of(entry: &Entry, membership: u64) -> Self {
         let context = entry.context().clone();
         let dots = entry.siblings().iter().map(|sibling| sibling.dot());
         let under_floor = dots.filter(|dot| dot.hlc <= context.floor()).collect();
-        Self { context, under_floor, roster, last_expiry: entry.last_expiry() }
+        Self { context, under_floor, membership, last_expiry: entry.last_expiry() }
     }
 
     /// From its parts, as a token carries them.
-    pub fn from_parts(context: Context, under_floor: Vec<Dot>, roster: u64, last_expiry: Expiry) -> Self {
-        Self { context, under_floor, roster, last_expiry }
+    pub fn from_parts(context: Context, under_floor: Vec<Dot>, membership: u64, last_expiry: Expiry) -> Self {
+        Self { context, under_floor, membership, last_expiry }
     }
 
     /// The context of the entry that was shown.
@@ -43,8 +43,8 @@ impl Seen {
     }
 
     /// The hash of those whom the floor speaks of.
-    pub fn roster(&self) -> u64 {
-        self.roster
+    pub fn membership(&self) -> u64 {
+        self.membership
     }
 
     /// When the last of all that the entry ever had expires.
@@ -77,13 +77,13 @@ impl Seen {
         greatest.chain(self.under_floor.iter().copied())
     }
 
-    /// What a write replaces at a node with this roster and this watermark: what the client was shown, and what lies under the
+    /// What a write replaces at a node with this membership and this watermark: what the client was shown, and what lies under the
     /// floor as far as that node can say the same: of the same members, and up to its own watermark. What else the node
     /// holds and the client was not shown stays as a sibling; where it was replaced long ago the next merge drops it.
     #[must_use]
-    pub fn within(&self, roster: u64, watermark: Hlc) -> Context {
+    pub fn within(&self, membership: u64, watermark: Hlc) -> Context {
         let mut context = Context::default();
-        if roster == self.roster {
+        if membership == self.membership {
             context.raise_floor(self.context.floor().min(watermark));
         }
         self.dots().for_each(|dot| context.insert(dot));
@@ -121,8 +121,8 @@ mod tests {
         let seen = Seen::of(&shown(), 7);
         assert_eq!(seen.under_floor(), [dot(5, 1)]);
         for watermark in 0..30 {
-            for roster in [7, 8] {
-                let context = seen.within(roster, Hlc::new(watermark, 0));
+            for membership in [7, 8] {
+                let context = seen.within(membership, Hlc::new(watermark, 0));
                 assert!(context.covers(dot(5, 1)) && context.covers(dot(20, 2)), "{watermark}");
                 assert!(seen.context().includes(&context) && context.floor() <= Hlc::new(watermark, 0));
             }
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn what_was_not_shown_is_covered_by_the_floor_up_to_the_watermark() {
         let seen = Seen::of(&shown(), 7);
-        let covers = |roster, watermark, dot| seen.within(roster, Hlc::new(watermark, 0)).covers(dot);
+        let covers = |membership, watermark, dot| seen.within(membership, Hlc::new(watermark, 0)).covers(dot);
         assert!(!covers(7, 7, dot(8, 3)), "who has it has not been heard by all");
         assert!(covers(7, 8, dot(8, 3)));
         assert!(!covers(7, 30, dot(11, 3)), "no more than the token says");

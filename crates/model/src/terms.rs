@@ -13,9 +13,9 @@ use crate::Sibling;
 pub enum HowMany {
     /// So many, the node that is asked counted in.
     Members(NonZeroU16),
-    /// More than half of the roster.
+    /// More than half of the membership.
     Quorum,
-    /// Each member of the roster.
+    /// Each member of the cluster.
     All,
 }
 
@@ -32,7 +32,7 @@ impl Default for HowMany {
 }
 
 impl HowMany {
-    /// How many that are in a roster of so many members. It may be more than there are.
+    /// How many that are in a membership of so many members. It may be more than there are.
     pub fn of(self, members: usize) -> usize {
         match self {
             Self::Members(number) => usize::from(number.get()),

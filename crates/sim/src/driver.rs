@@ -400,7 +400,7 @@ fn kind(event: &Event) -> &'static str {
         Event::Durable { .. } => "durable",
         Event::StoreStopped { .. } => "store stopped",
         Event::JoinAsked { .. } => "join asked",
-        Event::RosterHeard { .. } => "roster heard",
+        Event::MembershipHeard { .. } => "roster heard",
         Event::Foreground(_) => "foreground",
         Event::RepairWanted { .. } => "repair wanted",
         Event::LeaveWanted { .. } => "leave wanted",

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use gossip::roster::RosterVersion;
+use gossip::membership::MembershipVersion;
 use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, WriterId};
 
 use crate::checks::{Agreed, Holdings};
@@ -78,15 +78,15 @@ pub(crate) struct Ledger {
     /// The greatest watermark, and the greatest horizon, that each cluster ever had on a disk.
     pub(crate) watermarks: BTreeMap<ClusterId, Hlc>,
     pub(crate) horizons: BTreeMap<ClusterId, Hlc>,
-    /// Which members a roster's version stands for.
-    pub(crate) versions: BTreeMap<(ClusterId, RosterVersion), RosterVersion>,
+    /// Which members a membership's version stands for.
+    pub(crate) versions: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// What was last looked at of each host for that: the version, how many ids there were, how many removed.
-    pub(crate) versions_of: BTreeMap<HostId, (RosterVersion, usize, usize)>,
+    pub(crate) versions_of: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
     /// Nodes that somebody has removed, whether they know it or not.
     pub(crate) removed: BTreeSet<NodeId>,
     /// Nodes that somebody has let in.
     pub(crate) let_in: BTreeSet<(ClusterId, NodeId)>,
-    /// Who has had whom in the roster on its disk.
+    /// Who has had whom in the membership on its disk.
     pub(crate) knew: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose disks were put back, until a session has completed since.
     pub(crate) put_back: BTreeSet<NodeId>,

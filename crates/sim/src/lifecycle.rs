@@ -363,8 +363,8 @@ impl World {
                 FoundingStep::Founded { cluster, digest_key } => {
                     return self.found(id, &request, cluster, digest_key);
                 }
-                FoundingStep::Joined { cluster, digest_key, roster } => {
-                    return self.joined(id, Meta::joined(&request, cluster, digest_key, *roster));
+                FoundingStep::Joined { cluster, digest_key, membership } => {
+                    return self.joined(id, Meta::joined(&request, cluster, digest_key, *membership));
                 }
             }
         }
@@ -523,8 +523,8 @@ impl World {
             }
             return;
         }
-        for roster in round.rosters {
-            self.tell(id, Event::RosterHeard { roster });
+        for membership in round.memberships {
+            self.tell(id, Event::MembershipHeard { membership });
         }
         self.greet_later(id);
     }

@@ -130,8 +130,8 @@ impl World {
 
 /// A token of who was shown these siblings of this entry.
 pub(crate) fn minted(member: &Member, key: &Key, entry: &Entry, shown: BTreeSet<Dot>) -> Token {
-    let roster = member.status.as_ref().map(|status| status.roster.short()).unwrap_or_default();
-    let seen = Seen::of(entry, roster);
+    let membership = member.status.as_ref().map(|status| status.membership.short()).unwrap_or_default();
+    let seen = Seen::of(entry, membership);
     let text = context_token::mint(&member.token_key, &member.cluster, key, &seen);
     let tags = entry.siblings().iter().filter(|sibling| shown.contains(&sibling.dot()));
     let tags = tags.map(|sibling| sibling.tag()).collect();

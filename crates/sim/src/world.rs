@@ -9,7 +9,7 @@ use bytes::Bytes;
 use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::founding::WireVersions;
-use gossip::roster::Contact;
+use gossip::membership::Contact;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
 use model::{Hlc, NodeId};

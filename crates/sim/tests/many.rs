@@ -8,7 +8,7 @@ use sim::plan::Plan;
 use sim::run::run;
 use sim::{HostId, HostSettings, Kept, Setting};
 
-/// Above 64 members rosters, starts and publications are told on, not to everyone.
+/// Above 64 members memberships, starts and publications are told on, not to everyone.
 const MEMBERS: u16 = 66;
 
 fn host(number: u16) -> (HostId, HostSettings, Duration) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gossip::driver::outgoing;
 
-/// From this wire version on a program knows rosters that have forgotten who was removed. Frames are as before.
+/// From this wire version on a program knows memberships that have forgotten who was removed. Frames are as before.
 pub const WIRE_FORGETS: u16 = 2;
 
 /// Bounds on sizes, counts and times. The defaults are for real use; tests shorten them.

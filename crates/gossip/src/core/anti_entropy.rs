@@ -128,7 +128,7 @@ impl Core {
     }
 
     pub(super) fn repair_wanted(&mut self, peer: NodeId, env: Env<'_>) {
-        if peer != self.meta.node && self.meta.roster.contains(peer) {
+        if peer != self.meta.node && self.meta.membership.contains(peer) {
             self.asked_for.insert(peer);
             self.sessions_needed(env);
             self.schedule.wanted(peer, env.now.mono);
@@ -164,9 +164,9 @@ impl Core {
     }
 
     fn begin(&mut self, peer: NodeId) -> Begin {
-        let (roster, prefer) = (self.forgetting.version, self.config.sessions.prefer);
+        let (membership, prefer) = (self.forgetting.version, self.config.sessions.prefer);
         let stability = self.said_to(peer);
-        Begin { peer, roster, behind: !self.meta.caught_up, prefer, stability, rules: self.config.rules }
+        Begin { peer, membership, behind: !self.meta.caught_up, prefer, stability, rules: self.config.rules }
     }
 
     fn begin_session(&mut self, peer: NodeId, env: Env<'_>) {
@@ -237,8 +237,8 @@ impl Core {
 
     /// What the answer to an opening says beside the session itself.
     fn opened_said(&mut self, from: NodeId, id: SessionId, opened: &Opened, env: Env<'_>) {
-        // Members are named by their place in the roster, which may have changed since.
-        if self.sessions.get(&id).map(Session::roster) != Some(self.forgetting.version) {
+        // Members are named by their place in the membership, which may have changed since.
+        if self.sessions.get(&id).map(Session::membership) != Some(self.forgetting.version) {
             return;
         }
         match opened {
@@ -252,7 +252,7 @@ impl Core {
                 self.heard_said(from, stability, env);
                 self.take_marks(stability.marks(), env);
             }
-            Opened::RosterFirst(_) | Opened::Busy => {}
+            Opened::MembershipFirst(_) | Opened::Busy => {}
         }
     }
 
@@ -264,9 +264,9 @@ impl Core {
         if id.initiator != from || self.sessions.contains_key(&id) {
             return self.say(from, answer(SessionFrame::Abort(AbortReason::Protocol)));
         }
-        if open.roster != self.forgetting.version {
-            let roster = Box::new(self.meta.roster.clone());
-            return self.say(from, answer(SessionFrame::Opened(Opened::RosterFirst(roster))));
+        if open.membership != self.forgetting.version {
+            let membership = Box::new(self.meta.membership.clone());
+            return self.say(from, answer(SessionFrame::Opened(Opened::MembershipFirst(membership))));
         }
         if self.stopped.is_some() {
             // Not busy: it takes nothing any more.
@@ -428,8 +428,8 @@ const BUSY_PAUSE: Duration = Duration::from_millis(100);
 /// After watermark and horizon were made equal a session is opened again after this time: the store follows first.
 const MARKS_PAUSE: Duration = Duration::from_millis(5);
 
-/// In a large cluster two members whose rosters differed meet again after this time.
-const ROSTER_PAUSE: Duration = Duration::from_secs(1);
+/// In a large cluster two members whose memberships differed meet again after this time.
+const MEMBERSHIP_PAUSE: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn end_session(&mut self, id: SessionId, ending: &Ending, env: Env<'_>) {
@@ -463,30 +463,30 @@ impl Core {
                 // A few keys are writes that were under way as the views were frozen, but for one that came back.
                 let returned = std::mem::take(&mut self.peers.entry(peer).or_default().returned);
                 if tally.named > if returned { 0 } else { FEW_KEYS } {
-                    tracing::info!(peer = %self.meta.roster.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired");
+                    tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired");
                 }
                 self.proven(&session, env);
             }
             Ending::More => {
-                tracing::info!(peer = %self.meta.roster.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired in part, going on");
+                tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired in part, going on");
                 self.schedule.soon(peer, env.now.mono);
             }
             Ending::Withheld => {
-                tracing::info!(peer = %self.meta.roster.shown_name(peer), named = tally.named, received = tally.received, ms,
+                tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, received = tally.received, ms,
                     "repaired in part: of some entries neither side can say whether they were replaced");
             }
-            Ending::RosterFirst(roster) => self.roster_first(peer, roster, env),
+            Ending::MembershipFirst(membership) => self.membership_first(peer, membership, env),
             Ending::MarksFirst => self.marks_first(peer, env),
             Ending::Busy | Ending::Aborted(AbortReason::Busy) => self.try_again(peer, env),
             Ending::Aborted(reason) => {
-                tracing::info!(peer = %self.meta.roster.shown_name(peer), %reason, "the peer ended the session");
+                tracing::info!(peer = %self.meta.membership.shown_name(peer), %reason, "the peer ended the session");
                 self.aborted(peer, *reason, env);
             }
             Ending::Failed(failure @ (Failure::PeerGone | Failure::Stopping)) => {
-                tracing::debug!(peer = %self.meta.roster.shown_name(peer), %failure, "session ended");
+                tracing::debug!(peer = %self.meta.membership.shown_name(peer), %failure, "session ended");
             }
             Ending::Failed(failure) => {
-                tracing::warn!(peer = %self.meta.roster.shown_name(peer), %failure, ms, "session ended");
+                tracing::warn!(peer = %self.meta.membership.shown_name(peer), %failure, ms, "session ended");
                 match failure {
                     Failure::Overlong => self.schedule.soon(peer, env.now.mono),
                     Failure::ViewLost | Failure::Find(merkle::FindError::View(_)) | Failure::Store(_) => {
@@ -519,7 +519,7 @@ impl Core {
 
     fn aborted(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
         match reason {
-            AbortReason::NotMember => self.tell_roster(peer),
+            AbortReason::NotMember => self.tell_membership(peer),
             AbortReason::Busy => self.try_again(peer, env),
             AbortReason::Overlong => self.schedule.soon(peer, env.now.mono),
             AbortReason::ViewLost => self.repairs.back_off(peer, env.now.mono, false),
@@ -545,7 +545,7 @@ impl Core {
                 Outcome::Failed(failure.to_string())
             }
             Ending::Withheld => Outcome::Withheld,
-            Ending::RosterFirst(_) | Ending::MarksFirst => return,
+            Ending::MembershipFirst(_) | Ending::MarksFirst => return,
         };
         let check = outcome == Outcome::Identical && session.tally().searches == 0;
         self.repairs.checks += u64::from(check);
@@ -589,9 +589,9 @@ impl Core {
         self.merge_vector(session, env);
     }
 
-    fn roster_first(&mut self, peer: NodeId, roster: &crate::roster::Roster, env: Env<'_>) {
-        let changed = self.merge_roster(roster, env);
-        self.tell_roster(peer);
+    fn membership_first(&mut self, peer: NodeId, membership: &crate::membership::Membership, env: Env<'_>) {
+        let changed = self.merge_membership(membership, env);
+        self.tell_membership(peer);
         // Equal after one exchange. Were it not, the pauses keep two nodes from spinning.
         let pause = match (changed, self.is_large()) {
             (true, false) => Duration::ZERO,
@@ -599,8 +599,8 @@ impl Core {
                 CROSSED_PAUSE.mul_f64(self.rng.random_range(0.75..1.5))
             }
             (false, false) => Duration::from_millis(250),
-            // Where a thousand members start, the roster is another again and again for a moment.
-            (_, true) => ROSTER_PAUSE.mul_f64(self.rng.random_range(1.0..2.0)),
+            // Where a thousand members start, the membership is another again and again for a moment.
+            (_, true) => MEMBERSHIP_PAUSE.mul_f64(self.rng.random_range(1.0..2.0)),
         };
         self.schedule.soon(peer, env.now.mono + pause);
         if self.asked_for.contains(&peer) {

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use model::{Entry, Hlc, HowMany, Key, NodeId, Seen, SpanRef, WriterId};
 use storage::{Marks, Seq};
 
+use crate::membership::Membership;
 use crate::meta::Meta;
 use crate::pace::Foreground;
 use crate::quorum::Unmet;
 use crate::ranges::{Held, RangeWanted};
-use crate::roster::Roster;
 use crate::session::SessionId;
 use crate::wire::Frame;
 
@@ -47,7 +47,7 @@ pub enum Event {
         incarnation: WriterId,
         /// Where it says it is reached, if it connected to this node.
         address: Option<String>,
-        /// Whether its program knows rosters that have forgotten who was removed.
+        /// Whether its program knows memberships that have forgotten who was removed.
         forgets: bool,
     },
     /// A connection with a peer ended, or none could be made: frames may have been lost.
@@ -100,10 +100,10 @@ pub enum Event {
         /// Its request, as sent.
         request: Bytes,
     },
-    /// A member of the same cluster, asked as a seed, told its roster.
-    RosterHeard {
-        /// The roster.
-        roster: Box<Roster>,
+    /// A member of the same cluster, asked as a seed, told its membership.
+    MembershipHeard {
+        /// The membership.
+        membership: Box<Membership>,
     },
     /// How clients' requests went in the last window; comes four times a second.
     Foreground(Foreground),

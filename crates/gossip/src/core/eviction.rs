@@ -10,8 +10,8 @@ use thiserror::Error;
 use super::event::Answered;
 use super::{Action, Core, Env, LeaveRefusal, ReplyId};
 use crate::liveness::LivenessState;
+use crate::membership::{Add, Removal};
 use crate::promise::{Answer, Ask, Eviction, Refusal, Tally, Verdict};
-use crate::roster::{Add, Removal};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
@@ -48,13 +48,13 @@ pub struct Evicted {
     pub identical_ms: Option<u64>,
 }
 
-/// Why a member was not removed. The roster is unchanged.
+/// Why a member was not removed. The membership is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum EvictRefusal {
     /// Whoever asks must be a member that starts nothing and stops nothing.
     #[error("this node is no member, or is starting or stopping")]
     NotReady,
-    /// Of a node that is behind: its roster may be older than the others'.
+    /// Of a node that is behind: its membership may be older than the others'.
     #[error("this node is behind, and may not know who belongs")]
     Behind,
     /// The target is none.
@@ -105,9 +105,9 @@ impl Core {
         let stamp = above.next().map_or(now, |above| above.max(now));
         let watermark = self.elders_until();
         self.note_known();
-        let (me, roster, own) = (self.meta.node, &self.meta.roster, &self.meta.promises);
-        let name = roster.shown_name(target);
-        match Eviction::begin(me, target, stamp, roster, watermark, own, self.is_down(target, env)) {
+        let (me, membership, own) = (self.meta.node, &self.meta.membership, &self.meta.promises);
+        let name = membership.shown_name(target);
+        match Eviction::begin(me, target, stamp, membership, watermark, own, self.is_down(target, env)) {
             Err(refusal) => {
                 tracing::warn!(member = %name, %refusal, "not to be removed");
                 Err(EvictRefusal::Promised(refusal))
@@ -132,7 +132,7 @@ impl Core {
     }
 
     /// Every member is known to know the additions of all, once this node was proven identical to each other one since its
-    /// last adoption: rosters are equal before data flows. The watermark says the same later, and not at all where a member is
+    /// last adoption: memberships are equal before data flows. The watermark says the same later, and not at all where a member is
     /// gone before that: it would wait for the very one that is to be removed.
     pub(super) fn note_known(&mut self) {
         let (me, adopted_ms) = (self.meta.node, self.meta.stability.adopted.millis());
@@ -178,7 +178,7 @@ impl Core {
         if target == self.meta.node {
             return Err(EvictRefusal::Oneself);
         }
-        if !self.meta.roster.contains(target) {
+        if !self.meta.membership.contains(target) {
             return Err(EvictRefusal::NotAMember);
         }
         if !self.meta.caught_up {
@@ -193,7 +193,7 @@ impl Core {
             return Err(EvictRefusal::NotReady);
         };
         if !at_most.enough() && self.config.rules.hold(Rule::H15) {
-            let members = self.meta.roster.len();
+            let members = self.meta.membership.len();
             if running.replies.is_empty() {
                 self.evictions.running.remove(&target);
                 self.give_up_own_promises();
@@ -209,18 +209,18 @@ impl Core {
         if self.stopping || !self.is_member() {
             return Err(EvictRefusal::NotReady);
         }
-        if !self.meta.roster.contains(target) {
+        if !self.meta.membership.contains(target) {
             return Err(EvictRefusal::NotAMember);
         }
         let at = env.time.tick(env.now.wall_ms).ok_or(EvictRefusal::NotReady)?;
         let identical_ms = self.meta.identical.get(&target).copied();
-        tracing::warn!(member = %self.meta.roster.shown_name(target), last_identical_ms = identical_ms,
+        tracing::warn!(member = %self.meta.membership.shown_name(target), last_identical_ms = identical_ms,
             "removed by force, without the promises of the others: what it took since it was last proven identical, and \
              told nobody, is lost to them");
-        let before = self.meta.roster.clone();
-        let removed = self.meta.roster.remove(target, Removal { at, by: self.meta.node });
+        let before = self.meta.membership.clone();
+        let removed = self.meta.membership.remove(target, Removal { at, by: self.meta.node });
         removed.map_err(|_| EvictRefusal::NotAMember)?;
-        self.roster_changed(&before, env);
+        self.membership_changed(&before, env);
         Ok(Evicted { promised: None, identical_ms })
     }
 
@@ -252,27 +252,27 @@ impl Core {
         let (live, elders_until) = (self.live(), self.elders_until());
         let mut asks: Vec<(NodeId, Ask)> = Vec::new();
         let (mut enough, mut ended) = (Vec::new(), Vec::new());
-        let roster = &self.meta.roster;
+        let membership = &self.meta.membership;
         let (above, known) = (&mut self.evictions.above, &self.evictions.known);
         let without_promises = !self.config.rules.hold(Rule::H15);
         // Whoever asked to join may have gone, and the member may come back.
         let joining = &self.joining;
         let is_wanted = |target: NodeId, running: &Running| {
             let asked_for = |add: &Add| joining.is_wanted(&add.name);
-            !running.replies.is_empty() || roster.added(target).is_some_and(asked_for)
+            !running.replies.is_empty() || membership.added(target).is_some_and(asked_for)
         };
         self.evictions.running.retain(|target, running| {
-            running.eviction.watermark_rose(roster, elders_until);
+            running.eviction.watermark_rose(membership, elders_until);
             running.eviction.are_known(known);
-            let may_remove = running.eviction.may_remove(roster) && is_wanted(*target, running);
+            let may_remove = running.eviction.may_remove(membership) && is_wanted(*target, running);
             if may_remove || without_promises {
                 let replies = std::mem::take(&mut running.replies);
                 enough.push((*target, running.eviction.tally(), replies));
                 return false;
             }
-            // Promises count under one roster.
+            // Promises count under one membership.
             let is_over =
-                env.now.mono >= running.give_up || running.eviction.ask().roster != roster.version();
+                env.now.mono >= running.give_up || running.eviction.ask().membership != membership.version();
             if is_over {
                 *above = running.eviction.stamp_above().max(*above);
                 ended.push((running.clone(), *target));
@@ -297,7 +297,7 @@ impl Core {
         for (target, tally, replies) in enough {
             let identical_ms = self.meta.identical.get(&target).copied();
             self.remove(target, env);
-            let gone = !self.meta.roster.contains(target);
+            let gone = !self.meta.membership.contains(target);
             for reply in replies {
                 let evicted = Evicted { promised: Some(tally), identical_ms };
                 self.answer_evict(reply, if gone { Ok(evicted) } else { Err(EvictRefusal::Answers) });
@@ -308,7 +308,7 @@ impl Core {
 
     /// If there is time left, and the member is still there.
     fn begin_anew(&mut self, before: Running, target: NodeId, env: Env<'_>) {
-        let is_due = env.now.mono < before.give_up && self.meta.roster.contains(target);
+        let is_due = env.now.mono < before.give_up && self.meta.membership.contains(target);
         let begun = is_due && self.evict(target, env).is_ok();
         match self.evictions.running.get_mut(&target).filter(|_| begun) {
             Some(running) => (running.replies, running.give_up) = (before.replies, before.give_up),
@@ -327,11 +327,11 @@ impl Core {
     /// Not enough have promised in time, or another has removed it.
     fn too_few(&mut self, running: &Running, target: NodeId) {
         let tally = running.eviction.tally();
-        let gone = !self.meta.roster.contains(target);
+        let gone = !self.meta.membership.contains(target);
         if !gone && !tally.enough() {
             let (promised, needed) = tally.deciding();
             tracing::warn!(
-                member = %self.meta.roster.shown_name(target), promised, needed,
+                member = %self.meta.membership.shown_name(target), promised, needed,
                 refusals = ?running.eviction.refusals(), "too few promises to remove it"
             );
         }
@@ -349,9 +349,9 @@ impl Core {
         if !self.is_down(target, env) || at == Hlc::ZERO {
             return;
         }
-        let before = self.meta.roster.clone();
-        match self.meta.roster.remove(target, Removal { at, by: self.meta.node }) {
-            Ok(_) => self.roster_changed(&before, env),
+        let before = self.meta.membership.clone();
+        match self.meta.membership.remove(target, Removal { at, by: self.meta.node }) {
+            Ok(_) => self.membership_changed(&before, env),
             Err(error) => tracing::warn!(%error, "not removed"),
         }
     }
@@ -361,14 +361,14 @@ impl Core {
             return;
         }
         let down = self.is_down(ask.target, env);
-        let (answer, promises) = self.meta.promises.answer(self.meta.node, &self.meta.roster, &ask, down);
+        let (answer, promises) = self.meta.promises.answer(self.meta.node, &self.meta.membership, &ask, down);
         if let Some(promises) = promises {
-            tracing::info!(member = %self.meta.roster.shown_name(ask.target), by = %self.meta.roster.shown_name(from), "promised its removal");
+            tracing::info!(member = %self.meta.membership.shown_name(ask.target), by = %self.meta.membership.shown_name(from), "promised its removal");
             self.meta.promises = promises;
             self.persist();
         }
-        if matches!(answer.verdict, Verdict::Refused(crate::promise::Refusal::RosterDiffers)) {
-            self.tell_roster(from);
+        if matches!(answer.verdict, Verdict::Refused(crate::promise::Refusal::MembershipDiffers)) {
+            self.tell_membership(from);
         }
         self.say(from, Frame::PromiseAnswer(answer));
     }

@@ -12,7 +12,7 @@ use storage::Marks;
 use super::{Action, Core, Env, Op, ReplyId, anti_entropy, joining, quorum};
 use crate::clock::SKEW_MS_MAX;
 use crate::liveness::LivenessState;
-use crate::roster::{Roster, RosterVersion};
+use crate::membership::{Membership, MembershipVersion};
 use crate::rules::Rule;
 use crate::rumor::{AWAITED_MAX, PENDING_KEYS_MAX};
 use crate::session::Stability;
@@ -38,8 +38,8 @@ struct Purge {
 /// What a node does so that deletes can be forgotten, beyond what it keeps on disk.
 #[derive(Debug, Default)]
 pub(super) struct Forgetting {
-    /// The version of the roster as it is, and who belongs by it.
-    pub(super) version: RosterVersion,
+    /// The version of the membership as it is, and who belongs by it.
+    pub(super) version: MembershipVersion,
     pub(super) members: Vec<NodeId>,
     pub(super) known: Publications,
     /// Of each peer: how many publications had been learned here when it was told all of them.
@@ -57,7 +57,7 @@ pub(super) struct Forgetting {
     pub(super) heard: BTreeSet<NodeId>,
     /// With whom a session has completed while every member was behind.
     pub(super) met: BTreeSet<NodeId>,
-    /// With whom a session has completed in this incarnation, under this roster.
+    /// With whom a session has completed in this incarnation, under this membership.
     pub(super) completed: BTreeSet<NodeId>,
     /// Whether every member was behind in a session since this one was: the first of them to go on holds no more than they did.
     pub(super) nobody_knew: bool,
@@ -90,13 +90,13 @@ pub(super) struct Forgetting {
 impl Core {
     /// A new incarnation is an adoption.
     pub(super) fn begin_forgetting(&mut self, incarnation: Hlc, env: Env<'_>) {
-        self.forgetting.version = self.version_of(&self.meta.roster);
-        self.forgetting.members = self.meta.roster.members().collect();
+        self.forgetting.version = self.version_of(&self.meta.membership);
+        self.forgetting.members = self.meta.membership.members().collect();
         (self.forgetting.begun, self.forgetting.last_heard) = (env.now.mono, env.now.mono);
         self.note_known();
         let rules = self.config.rules;
         let founded_now = std::mem::take(&mut self.meta.stability.founded_now);
-        let began_alone = !founded_now && self.meta.roster.len() == 1;
+        let began_alone = !founded_now && self.meta.membership.len() == 1;
         let kept = &mut self.meta.stability;
         kept.begin_incarnation(incarnation);
         if began_alone {
@@ -159,7 +159,7 @@ impl Core {
     }
 
     /// When to publish next; never where nothing is made of it. A node that forgets nothing, with a watermark from before,
-    /// does so once in each of its incarnations and under each roster, and once it is proven: whoever is behind that watermark
+    /// does so once in each of its incarnations and under each membership, and once it is proven: whoever is behind that watermark
     /// must hear of it up to where it is not any more, and the watermark rises no further than to there.
     fn publish_at(&self) -> Option<Duration> {
         let kept = &self.meta.stability;
@@ -171,19 +171,19 @@ impl Core {
         (self.config.forgets_deletes || once()).then_some(self.forgetting.publish_at)
     }
 
-    /// The roster's members are others than before: nothing counts that was reckoned under the former one.
-    pub(super) fn roster_adopted(&mut self, version: RosterVersion, env: Env<'_>) {
+    /// The members are others than before: nothing counts that was reckoned under the former membership.
+    pub(super) fn membership_adopted(&mut self, version: MembershipVersion, env: Env<'_>) {
         self.note_known();
         self.forgetting.version = version;
         self.forgetting.met.clear();
         self.forgetting.completed.clear();
-        let members: Vec<NodeId> = self.meta.roster.members().collect();
+        let members: Vec<NodeId> = self.meta.membership.members().collect();
         if members != self.forgetting.members {
             self.forgetting.last_heard = env.now.mono;
         }
         self.forgetting.members = members;
-        self.forgetting.known.keep_members(&self.meta.roster);
-        self.meta.stability.vector.keep_known(&self.meta.roster);
+        self.forgetting.known.keep_members(&self.meta.membership);
+        self.meta.stability.vector.keep_known(&self.meta.membership);
         // Everyone publishes anew, who was put back to a backup with earlier times than were told.
         self.forgetting.told.clear();
         self.alone_is_not_behind(self.meta.stability.alone.is_none());
@@ -197,25 +197,25 @@ impl Core {
     }
 
     /// Who was removed counts on as long as this node's disk may be an old one.
-    pub(super) fn removals_heard(&mut self, before: &Roster) {
+    pub(super) fn removals_heard(&mut self, before: &Membership) {
         let (me, kept) = (self.meta.node, &mut self.meta.stability);
         if kept.unproven.is_none() {
             return;
         }
-        for removed in before.members().filter(|id| *id != me && !self.meta.roster.contains(*id)) {
+        for removed in before.members().filter(|id| *id != me && !self.meta.membership.contains(*id)) {
             kept.removed_unproven(kept.vector.of(removed, before));
         }
     }
 
     /// What is held of members that have begun an incarnation since is looked at anew.
-    pub(super) fn incarnations_began(&mut self, before: &Roster, env: Env<'_>) {
+    pub(super) fn incarnations_began(&mut self, before: &Membership, env: Env<'_>) {
         if !self.config.rules.hold(Rule::H26) {
             return;
         }
         let others: Vec<NodeId> = self.others().collect();
         for member in others {
-            let stamp = |roster: &Roster| roster.contact(member).map(|contact| contact.stamp);
-            if let (Some(was), Some(at)) = (stamp(before), stamp(&self.meta.roster))
+            let stamp = |membership: &Membership| membership.contact(member).map(|contact| contact.stamp);
+            if let (Some(was), Some(at)) = (stamp(before), stamp(&self.meta.membership))
                 && was < at
             {
                 self.meta.stability.incarnation_began(member, at);
@@ -250,7 +250,7 @@ impl Core {
             self.meta.stability.be_proven();
         }
         let own = &self.meta.stability.vector;
-        let reckoned = reckon(&self.meta.roster, self.forgetting.version, &self.forgetting.known, own);
+        let reckoned = reckon(&self.meta.membership, self.forgetting.version, &self.forgetting.known, own);
         if self.forgetting.waits != reckoned.waits {
             self.forgetting.waits = reckoned.waits;
             self.changed = true;
@@ -265,7 +265,7 @@ impl Core {
 
     /// The expiry horizon, by what is known now; lower than the one that is kept where little is.
     fn reckon_horizon(&mut self, env: Env<'_>) -> Hlc {
-        let members = self.meta.roster.len();
+        let members = self.meta.membership.len();
         let other_down =
             members == 2 && self.others().all(|id| self.liveness.state(id) == LivenessState::Down);
         let rules = self.config.rules;
@@ -429,7 +429,7 @@ impl Core {
     pub fn bounded(&self) -> [Bounded; 11] {
         let of = |what, held, most| Bounded { what, held, most };
         // An id that was once added stays: whoever was asked may have been removed since.
-        let ids = self.meta.roster.ids();
+        let ids = self.meta.membership.ids();
         [
             of("open sessions", self.sessions.len(), self.config.sessions.open_max),
             of("ended sessions", self.repairs.kept(), anti_entropy::ENDED_MAX),
@@ -491,9 +491,9 @@ impl Core {
     /// and no watermark rises by it.
     fn publish_what_was(&mut self) {
         self.forgetting.publish_at = self.old_until();
-        let (me, roster) = (self.meta.node, self.forgetting.version);
+        let (me, membership) = (self.meta.node, self.forgetting.version);
         let vector = self.vector_at(self.meta.stability.published);
-        let own = Own { roster, adopted: Hlc::ZERO, unproven: true };
+        let own = Own { membership, adopted: Hlc::ZERO, unproven: true };
         let said = Published::new(me, own, &vector, &self.forgetting.known);
         let said = Published { agreed: self.agreed(), ..said };
         self.forgetting.known.take(me, said, me);
@@ -502,7 +502,7 @@ impl Core {
     /// What this node's vector says at its own time `at`, of which everything before is durable.
     fn vector_at(&self, at: Hlc) -> Vector {
         let kept = &self.meta.stability;
-        kept.complete(self.meta.node, kept.vouched(at), &self.meta.roster)
+        kept.complete(self.meta.node, kept.vouched(at), &self.meta.membership)
     }
 
     /// What this node publishes at that time.
@@ -514,7 +514,7 @@ impl Core {
 
     fn own(&self) -> Own {
         let kept = &self.meta.stability;
-        Own { roster: self.forgetting.version, adopted: kept.adopted, unproven: kept.unproven.is_some() }
+        Own { membership: self.forgetting.version, adopted: kept.adopted, unproven: kept.unproven.is_some() }
     }
 
     /// Publishes before the time comes, where the watermark could rise by it: in a small cluster.
@@ -567,7 +567,7 @@ impl Core {
         Stability { watermark, horizon, all_behind: self.all_behind(), unproven, published, vector, said }
     }
 
-    /// What a peer of the same roster says in its opening. Gives its vector, if it says one.
+    /// What a peer of the same membership says in its opening. Gives its vector, if it says one.
     pub(super) fn heard_said(&mut self, peer: NodeId, stability: &Stability, env: Env<'_>) -> Option<Vector> {
         let base = stability.published;
         let soon = self.forgetting.members.len() <= AT_ONCE_MAX;

@@ -15,11 +15,11 @@ use model::NodeId;
 use super::{Action, Core, Env, ReplyId};
 use crate::founding::{ClusterFacts, JoinAnswer, JoinDecision, JoinRefusal, JoinRequest, admit, decide_join};
 use crate::liveness::{LivenessState, Seen};
+use crate::membership::{Contact, Membership, check_address};
 use crate::promise::Tally;
-use crate::roster::{Contact, Roster, check_address};
 use crate::rules::Rule;
 
-/// So many nodes are tried at a time at addresses that the roster does not name: anybody can ask from one, by any id.
+/// So many nodes are tried at a time at addresses that the membership does not name: anybody can ask from one, by any id.
 pub(super) const TRIED_MAX: usize = 64;
 
 /// A request waits for so long at most: with time to connect, less than [`crate::driver::seeds::ASKED_FOR`].
@@ -159,7 +159,7 @@ impl Core {
         let is_other = member != self.meta.node && !self.is_large() && !ran_beside;
         is_other
             && !self.liveness.is_connected(member)
-            && self.meta.roster.contact(member).is_some_and(is_there)
+            && self.meta.membership.contact(member).is_some_and(is_there)
     }
 
     fn consider(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinAnswer {
@@ -169,11 +169,11 @@ impl Core {
         }
         if let Some(theirs) = request.cluster.filter(|theirs| *theirs != self.meta.cluster) {
             tracing::warn!(node = %request.name, %theirs, "a node of another cluster has this one as a seed");
-            let facts = ClusterFacts::of(self.meta.cluster, self.meta.roster.len(), env.store);
+            let facts = ClusterFacts::of(self.meta.cluster, self.meta.membership.len(), env.store);
             return JoinAnswer::Refused(JoinRefusal::OtherCluster(facts));
         }
-        // A member that does not know yet that it was removed learns it from the roster.
-        let removed = self.meta.roster.removal(request.node).is_some();
+        // A member that does not know yet that it was removed learns it from the membership.
+        let removed = self.meta.membership.removal(request.node).is_some();
         if removed && request.cluster.is_some() {
             return self.joined();
         }
@@ -181,16 +181,16 @@ impl Core {
         // is not known here. Were it let in anew, what it holds would count as written after that (H45). Were it told nothing by
         // those that are behind, two of them that have moved at one time would never find each other; nor would one that is
         // behind, was put back and has moved be found by whom it has forgotten.
-        let is_known = self.meta.roster.contains(request.node);
+        let is_known = self.meta.membership.contains(request.node);
         let belongs = request.cluster.is_some() && (is_known || self.config.rules.hold(Rule::H45));
         if self.may_repair() && belongs {
             self.try_where_asked_from(request, env);
             return self.joined();
         }
-        // Whoever is behind does not know yet whether its roster is the newest.
+        // Whoever is behind does not know yet whether its membership is the newest.
         // Where all leave at one time somebody must come, for them to hand over to. So must one that was let in before, and
         // has ended before it noted that.
-        let stays = |id: NodeId| !self.meta.roster.is_leaving(id);
+        let stays = |id: NodeId| !self.meta.membership.is_leaving(id);
         let leaves = self.is_leaving() && !is_known && self.others().any(stays);
         if !self.may_repair() || !self.meta.caught_up || leaves {
             return JoinAnswer::Refused(JoinRefusal::NotReady);
@@ -218,10 +218,10 @@ impl Core {
 
     fn decide(&mut self, request: &JoinRequest, env: Env<'_>) -> JoinDecision {
         let wire = self.config.wire;
-        let by_roster = |core: &Self| {
-            decide_join(&core.meta.roster, core.meta.node, |id| core.surely(id, env), wire, request)
+        let by_membership = |core: &Self| {
+            decide_join(&core.meta.membership, core.meta.node, |id| core.surely(id, env), wire, request)
         };
-        let mut decision = by_roster(self);
+        let mut decision = by_membership(self);
         if let JoinDecision::Refuse(JoinRefusal::NameInUse { by }) = decision
             && self.liveness.state(by) == LivenessState::Suspect
             && self.has_its_place(request, by, env)
@@ -229,7 +229,7 @@ impl Core {
             // The time that a suspect has to answer is for processes that pause.
             self.liveness.declare_down(env.now, by);
             self.liveness_drain(env);
-            decision = by_roster(self);
+            decision = by_membership(self);
         }
         // Connections alone may stand for a while after a machine has gone.
         let is_heard =
@@ -250,13 +250,13 @@ impl Core {
         if tried.contains_key(&request.node) || tried.len() >= TRIED_MAX {
             return;
         }
-        let known = self.meta.roster.contact(request.node).is_some_and(|at| at.gossip == request.gossip);
+        let known = self.meta.membership.contact(request.node).is_some_and(|at| at.gossip == request.gossip);
         let is_down = self.liveness.state(request.node) == LivenessState::Down;
         if !known && is_down && check_address(&request.gossip).is_ok() {
             let address = request.gossip.clone();
             self.out.push_back(Action::Contact { peer: request.node, address });
             self.tried_elsewhere.insert(request.node, env.now.mono);
-            self.tell_or_name_roster(request.node);
+            self.tell_or_name_membership(request.node);
         }
     }
 
@@ -266,16 +266,16 @@ impl Core {
         let Some(at) = env.time.tick(env.now.wall_ms) else {
             return JoinAnswer::Refused(JoinRefusal::NotReady);
         };
-        let before = self.meta.roster.clone();
-        match admit(&mut self.meta.roster, self.meta.node, at, request) {
+        let before = self.meta.membership.clone();
+        match admit(&mut self.meta.membership, self.meta.node, at, request) {
             Ok(change) => {
                 if change.any() {
-                    self.roster_changed(&before, env);
+                    self.membership_changed(&before, env);
                 }
                 self.joined()
             }
             Err(error) => {
-                self.meta.roster = before;
+                self.meta.membership = before;
                 JoinAnswer::Refused(JoinRefusal::BadRequest(error.to_string()))
             }
         }
@@ -285,13 +285,13 @@ impl Core {
         JoinAnswer::Joined {
             cluster: self.meta.cluster,
             digest_key: self.meta.digest_key.clone(),
-            roster: Box::new(self.meta.roster.clone()),
+            membership: Box::new(self.meta.membership.clone()),
         }
     }
 
-    /// A member that this node asked as a seed told its roster.
-    pub(super) fn roster_heard(&mut self, roster: &Roster, env: Env<'_>) {
-        self.merge_roster(roster, env);
-        self.heard_of_leaving(roster);
+    /// A member that this node asked as a seed told its membership.
+    pub(super) fn membership_heard(&mut self, membership: &Membership, env: Env<'_>) {
+        self.merge_membership(membership, env);
+        self.heard_of_leaving(membership);
     }
 }

@@ -1,9 +1,9 @@
 //! Leaving the cluster. A node that leaves says so to all, takes no more writes, completes a session, begun after its last
-//! write, with a member that is not leaving too (H14, H38), and then removes itself from the roster. Once a member is known
+//! write, with a member that is not leaving too (H14, H38), and then removes itself from the membership. Once a member is known
 //! to have learned of that, the process may end. A node that leaves by force waits for that no longer than 5 s, but always for the
 //! search for what only it holds.
 //!
-//! That a node is leaving stands in the roster: it survives a restart, and since rosters are equal before data flows, a
+//! That a node is leaving stands in the membership: it survives a restart, and since memberships are equal before data flows, a
 //! node that is leaving knows of each partner whether it is leaving, too. A node that begins to leave ends its sessions
 //! first: what it took in until then is in the session that it completes later. It cannot be taken back.
 
@@ -17,7 +17,7 @@ use thiserror::Error;
 use super::event::Answered;
 use super::{Action, Core, Env, Op, ReplyId};
 use crate::liveness::LivenessState;
-use crate::roster::{Removal, Roster};
+use crate::membership::{Membership, Removal};
 use crate::rules::Rule;
 use crate::session::{AbortReason, Ending, Session, SessionFrame, SessionId};
 use crate::stability::split;
@@ -86,7 +86,7 @@ impl Core {
     /// A node that was leaving as it stopped goes on.
     pub(super) fn begin_leaving(&mut self, env: Env<'_>) {
         let me = self.meta.node;
-        if self.is_member() && self.meta.roster.is_leaving(me) {
+        if self.is_member() && self.meta.membership.is_leaving(me) {
             self.close_writes();
         } else if self.has_left() {
             self.leaving.step = Some(Step::Telling { again_at: env.now.mono, until: None });
@@ -104,7 +104,7 @@ impl Core {
     }
 
     pub(super) fn is_leaving(&self) -> bool {
-        self.meta.roster.is_leaving(self.meta.node)
+        self.meta.membership.is_leaving(self.meta.node)
     }
 
     /// How far this node has come, if it is leaving.
@@ -147,17 +147,17 @@ impl Core {
         if self.others().next().is_none() {
             return Err(LeaveRefusal::LastMember);
         }
-        if self.others().all(|id| self.meta.roster.is_leaving(id)) {
+        if self.others().all(|id| self.meta.membership.is_leaving(id)) {
             return Err(LeaveRefusal::NobodyStays);
         }
         let at = env.time.tick(env.now.wall_ms).ok_or(LeaveRefusal::NotReady)?;
-        let before = self.meta.roster.clone();
-        self.meta.roster.leave(self.meta.node, at).map_err(|_| LeaveRefusal::NotAMember)?;
-        self.roster_changed(&before, env);
+        let before = self.meta.membership.clone();
+        self.meta.membership.leave(self.meta.node, at).map_err(|_| LeaveRefusal::NotAMember)?;
+        self.membership_changed(&before, env);
         Ok(())
     }
 
-    /// The roster says from now on that this node leaves: it was told to, or it hears so from others, since its disk is one
+    /// The membership says from now on that this node leaves: it was told to, or it hears so from others, since its disk is one
     /// from before it was told.
     pub(super) fn leave_begins(&mut self, env: Env<'_>) {
         tracing::info!("leaving the cluster; no more writes are taken");
@@ -202,7 +202,7 @@ impl Core {
     /// Whether this node may hand over to that member: to one that leaves itself it must not, since that one's own last
     /// session may have begun before (H38).
     fn is_partner(&self, peer: NodeId) -> bool {
-        !self.meta.roster.is_leaving(peer) || !self.config.rules.hold(Rule::H38)
+        !self.meta.membership.is_leaving(peer) || !self.config.rules.hold(Rule::H38)
     }
 
     pub(super) fn leaving_due(&mut self, env: Env<'_>) {
@@ -247,7 +247,7 @@ impl Core {
             return self.is_known();
         }
         for peer in pool.into_iter().sample(&mut self.rng, TOLD_MAX) {
-            self.tell_roster(peer);
+            self.tell_membership(peer);
         }
     }
 
@@ -258,23 +258,23 @@ impl Core {
             && self.is_partner(session.peer())
             && !self.would_leave_a_guest_alone(env.now.mono)
         {
-            tracing::info!(to = %self.meta.roster.shown_name(session.peer()), "handed over what this node holds");
+            tracing::info!(to = %self.meta.membership.shown_name(session.peer()), "handed over what this node holds");
             let _ = self.go(false, env);
         }
     }
 
-    /// Removes this node from the roster: the others are told, and it serves nothing any more.
+    /// Removes this node from the membership: the others are told, and it serves nothing any more.
     fn go(&mut self, forced: bool, env: Env<'_>) -> Result<(), LeaveRefusal> {
         let me = self.meta.node;
         let at = env.time.tick(env.now.wall_ms).filter(|at| *at > Hlc::ZERO).ok_or(LeaveRefusal::NotReady)?;
-        let before = self.meta.roster.clone();
-        self.meta.roster.remove(me, Removal { at, by: me }).map_err(|_| LeaveRefusal::NotAMember)?;
+        let before = self.meta.membership.clone();
+        self.meta.membership.remove(me, Removal { at, by: me }).map_err(|_| LeaveRefusal::NotAMember)?;
         self.meta.unsearched = forced;
         self.meta.stability.behind = None;
         let until = forced.then_some(env.now.mono + FORCED_TELLS_FOR);
         self.leaving.step = Some(Step::Telling { again_at: env.now.mono, until });
         self.out.push_back(Action::CloseWrites);
-        self.roster_changed(&before, env);
+        self.membership_changed(&before, env);
         if forced {
             tracing::warn!("left by force: what nobody else is known to hold goes into quarantine here");
             self.search_unreplicated();
@@ -282,11 +282,12 @@ impl Core {
         Ok(())
     }
 
-    /// A member's roster has come: if it says that this node has left, that is known.
-    pub(super) fn heard_of_leaving(&mut self, roster: &Roster) {
+    /// A member's membership has come: if it says that this node has left, that is known.
+    pub(super) fn heard_of_leaving(&mut self, membership: &Membership) {
         let me = self.meta.node;
-        let is_forgotten = || self.meta.roster.added(me).is_some_and(|add| roster.has_forgotten(me, add));
-        if self.is_telling() && (roster.removal(me).is_some() || is_forgotten()) {
+        let is_forgotten =
+            || self.meta.membership.added(me).is_some_and(|add| membership.has_forgotten(me, add));
+        if self.is_telling() && (membership.removal(me).is_some() || is_forgotten()) {
             self.is_known();
         }
     }
@@ -370,7 +371,7 @@ impl Core {
     /// A node that was removed while it was away, or as it stopped, has not looked yet, or not at all. Nor has one that
     /// was stopped as it left by force.
     pub(super) fn begin_unreplicated(&mut self) {
-        let is_removed = self.meta.roster.removal(self.meta.node).is_some();
+        let is_removed = self.meta.membership.removal(self.meta.node).is_some();
         if is_removed && (!self.has_left() || self.meta.unsearched) {
             self.search_unreplicated();
         }
@@ -400,9 +401,10 @@ impl Core {
     /// What other members are known to have seen of what this node holds.
     pub(super) fn known_to_others(&self) -> Known {
         let meta = &self.meta;
-        let proven = meta.identical.iter().filter(|(id, _)| meta.roster.contains(**id)).map(|(_, at)| *at);
+        let proven =
+            meta.identical.iter().filter(|(id, _)| meta.membership.contains(**id)).map(|(_, at)| *at);
         let proven = proven.max().filter(|at| *at > meta.stability.inherited_ms).unwrap_or(0);
-        // Where nobody else is left nobody knows anything, whatever the watermark says of a roster of one.
+        // Where nobody else is left nobody knows anything, whatever the watermark says of a membership of one.
         let watermark = if self.others().next().is_none() { Hlc::ZERO } else { meta.stability.watermark };
         Known { watermark, before: Hlc::new(proven, 0) }
     }
@@ -462,7 +464,7 @@ impl Core {
 
     /// What comes from a member that is leaving may soon be on no other disk.
     pub(super) fn note_inherited(&mut self, from: NodeId, env: Env<'_>) {
-        if self.meta.roster.is_leaving(from) && self.meta.stability.inherited_ms < env.now.wall_ms {
+        if self.meta.membership.is_leaving(from) && self.meta.stability.inherited_ms < env.now.wall_ms {
             self.meta.stability.inherited_ms = env.now.wall_ms;
             self.persist();
         }

@@ -1,4 +1,4 @@
-//! Who belongs and who answers: rosters merged and told on, heartbeats, incarnations, goodbyes.
+//! Who belongs and who answers: memberships merged and told on, heartbeats, incarnations, goodbyes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use rand::seq::IndexedRandom;
 use super::joining::TRIED_MAX;
 use super::{Action, Core, Env, Peer};
 use crate::liveness::LivenessState;
-use crate::roster::{Contact, IDS_MAX, Removal, Roster, RosterVersion};
+use crate::membership::{Contact, IDS_MAX, Membership, MembershipVersion, Removal};
 use crate::rules::Rule;
 use crate::wire::Frame;
 
@@ -31,11 +31,11 @@ impl Core {
             self.peers.entry(*peer).or_default();
         }
         // Where many would have to hear it, only what is new is said; of one that is no member any more nothing.
-        let known = self.meta.roster.contact(me).is_some_and(|known| known.is_same_place(&contact));
+        let known = self.meta.membership.contact(me).is_some_and(|known| known.is_same_place(&contact));
         if self.is_member() && !(self.is_large() && known) {
-            match self.meta.roster.set_contact(me, contact) {
+            match self.meta.membership.set_contact(me, contact) {
                 Ok(change) if change.any() => {
-                    self.forgetting.version = self.version_of(&self.meta.roster);
+                    self.forgetting.version = self.version_of(&self.meta.membership);
                     self.persist();
                 }
                 Ok(_) => {}
@@ -75,40 +75,40 @@ impl Core {
         for peer in tried.map(|(peer, _)| *peer).collect::<Vec<_>>() {
             self.tried_elsewhere.remove(&peer);
             self.reach_where_known(peer);
-            if self.meta.roster.removal(peer).is_none() && self.meta.roster.may_be_removed(peer) {
+            if self.meta.membership.removal(peer).is_none() && self.meta.membership.may_be_removed(peer) {
                 self.out.push_back(Action::Disconnect { peer, forget: true });
             }
         }
         // In a large cluster that has just started most have not been heard of yet.
         for peer in self.some_of(&down) {
-            self.tell_or_name_roster(peer);
+            self.tell_or_name_membership(peer);
         }
     }
 
-    /// Says again where this node is, where the roster says otherwise: an introducer whose clock is fast may have stamped a
+    /// Says again where this node is, where the membership says otherwise: an introducer whose clock is fast may have stamped a
     /// former address with a later time than this incarnation began at. Seldom, so that two nodes of one id do not go on and
     /// on about it.
     fn put_contact_right(&mut self, env: Env<'_>) {
         let me = self.meta.node;
         // Of one that is no member any more nobody wants to know where it is.
-        let Some(known) = self.meta.roster.contact(me).filter(|_| self.is_member()) else { return };
+        let Some(known) = self.meta.membership.contact(me).filter(|_| self.is_member()) else { return };
         // An incarnation that did not stamp it itself is one that the others have not learned of: of a disk that was put back the
         // clock may have gone back, too.
         if *known == self.here {
             return;
         }
         let (Some(now), Some(above)) = (env.time.tick(env.now.wall_ms), known.stamp.next()) else { return };
-        let before = self.meta.roster.clone();
+        let before = self.meta.membership.clone();
         self.here.stamp = now.max(above);
         let contact = self.here.clone();
-        match self.meta.roster.set_contact(me, contact) {
-            Ok(_) => self.roster_changed(&before, env),
+        match self.meta.membership.set_contact(me, contact) {
+            Ok(_) => self.membership_changed(&before, env),
             Err(error) => tracing::warn!(%error, "this node's addresses could not be made known"),
         }
     }
 
     fn reach_where_known(&mut self, peer: NodeId) {
-        if let Some(contact) = self.meta.roster.contact(peer) {
+        if let Some(contact) = self.meta.membership.contact(peer) {
             self.out.push_back(Action::Contact { peer, address: contact.gossip.clone() });
         }
     }
@@ -128,67 +128,68 @@ impl Core {
         self.out.push_back(Action::Disconnect { peer, forget: true });
     }
 
-    /// Tells a peer this node's roster, once a connection: rosters come before data.
+    /// Tells a peer this node's membership, once a connection: memberships come before data.
     pub(super) fn introduce(&mut self, peer: NodeId) {
         let known = self.peers.entry(peer).or_default();
         if !known.introduced {
             known.introduced = true;
-            self.tell_or_name_roster(peer);
+            self.tell_or_name_membership(peer);
         }
     }
 
-    /// Tells a peer this node's roster; in a large cluster where this node is, or no answer could come, and the version:
+    /// Tells a peer this node's membership; in a large cluster where this node is, or no answer could come, and the version:
     /// whoever has another one answers with that.
-    pub(super) fn tell_or_name_roster(&mut self, peer: NodeId) {
+    pub(super) fn tell_or_name_membership(&mut self, peer: NodeId) {
         if self.is_large() {
-            let own = self.meta.roster.of(&[self.meta.node].into());
-            self.say(peer, Frame::RosterNews(Box::new(own)));
+            let own = self.meta.membership.of(&[self.meta.node].into());
+            self.say(peer, Frame::MembershipNews(Box::new(own)));
             let (members, contacts) = (self.forgetting.version, self.contacts_version());
-            self.say(peer, Frame::RosterIs { members, contacts });
+            self.say(peer, Frame::MembershipIs { members, contacts });
         } else {
-            self.tell_roster(peer);
+            self.tell_membership(peer);
         }
     }
 
-    pub(super) fn contacts_version(&self) -> RosterVersion {
-        *self.contacts.get_or_init(|| self.meta.roster.contacts_version())
+    pub(super) fn contacts_version(&self) -> MembershipVersion {
+        *self.contacts.get_or_init(|| self.meta.membership.contacts_version())
     }
 
-    pub(super) fn tell_roster(&mut self, peer: NodeId) {
-        let roster = Box::new(self.meta.roster.clone());
-        self.say(peer, Frame::Roster(roster));
+    pub(super) fn tell_membership(&mut self, peer: NodeId) {
+        let membership = Box::new(self.meta.membership.clone());
+        self.say(peer, Frame::Membership(membership));
     }
 
-    pub(super) fn roster_came(&mut self, from: NodeId, roster: &Roster, env: Env<'_>) {
-        self.merge_roster(roster, env);
-        self.heard_of_leaving(roster);
+    pub(super) fn membership_came(&mut self, from: NodeId, membership: &Membership, env: Env<'_>) {
+        self.merge_membership(membership, env);
+        self.heard_of_leaving(membership);
         // The sender lacks something that this node knows; or it was removed, and must learn it; or it has left, and wants
         // to hear that this is known.
-        let own = &self.meta.roster;
+        let own = &self.meta.membership;
         // One that knows nothing of forgetting keeps ids that are forgotten here, and lacks nothing for that.
-        let lacks = if own.forgotten() > Hlc::ZERO { roster.lacks_of(own).any() } else { own != roster };
+        let lacks =
+            if own.forgotten() > Hlc::ZERO { membership.lacks_of(own).any() } else { own != membership };
         if lacks && own.contains(from) {
-            self.tell_roster(from);
+            self.tell_membership(from);
         } else if own.may_be_removed(from) {
-            let told = Box::new(own.told_to(from, roster));
-            self.say(from, Frame::Roster(told));
+            let told = Box::new(own.told_to(from, membership));
+            self.say(from, Frame::Membership(told));
         }
     }
 
-    /// Joins a peer's roster into this node's; what is new is on disk before it is acted on, and is told on. Returns
+    /// Joins a peer's membership into this node's; what is new is on disk before it is acted on, and is told on. Returns
     /// whether anything was.
-    pub(super) fn merge_roster(&mut self, roster: &Roster, env: Env<'_>) -> bool {
-        if !self.meta.roster.lacks_of(roster).any() {
+    pub(super) fn merge_membership(&mut self, membership: &Membership, env: Env<'_>) -> bool {
+        if !self.meta.membership.lacks_of(membership).any() {
             return false;
         }
-        let before = self.meta.roster.clone();
-        if !self.config.rules.hold(Rule::H12) && changes(roster) <= changes(&before) {
+        let before = self.meta.membership.clone();
+        if !self.config.rules.hold(Rule::H12) && changes(membership) <= changes(&before) {
             return false;
         }
-        match self.meta.roster.merge_at(self.meta.node, roster) {
+        match self.meta.membership.merge_at(self.meta.node, membership) {
             Ok(change) if change.any() => {
                 self.answer_late_adds(&before, env);
-                self.roster_changed(&before, env);
+                self.membership_changed(&before, env);
             }
             Ok(_) => return false,
             Err(error) => {
@@ -199,24 +200,28 @@ impl Core {
         true
     }
 
-    /// The version of a roster and of the incarnations of its members, by which publications count.
-    pub(super) fn version_of(&self, roster: &Roster) -> RosterVersion {
+    /// The version of a membership and of the incarnations of its members, by which publications count.
+    pub(super) fn version_of(&self, membership: &Membership) -> MembershipVersion {
         if !self.config.rules.hold(Rule::H12) {
             // As if it were enough to count the changes.
             let mut count = [0; 16];
-            count.iter_mut().zip(changes(roster).to_le_bytes()).for_each(|(to, byte)| *to = byte);
-            return RosterVersion(count);
+            count.iter_mut().zip(changes(membership).to_le_bytes()).for_each(|(to, byte)| *to = byte);
+            return MembershipVersion(count);
         }
-        if self.config.rules.hold(Rule::H26) { roster.incarnations_version() } else { roster.version() }
+        if self.config.rules.hold(Rule::H26) {
+            membership.incarnations_version()
+        } else {
+            membership.version()
+        }
     }
 
-    /// Everything that follows from a roster that is another than before.
-    pub(super) fn roster_changed(&mut self, before: &Roster, env: Env<'_>) {
+    /// Everything that follows from a membership that is another than before.
+    pub(super) fn membership_changed(&mut self, before: &Membership, env: Env<'_>) {
         let me = self.meta.node;
         self.live.take();
         self.contacts.take();
         self.names.take();
-        self.meta.promises.release(&self.meta.roster);
+        self.meta.promises.release(&self.meta.membership);
         if before.len() <= 1 {
             self.met = env.now.mono;
         }
@@ -224,12 +229,12 @@ impl Core {
         if self.config.rules.hold(Rule::H30) && before.len() == 1 {
             self.test_behind();
         }
-        let version = self.version_of(&self.meta.roster);
+        let version = self.version_of(&self.meta.membership);
         if self.forgetting.version != version {
             self.incarnations_began(before, env);
             self.doubt(before, env);
             self.removals_heard(before);
-            self.roster_adopted(version, env);
+            self.membership_adopted(version, env);
         }
         let removed = before.contains(me) && !self.is_member();
         // With the removal, in one record: what is not searched now is at the next start. Who was put back to before it left, and
@@ -244,7 +249,7 @@ impl Core {
         self.persist();
         self.sessions_needed(env);
         for peer in before.members().filter(|id| *id != me) {
-            if !self.meta.roster.contains(peer) {
+            if !self.meta.membership.contains(peer) {
                 tracing::info!(member = %before.shown_name(peer), "removed from the roster");
                 self.part(peer, env);
             }
@@ -252,7 +257,7 @@ impl Core {
         for peer in &self.others().collect::<Vec<_>>() {
             self.peers.entry(*peer).or_default();
             if !before.contains(*peer) {
-                tracing::info!(member = %self.meta.roster.shown_name(*peer), "added to the roster");
+                tracing::info!(member = %self.meta.membership.shown_name(*peer), "added to the roster");
                 self.meet(*peer, env);
             } else {
                 self.contact_changed(*peer, before.contact(*peer), env);
@@ -261,7 +266,7 @@ impl Core {
         if self.is_large() {
             self.tell_news(before, env);
         } else {
-            self.live().iter().for_each(|peer| self.tell_roster(*peer));
+            self.live().iter().for_each(|peer| self.tell_membership(*peer));
         }
         if removed {
             if !self.is_telling() {
@@ -278,7 +283,7 @@ impl Core {
 
     /// A member may be reached elsewhere, or has begun another incarnation.
     fn contact_changed(&mut self, peer: NodeId, before: Option<&Contact>, env: Env<'_>) {
-        let now = self.meta.roster.contact(peer);
+        let now = self.meta.membership.contact(peer);
         if before == now {
             return;
         }
@@ -316,7 +321,7 @@ impl Core {
             self.live.take();
         }
         for (to, bytes) in output.packets {
-            if let Some(contact) = self.meta.roster.contact(to) {
+            if let Some(contact) = self.meta.membership.contact(to) {
                 let address = contact.gossip.clone();
                 self.out.push_back(Action::SendHeartbeat { to, address, bytes: bytes.into() });
             }
@@ -338,10 +343,10 @@ impl Core {
         if was_up == (state == LivenessState::Down) {
             self.sessions_needed(env);
         }
-        let roster = &self.meta.roster;
+        let membership = &self.meta.membership;
         match state {
             LivenessState::Alive if !was_up => {
-                tracing::info!(member = %roster.shown_name(peer), "up");
+                tracing::info!(member = %membership.shown_name(peer), "up");
                 let known = self.peers.entry(peer).or_default();
                 (known.returned, known.said_goodbye) = (true, false);
                 if self.is_chosen() {
@@ -354,7 +359,7 @@ impl Core {
                 let known = self.peers.entry(peer).or_default();
                 // It may come back with another program.
                 (known.introduced, known.forgets) = (false, false);
-                let member = roster.shown_name(peer);
+                let member = membership.shown_name(peer);
                 match (known.said_goodbye, suspected) {
                     (true, _) => {}
                     (false, true) => tracing::warn!(%member, "down"),
@@ -370,7 +375,7 @@ impl Core {
                 self.schedule.not_wanted(peer);
                 self.out.push_back(Action::Disconnect { peer, forget: false });
             }
-            LivenessState::Suspect => tracing::debug!(member = %roster.shown_name(peer), "suspected"),
+            LivenessState::Suspect => tracing::debug!(member = %membership.shown_name(peer), "suspected"),
             _ => {}
         }
     }
@@ -389,7 +394,7 @@ impl Core {
             // A member that was removed while it was away must learn it, or it would serve on alone.
             if let Some(address) = address.filter(|_| self.is_to_learn_of_removal(peer, env)) {
                 self.out.push_back(Action::Contact { peer, address });
-                self.tell_roster(peer);
+                self.tell_membership(peer);
             }
             return;
         }
@@ -412,8 +417,8 @@ impl Core {
     /// Whether somebody who calls and is no member was removed, or may have been: by an id that is forgotten anybody may call, so that
     /// few of these are told at a time.
     fn is_to_learn_of_removal(&mut self, peer: NodeId, env: Env<'_>) -> bool {
-        let is_known = self.meta.roster.removal(peer).is_some();
-        let may = self.meta.roster.may_be_removed(peer) && self.tried_elsewhere.len() < TRIED_MAX;
+        let is_known = self.meta.membership.removal(peer).is_some();
+        let may = self.meta.membership.may_be_removed(peer) && self.tried_elsewhere.len() < TRIED_MAX;
         if may && !is_known {
             self.tried_elsewhere.insert(peer, env.now.mono);
         }
@@ -459,7 +464,7 @@ impl Core {
     fn goodbye_heard(&mut self, from: NodeId) {
         let known = self.peers.entry(from).or_default();
         if !std::mem::replace(&mut known.said_goodbye, true) {
-            tracing::info!(member = %self.meta.roster.shown_name(from), "said goodbye");
+            tracing::info!(member = %self.meta.membership.shown_name(from), "said goodbye");
         }
     }
 
@@ -473,26 +478,26 @@ impl Core {
 }
 
 /// How many times members were added and removed.
-fn changes(roster: &Roster) -> u64 {
-    (roster.ids() + roster.removed().count()) as u64
+fn changes(membership: &Membership) -> u64 {
+    (membership.ids() + membership.removed().count()) as u64
 }
 
-// What has changed in the roster of a large cluster, told on by itself: gathered for a moment, so that a thousand members
-// that start together do not send each other a thousand whole rosters for each.
+// What has changed in the membership of a large cluster, told on by itself: gathered for a moment, so that a thousand members
+// that start together do not send each other a thousand whole memberships for each.
 //
-// Any of it may be lost. A session of two members compares the versions of their rosters and exchanges them whole where
+// Any of it may be lost. A session of two members compares the versions of their memberships and exchanges them whole where
 // they differ.
 
 /// What members say of themselves is gathered for so long before it is told on.
 const GATHERED_FOR: Duration = Duration::from_millis(500);
-/// So long after the last change whole rosters are not sent to those who have another one: what differs is on its way.
+/// So long after the last change whole memberships are not sent to those who have another one: what differs is on its way.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// What is to be told on.
 #[derive(Debug, Default)]
 pub(super) struct News {
-    /// Heard, and not in this node's roster yet.
-    heard: Roster,
+    /// Heard, and not in this node's membership yet.
+    heard: Membership,
     /// Of whom the others do not know all.
     of: BTreeSet<NodeId>,
     due: Option<Duration>,
@@ -501,11 +506,11 @@ pub(super) struct News {
 
 impl Core {
     /// A peer tells what has changed. Who belongs is taken over at once; where somebody is reached can wait a moment.
-    pub(super) fn roster_news_came(&mut self, news: &Roster, env: Env<'_>) {
+    pub(super) fn membership_news_came(&mut self, news: &Membership, env: Env<'_>) {
         // A part that says what is forgotten would remove all that it does not name. One that knows nothing of that may send it.
-        let part = (news.forgotten() > Hlc::ZERO).then(|| news.of(&news.differing(&Roster::default())));
+        let part = (news.forgotten() > Hlc::ZERO).then(|| news.of(&news.differing(&Membership::default())));
         let news = part.as_ref().unwrap_or(news);
-        let lacks = self.meta.roster.lacks_of(news);
+        let lacks = self.meta.membership.lacks_of(news);
         if !lacks.any() {
             return;
         }
@@ -516,15 +521,15 @@ impl Core {
         let wait = if lacks.members { Duration::ZERO } else { GATHERED_FOR };
         self.tell_news_within(wait, env);
         if lacks.members {
-            self.roster_news_due(env);
+            self.membership_news_due(env);
         }
     }
 
-    /// This node's roster is another than before: a few members are told what is new, and tell it on.
-    fn tell_news(&mut self, before: &Roster, env: Env<'_>) {
-        self.news.of.extend(self.meta.roster.differing(before));
+    /// This node's membership is another than before: a few members are told what is new, and tell it on.
+    fn tell_news(&mut self, before: &Membership, env: Env<'_>) {
+        self.news.of.extend(self.meta.membership.differing(before));
         self.news.changed = Some(env.now.mono);
-        let members = before.lacks_of(&self.meta.roster).members;
+        let members = before.lacks_of(&self.meta.membership).members;
         self.tell_news_within(if members { Duration::ZERO } else { GATHERED_FOR }, env);
     }
 
@@ -539,44 +544,44 @@ impl Core {
     }
 
     /// Takes over what was heard, and tells on what is new.
-    pub(super) fn roster_news_due(&mut self, env: Env<'_>) {
+    pub(super) fn membership_news_due(&mut self, env: Env<'_>) {
         if self.news.due.is_none_or(|due| due > env.now.mono) {
             return;
         }
         let heard = std::mem::take(&mut self.news.heard);
         if heard.ids() > 0 {
-            self.merge_roster(&heard, env);
+            self.merge_membership(&heard, env);
             self.heard_of_leaving(&heard);
         }
         self.news.due = None;
         let of = std::mem::take(&mut self.news.of);
-        let news = self.meta.roster.of(&of);
+        let news = self.meta.membership.of(&of);
         if news.ids() == 0 {
             return;
         }
         let live = self.live();
         for peer in self.some_of(&live) {
-            self.say(peer, Frame::RosterNews(Box::new(news.clone())));
+            self.say(peer, Frame::MembershipNews(Box::new(news.clone())));
         }
     }
 
-    /// Whether the roster has been as it is for a while.
+    /// Whether the membership has been as it is for a while.
     fn is_settled(&self, env: Env<'_>) -> bool {
         self.news.changed.is_none_or(|at| env.now.mono >= at + SETTLED_AFTER)
     }
 
-    /// A peer says which roster it has: where that is another one it is told this one, and answers with what it knows
+    /// A peer says which membership it has: where that is another one it is told this one, and answers with what it knows
     /// beyond it.
-    pub(super) fn roster_is(
+    pub(super) fn membership_is(
         &mut self,
         from: NodeId,
-        (members, contacts): (RosterVersion, RosterVersion),
+        (members, contacts): (MembershipVersion, MembershipVersion),
         env: Env<'_>,
     ) {
         let same = (members, contacts) == (self.forgetting.version, self.contacts_version());
         // One that does not know this node as a member gets nothing else from it.
         if !same && (self.is_settled(env) || !self.both_members(from)) {
-            self.tell_roster(from);
+            self.tell_membership(from);
         }
     }
 }
@@ -592,7 +597,7 @@ const LARGE: usize = 64;
 impl Core {
     pub(super) fn others(&self) -> impl Iterator<Item = NodeId> {
         let me = self.meta.node;
-        self.meta.roster.members().filter(move |id| *id != me)
+        self.meta.membership.members().filter(move |id| *id != me)
     }
 
     /// The other members that answer, ascending. Listed anew only once somebody came or went.
@@ -620,22 +625,22 @@ impl Core {
     }
 
     pub(super) fn is_member(&self) -> bool {
-        self.meta.roster.contains(self.meta.node)
+        self.meta.membership.contains(self.meta.node)
     }
 
     pub(super) fn both_members(&self, peer: NodeId) -> bool {
-        self.is_member() && self.meta.roster.contains(peer)
+        self.is_member() && self.meta.membership.contains(peer)
     }
 
-    /// A roster remembers who was removed, so that nobody comes back. Once there are many of them the watermark stands for all
+    /// A membership remembers who was removed, so that nobody comes back. Once there are many of them the watermark stands for all
     /// that were added and removed by then: every member knows the additions under it (H49).
     pub(super) fn forget_removed(&mut self, env: Env<'_>) {
-        let roster = &self.meta.roster;
+        let membership = &self.meta.membership;
         let knows = self.may_repair() && self.meta.caught_up && self.meta.stability.unproven.is_none();
-        if roster.ids() < self.config.ids_kept || !knows {
+        if membership.ids() < self.config.ids_kept || !knows {
             return;
         }
-        // Whoever cannot know what that means would keep them, and call its roster another one for ever. One that is down could
+        // Whoever cannot know what that means would keep them, and call its membership another one for ever. One that is down could
         // come back with a program of before.
         let forgets = |id| {
             let is_down = self.liveness.state(id) == LivenessState::Down;
@@ -646,15 +651,15 @@ impl Core {
             false => (self.meta.stability.published, true),
         };
         // Where there are very many members few removed ones are many.
-        let room = IDS_MAX.saturating_sub(roster.len()) / 2;
-        let (count, upto) = roster.forgettable(upto);
+        let room = IDS_MAX.saturating_sub(membership.len()) / 2;
+        let (count, upto) = membership.forgettable(upto);
         if count < (self.config.ids_kept / 4).min(room).max(1) || !may {
             return;
         }
-        let before = roster.clone();
-        self.meta.roster.forget(upto, self.meta.node);
-        tracing::info!(ids = before.ids() - self.meta.roster.ids(), %upto, "forgot who was removed long ago");
-        self.roster_changed(&before, env);
+        let before = membership.clone();
+        self.meta.membership.forget(upto, self.meta.node);
+        tracing::info!(ids = before.ids() - self.meta.membership.ids(), %upto, "forgot who was removed long ago");
+        self.membership_changed(&before, env);
     }
 
     pub(super) fn may_repair(&self) -> bool {
@@ -670,7 +675,7 @@ impl Core {
     /// An add at or under this node's own watermark comes too late: what that member writes may lie under floors, and
     /// nobody could say what of it was replaced. It is removed at once (H32). Where this node let it in itself and does
     /// not remember, it is its own disk that is old: then it is behind, and removes nobody.
-    fn answer_late_adds(&mut self, before: &Roster, env: Env<'_>) {
+    fn answer_late_adds(&mut self, before: &Membership, env: Env<'_>) {
         if !self.config.rules.hold(Rule::H32) {
             return;
         }
@@ -678,22 +683,22 @@ impl Core {
         // Of two adds of one node the earlier stands: it may be the other one that this node has not heard of.
         let is_late = |id: &NodeId| {
             let was_late = before.added(*id).is_some_and(|add| add.at <= watermark);
-            let is_late = self.meta.roster.added(*id).is_some_and(|add| add.at <= watermark);
+            let is_late = self.meta.membership.added(*id).is_some_and(|add| add.at <= watermark);
             *id != me && is_late && !was_late
         };
-        let late: Vec<NodeId> = self.meta.roster.members().filter(is_late).collect();
-        let by_me = |id: &&NodeId| self.meta.roster.added(**id).is_some_and(|add| add.introducer == me);
+        let late: Vec<NodeId> = self.meta.membership.members().filter(is_late).collect();
+        let by_me = |id: &&NodeId| self.meta.membership.added(**id).is_some_and(|add| add.introducer == me);
         if let Some(forgotten) = late.iter().find(by_me).copied() {
-            tracing::error!(member = %self.meta.roster.shown_name(forgotten),
+            tracing::error!(member = %self.meta.membership.shown_name(forgotten),
                 "this node let it in, and does not remember: its disk is older than its watermark, as after a restored \
                  backup. It is behind until a session with a member that is not has completed");
             return self.be_restored();
         }
         for late in late {
             let at = env.time.tick(env.now.wall_ms).unwrap_or(watermark);
-            tracing::warn!(member = %self.meta.roster.shown_name(late),
+            tracing::warn!(member = %self.meta.membership.shown_name(late),
                 "was let in by a member that was cut off for too long; it is removed, and must join anew");
-            if let Err(error) = self.meta.roster.remove(late, Removal { at, by: me }) {
+            if let Err(error) = self.meta.membership.remove(late, Removal { at, by: me }) {
                 tracing::warn!(%error, "not removed");
             }
         }

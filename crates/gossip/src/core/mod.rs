@@ -8,7 +8,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `event` | what comes in, what goes out |
-//! | `membership` | who belongs and who answers: rosters, heartbeats, goodbyes |
+//! | `membership` | who belongs and who answers: memberships, heartbeats, goodbyes |
 //! | `joining` | letting in a node that asks to join |
 //! | `eviction` | removing a member that is down, by promises |
 //! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
@@ -52,9 +52,9 @@ pub use crate::core::forgetting::Bounded;
 pub use crate::core::leaving::Known;
 use crate::founding::WireVersions;
 use crate::liveness::{Liveness, LivenessConfig};
+use crate::membership::{Contact, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
 use crate::pace::{Governor, GovernorConfig};
-use crate::roster::{Contact, IDS_MAX, RosterVersion};
 use crate::rules::Rules;
 use crate::rumor::Rumors;
 use crate::session::{AbortReason, Schedule, Session, SessionConfig, SessionFrame, SessionId};
@@ -76,7 +76,7 @@ pub struct CoreConfig {
     pub forgets_deletes: bool,
     /// How long a purged tombstone stays on the disk after it has left the tree; longer than a session may last.
     pub grace: Duration,
-    /// From so many ids on, removed ones included, the roster forgets those that were removed. Late, since a program that cannot
+    /// From so many ids on, removed ones included, the membership forgets those that were removed. Late, since a program that cannot
     /// forget may never agree with the others on who is a member.
     pub ids_kept: usize,
     /// What this program speaks: a node that speaks nothing of it is not let in.
@@ -129,7 +129,7 @@ pub struct Env<'a> {
     pub time: &'a dyn Time,
 }
 
-/// What this node knows of another member beyond the roster; forgotten at a restart.
+/// What this node knows of another member beyond the membership; forgotten at a restart.
 #[derive(Clone, Debug, Default)]
 struct Peer {
     incarnation: Option<WriterId>,
@@ -146,7 +146,7 @@ struct Peer {
     suspected: bool,
     /// It said goodbye: that it is down is no news.
     said_goodbye: bool,
-    /// Its program knows rosters that have forgotten who was removed.
+    /// Its program knows memberships that have forgotten who was removed.
     forgets: bool,
 }
 
@@ -160,8 +160,8 @@ pub struct Core {
     liveness: Liveness,
     peers: BTreeMap<NodeId, Peer>,
     live: OnceLock<Arc<[NodeId]>>,
-    /// The version of the roster's contacts, once it was needed.
-    contacts: OnceLock<RosterVersion>,
+    /// The version of the membership's contacts, once it was needed.
+    contacts: OnceLock<MembershipVersion>,
     names: OnceLock<status::Names>,
     sessions: BTreeMap<SessionId, Session>,
     schedule: Schedule,
@@ -201,7 +201,7 @@ pub struct Core {
     beat_at: Duration,
     /// When members that are down are tried again.
     retry_down_at: Duration,
-    /// Members that are tried for a while at an address that the roster does not name, and since when.
+    /// Members that are tried for a while at an address that the membership does not name, and since when.
     tried_elsewhere: BTreeMap<NodeId, Duration>,
     stopped: Option<String>,
     stopping: bool,
@@ -222,7 +222,7 @@ impl Core {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut meta = meta;
         // What a program that knows nothing of forgetting has kept.
-        meta.roster.forget(meta.roster.forgotten(), meta.node);
+        meta.membership.forget(meta.membership.forgotten(), meta.node);
         let epoch = contact.stamp.millis();
         let liveness = Liveness::new(meta.node, meta.cluster, epoch, seed ^ SWIM, config.liveness.clone());
         let mut schedule = Schedule::new(config.sessions, env.now.mono, &mut rng);
@@ -310,7 +310,7 @@ impl Core {
                 // What people see of running sessions goes on as often.
                 self.changed |= self.sessions.values().any(|session| !session.is_check());
             }
-            Event::RosterHeard { roster } => self.roster_heard(&roster, env),
+            Event::MembershipHeard { membership } => self.membership_heard(&membership, env),
             Event::RepairWanted { peer } => self.repair_wanted(peer, env),
             Event::LeaveWanted { reply, force } => self.leave_wanted(reply, force, env),
             Event::EvictWanted { reply, target, force } => self.evict_wanted(reply, target, force, env),
@@ -353,8 +353,8 @@ impl Core {
         &self.meta
     }
 
-    /// By which version this node calls its roster: publications count under one version only.
-    pub fn roster_version(&self) -> RosterVersion {
+    /// By which version this node calls its membership: publications count under one version only.
+    pub fn membership_version(&self) -> MembershipVersion {
         self.forgetting.version
     }
 
@@ -363,7 +363,7 @@ impl Core {
         if !self.stopping {
             self.liveness_due(env);
             self.retry_down(env);
-            self.roster_news_due(env);
+            self.membership_news_due(env);
             self.evictions_due(env);
             self.joins_due(env);
             self.forgetting_due(env);
@@ -433,7 +433,7 @@ impl Core {
 /// look older.
 const EVIDENCE_SAVED_AFTER: Duration = Duration::from_secs(15);
 
-/// Members that are down are told this node's roster, and so where it is, this often: heartbeats alone never reach one
+/// Members that are down are told this node's membership, and so where it is, this often: heartbeats alone never reach one
 /// that knows a former address.
 const RETRY_DOWN: Duration = Duration::from_secs(5);
 
@@ -442,7 +442,7 @@ const SWIM: u64 = 0x5357_494d;
 
 /// In a founder's first incarnation what the founding stamped stands: nobody has to hear of another.
 fn stamped_at_founding(meta: &Meta, contact: &Contact) -> Option<Contact> {
-    let known = meta.roster.contact(meta.node).filter(|_| meta.stability.founded_now);
+    let known = meta.membership.contact(meta.node).filter(|_| meta.stability.founded_now);
     known.filter(|known| known.is_same_place(contact)).cloned()
 }
 
@@ -458,13 +458,13 @@ impl Core {
             tracing::debug!(%from, "a frame of an earlier incarnation is refused");
             return;
         }
-        if let Frame::Roster(roster) = frame {
-            return self.roster_came(from, &roster, env);
+        if let Frame::Membership(membership) = frame {
+            return self.membership_came(from, &membership, env);
         }
-        if let Frame::RosterIs { members, contacts } = frame {
-            return self.roster_is(from, (members, contacts), env);
+        if let Frame::MembershipIs { members, contacts } = frame {
+            return self.membership_is(from, (members, contacts), env);
         }
-        // Every frame is checked: data flows only between members of both rosters (H12, H13).
+        // Every frame is checked: data flows only between members of both memberships (H12, H13).
         if !self.both_members(from) {
             return self.stranger(from, &frame);
         }
@@ -472,8 +472,8 @@ impl Core {
             self.new_incarnation(from, incarnation, env);
         }
         match frame {
-            Frame::Roster(_) | Frame::RosterIs { .. } => {}
-            Frame::RosterNews(news) => self.roster_news_came(&news, env),
+            Frame::Membership(_) | Frame::MembershipIs { .. } => {}
+            Frame::MembershipNews(news) => self.membership_news_came(&news, env),
             Frame::Rumor(rumor) => self.rumor_came(from, rumor, env),
             Frame::RumorAnswer { batch, known } => self.rumors.answered(batch, &known),
             Frame::PromiseAsk(ask) => self.promise_asked(from, ask, env),
@@ -494,7 +494,7 @@ impl Core {
         if let Frame::Session { id, body: SessionFrame::Open(_) } = frame {
             let body = SessionFrame::Abort(AbortReason::NotMember);
             self.say(from, Frame::Session { id: *id, body });
-            self.tell_roster(from);
+            self.tell_membership(from);
         }
         tracing::debug!(%from, "a frame from a node that is not a member is refused");
     }

@@ -9,7 +9,7 @@ use model::{Hlc, NodeId};
 use super::{Core, Env};
 use crate::clock::SKEW_MS_MAX;
 use crate::liveness::LivenessState;
-use crate::roster::Roster;
+use crate::membership::Membership;
 use crate::rules::Rule;
 use crate::session::Session;
 use crate::stability::{Agreed, Cause, Evidence, PAIRS_MEMBERS_MAX, Published, Terms, Word};
@@ -36,11 +36,11 @@ impl Core {
     /// Whether a member was let in by this node since its disk may have been put back, or by one that was: what it knows of
     /// the cluster it has from here.
     fn knows_only_me(&self, member: NodeId) -> bool {
-        let (me, roster) = (self.meta.node, &self.meta.roster);
+        let (me, membership) = (self.meta.node, &self.meta.membership);
         let Some(since) = self.meta.stability.alone else { return false };
         let mut id = member;
-        for _ in 0..roster.ids() {
-            match roster.added(id).filter(|add| add.at > since) {
+        for _ in 0..membership.ids() {
+            match membership.added(id).filter(|add| add.at > since) {
                 Some(add) if add.introducer == me => return true,
                 Some(add) if add.introducer != id => id = add.introducer,
                 _ => return false,
@@ -62,7 +62,7 @@ impl Core {
 
     /// Whoever is the only member has nobody to be behind of; where it surely is, it has nobody to be proven by either.
     pub(super) fn alone_is_not_behind(&mut self, surely: bool) {
-        if self.is_member() && self.meta.roster.len() == 1 {
+        if self.is_member() && self.meta.membership.len() == 1 {
             if surely {
                 self.meta.stability.be_proven();
             }
@@ -77,10 +77,10 @@ impl Core {
     /// Whether the node holds as much as it should; once it is behind only a session ends that.
     pub(super) fn test_behind(&mut self) {
         let me = self.meta.node;
-        if self.meta.caught_up && self.meta.stability.holds_too_little(me, &self.meta.roster) {
+        if self.meta.caught_up && self.meta.stability.holds_too_little(me, &self.meta.membership) {
             tracing::warn!(
                 watermark = %self.meta.stability.watermark,
-                stable = %self.meta.stability.stable(me, &self.meta.roster),
+                stable = %self.meta.stability.stable(me, &self.meta.membership),
                 "this node holds less than the others count on, as after a restored backup: it is behind until a \
                  session with a member that is not has completed"
             );
@@ -137,7 +137,7 @@ impl Core {
     }
 
     /// Whether no member has heard of anybody since its start who had been there all along, as after a power cut: as far as
-    /// known here, and under this roster, in which each one's incarnation is; and nobody else has called meanwhile.
+    /// known here, and under this membership, in which each one's incarnation is; and nobody else has called meanwhile.
     fn all_unproven(&self, now: Duration) -> bool {
         if self.others_may_call(now) {
             return false;
@@ -146,15 +146,15 @@ impl Core {
         self.others().all(|id| said(id).is_some_and(|said| said.unproven))
     }
 
-    fn is_under_this_roster(&self, session: &Session) -> bool {
-        session.roster() == self.forgetting.version
+    fn is_under_this_membership(&self, session: &Session) -> bool {
+        session.membership() == self.forgetting.version
     }
 
     /// Where every member is behind each holds what it has with all others before it goes on: whoever went on after one
     /// session would be taken for the one that knows, by a third that holds what neither of the two has. A session that began
-    /// under another roster may end now with what was so then.
+    /// under another membership may end now with what was so then.
     fn has_met_all(&mut self, session: &Session) -> bool {
-        if !self.is_under_this_roster(session) {
+        if !self.is_under_this_membership(session) {
             return false;
         }
         self.forgetting.met.insert(session.peer());
@@ -165,19 +165,19 @@ impl Core {
     /// of them held of it another may lack: a session with each is waited for. Were one
     /// enough, a backup that is taken before the others were met would vouch for what it never held.
     fn holds_all_of_its_own(&mut self, session: &Session, held: Hlc) -> bool {
-        if self.is_under_this_roster(session) {
+        if self.is_under_this_membership(session) {
             self.forgetting.completed.insert(session.peer());
         }
-        self.meta.stability.held_by_peer(self.meta.node, &self.meta.roster, held);
+        self.meta.stability.held_by_peer(self.meta.node, &self.meta.membership, held);
         !self.meta.stability.lost || self.others().all(|id| self.forgetting.completed.contains(&id))
     }
 
     /// A session has completed in which nothing was left out: all that the peer held is durably held here.
     pub(super) fn merge_vector(&mut self, session: &Session, env: Env<'_>) {
-        // What was published under another roster may speak of incarnations that are over.
-        let theirs = session.peer_vector().filter(|_| self.is_under_this_roster(session));
+        // What was published under another membership may speak of incarnations that are over.
+        let theirs = session.peer_vector().filter(|_| self.is_under_this_membership(session));
         if let Some(theirs) = theirs {
-            self.meta.stability.vector.merge(theirs, &self.meta.roster);
+            self.meta.stability.vector.merge(theirs, &self.meta.membership);
         }
         if matches!(session.terms(), Terms::Equal | Terms::AllBehind | Terms::Behind) {
             let held = theirs.map_or(Hlc::ZERO, |theirs| theirs.get(self.meta.node));
@@ -204,7 +204,7 @@ impl Core {
         // Where everyone is behind there is nobody to wait for.
         let proves = session.terms() == Terms::AllBehind
             || (knows_more && has_all && !self.knows_only_me(session.peer()));
-        let behind = self.meta.stability.completed(self.meta.node, &self.meta.roster, proves, held);
+        let behind = self.meta.stability.completed(self.meta.node, &self.meta.membership, proves, held);
         if behind == self.meta.caught_up {
             self.meta.caught_up = !behind;
             self.schedule.set_needed(behind);
@@ -217,7 +217,7 @@ impl Core {
                     "every member is behind; going on with what they hold together. Deletes may return"
                 );
             }
-            tracing::info!(peer = %self.meta.roster.shown_name(session.peer()), "caught up; serving");
+            tracing::info!(peer = %self.meta.membership.shown_name(session.peer()), "caught up; serving");
         }
         // What is known better, and changes nothing yet, is on disk with the next record.
         if stands(self) != was {
@@ -254,7 +254,7 @@ impl Core {
             return Agreed::default();
         }
         let began = |member: NodeId| {
-            let contact = self.meta.roster.contact(member).map_or(0, |contact| contact.stamp.millis());
+            let contact = self.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
             self.words.came.get(&member).copied().unwrap_or(contact)
         };
         // Those of former members are kept, too, for whoever may have to search for what only they had.
@@ -271,7 +271,7 @@ impl Core {
         let me = self.meta.node;
         let own = self.forgetting.known.get(me).map(|said| heard_as(said, env.now.wall_ms).holds_ms);
         // That it holds all from before anybody belonged every empty disk can say.
-        let first = self.meta.roster.member_adds().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
+        let first = self.meta.membership.member_adds().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
         let word = |member: &NodeId| {
             let word = match self.words.said.get(member) {
                 _ if *member == me => Word { agreed: self.agreed(), holds_ms: own.unwrap_or(0) },
@@ -286,7 +286,7 @@ impl Core {
         evidence
     }
 
-    /// What a member has published has come. `began`: it has begun an incarnation since it was heard last, which the roster of a
+    /// What a member has published has come. `began`: it has begun an incarnation since it was heard last, which the membership of a
     /// large cluster does not tell.
     pub(super) fn word_came(&mut self, of: NodeId, published: &Published, began: bool, now_ms: u64) {
         self.words.said.insert(of, heard_as(published, now_ms));
@@ -295,17 +295,18 @@ impl Core {
         }
     }
 
-    /// The roster is another one: who has joined holds nothing yet, and who has begun an incarnation may hold less than before.
+    /// The membership is another one: who has joined holds nothing yet, and who has begun an incarnation may hold less than before.
     /// That all hold the same is claimed again once they have said what they have.
-    pub(super) fn doubt(&mut self, before: &Roster, env: Env<'_>) {
-        let roster = &self.meta.roster;
-        let incarnation = |roster: &Roster, member| roster.contact(member).map(|contact| contact.stamp);
+    pub(super) fn doubt(&mut self, before: &Membership, env: Env<'_>) {
+        let membership = &self.meta.membership;
+        let incarnation =
+            |membership: &Membership, member| membership.contact(member).map(|contact| contact.stamp);
         let has_come = |member: &NodeId| {
-            !before.contains(*member) || incarnation(before, *member) < incarnation(roster, *member)
+            !before.contains(*member) || incarnation(before, *member) < incarnation(membership, *member)
         };
         let come: BTreeSet<NodeId> = self.others().filter(has_come).collect();
-        self.words.said.retain(|member, _| roster.contains(*member) && !come.contains(member));
-        self.words.came.retain(|member, _| roster.contains(*member));
+        self.words.said.retain(|member, _| membership.contains(*member) && !come.contains(member));
+        self.words.came.retain(|member, _| membership.contains(*member));
         if come.is_empty() {
             return;
         }

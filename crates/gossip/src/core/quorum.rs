@@ -259,12 +259,12 @@ impl Core {
     /// How many others have answered, and how many must. Who was removed meanwhile counts for nothing, and who leaves stores
     /// nothing for anybody (H46).
     fn tally(&self, number: u64) -> Option<Tally> {
-        let (holds, roster) = (self.config.rules.hold(Rule::H46), &self.meta.roster);
+        let (holds, membership) = (self.config.rules.hold(Rule::H46), &self.meta.membership);
         let running = self.quorums.running.get(&number)?;
         Some(running.tally(
             self.meta.node,
-            |id| !holds || roster.contains(id),
-            |id| holds && roster.is_leaving(id),
+            |id| !holds || membership.contains(id),
+            |id| holds && membership.is_leaving(id),
         ))
     }
 

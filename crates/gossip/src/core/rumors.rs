@@ -115,7 +115,7 @@ impl Core {
     /// What this node alone holds, and its authority knows nothing of, leaves the store for a file.
     pub(super) fn quarantine(&mut self, peer: NodeId, id: SessionId, entries: Vec<(Key, Entry)>) {
         let siblings: usize = entries.iter().map(|(_, entry)| entry.siblings().len()).sum();
-        tracing::warn!(peer = %self.meta.roster.shown_name(peer), siblings,
+        tracing::warn!(peer = %self.meta.membership.shown_name(peer), siblings,
             "values that only this node still had are put into quarantine");
         self.forgetting.quarantined += siblings as u64;
         let op = self.op(Op::Session(id));
@@ -166,7 +166,7 @@ impl Core {
         if skew.too_far {
             let peer = self.peers.entry(from).or_default();
             if peer.skew_ms == 0 {
-                tracing::warn!(peer = %self.meta.roster.shown_name(from), ahead_ms = skew.ahead_ms,
+                tracing::warn!(peer = %self.meta.membership.shown_name(from), ahead_ms = skew.ahead_ms,
                     "timestamps far ahead of this node's clock; check both clocks");
             }
             peer.skew_ms = skew.ahead_ms.max(1);

@@ -9,8 +9,8 @@ use model::{ClusterId, Hlc, NodeId};
 use super::{Core, Known, LeavingStatus};
 use crate::core::anti_entropy::RepairTotals;
 use crate::liveness::LivenessState;
+use crate::membership::{Membership, MembershipVersion, Removal};
 use crate::pace::GovernorStatus;
-use crate::roster::{Removal, Roster, RosterVersion};
 use crate::session::{Report, Session, Tally};
 use crate::stability::{Cause, Evidence, Pair, Waits};
 
@@ -23,7 +23,7 @@ pub enum Serving {
     Behind,
     /// It is leaving: it answers reads alone.
     Leaving,
-    /// It has found itself removed from the roster, or has left.
+    /// It has found itself removed from the membership, or has left.
     Removed,
     /// Its store failed, for this reason: it answers reads alone.
     Stopped(String),
@@ -56,7 +56,7 @@ pub struct MemberStatus {
     pub leaving: bool,
     /// When it was let in, by its introducer's clock, milliseconds since 1970.
     pub joined_ms: Option<u64>,
-    /// When it began the incarnation that the roster knows of, by its own clock, milliseconds since 1970.
+    /// When it began the incarnation that the membership knows of, by its own clock, milliseconds since 1970.
     pub began_ms: Option<u64>,
     /// Where it is reached for frames, if known.
     pub gossip: Option<String>,
@@ -121,7 +121,7 @@ pub struct Status {
     /// not all be back.
     pub vouches: bool,
     /// Who belongs.
-    pub roster: RosterVersion,
+    pub membership: MembershipVersion,
     /// Every member, this node among them, by name.
     pub members: Vec<MemberStatus>,
     /// How long ago this node has exchanged anything with another member.
@@ -206,7 +206,7 @@ const LARGE_PUBLISHED_EVERY: Duration = Duration::from_secs(1);
 /// ... for so many members; the more there are, the rarer, so that it takes the same share of a node's time.
 const LARGE_PUBLISHED: u32 = 256;
 
-/// What the ids of a roster are called, as people see them. It lasts until the roster is another.
+/// What the ids of a membership are called, as people see them. It lasts until the membership is another.
 #[derive(Debug)]
 pub(super) struct Names {
     /// By name.
@@ -216,13 +216,13 @@ pub(super) struct Names {
 }
 
 impl Names {
-    fn of(roster: &Roster) -> Self {
-        let mut members = roster.shown_names();
+    fn of(membership: &Membership) -> Self {
+        let mut members = membership.shown_names();
         members.sort_by(|(a, one), (b, other)| (one, a).cmp(&(other, b)));
         // Most were removed by a member: its name is there already.
         let name = |id| match members.iter().find(|(member, _)| *member == id) {
             Some((_, name)) => name.clone(),
-            None => roster.shown_name(id),
+            None => membership.shown_name(id),
         };
         let status = |(id, removal): (NodeId, Removal)| RemovedStatus {
             id,
@@ -230,7 +230,7 @@ impl Names {
             at: removal.at,
             by: name(removal.by),
         };
-        let mut removed: Vec<RemovedStatus> = roster.removed().map(status).collect();
+        let mut removed: Vec<RemovedStatus> = membership.removed().map(status).collect();
         removed.sort_by_key(|removed| (std::cmp::Reverse(removed.at), removed.id));
         Self { members, removed: removed.into() }
     }
@@ -264,7 +264,7 @@ impl Core {
     }
 
     pub(super) fn status(&self, evidence: Evidence, now: Duration) -> Status {
-        let names = self.names.get_or_init(|| Names::of(&self.meta.roster));
+        let names = self.names.get_or_init(|| Names::of(&self.meta.membership));
         let holds = |id: &NodeId| {
             let place = evidence.holds_ms.binary_search_by_key(id, |(member, _)| *member).ok();
             place.and_then(|place| evidence.holds_ms.get(place)).and_then(|(_, at)| *at)
@@ -277,7 +277,7 @@ impl Core {
             node: self.meta.node,
             name: self.meta.name.clone(),
             serving: self.serving(),
-            roster: self.meta.roster.version(),
+            membership: self.meta.membership.version(),
             agreed_ms: vouches.then(|| agreed_ms(&members, self.meta.node)).flatten(),
             members,
             met: self.met(),
@@ -367,7 +367,7 @@ impl Core {
     }
 
     fn member(&self, id: NodeId, name: String, holds_ms: Option<u64>) -> MemberStatus {
-        let contact = self.meta.roster.contact(id);
+        let contact = self.meta.membership.contact(id);
         let peer = self.peers.get(&id);
         let running: Option<&Session> = self.sessions.values().find(|s| s.peer() == id && !s.is_opening());
         MemberStatus {
@@ -375,8 +375,8 @@ impl Core {
             name,
             state: if id == self.meta.node { LivenessState::Alive } else { self.liveness.state(id) },
             unheard_since: self.liveness.unheard_since(id),
-            leaving: self.meta.roster.is_leaving(id),
-            joined_ms: self.meta.roster.added(id).map(|add| add.at.millis()),
+            leaving: self.meta.membership.is_leaving(id),
+            joined_ms: self.meta.membership.added(id).map(|add| add.at.millis()),
             began_ms: contact.map(|contact| contact.stamp.millis()),
             gossip: contact.map(|c| c.gossip.clone()),
             http: contact.map(|c| c.http.clone()),

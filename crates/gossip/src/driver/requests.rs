@@ -15,7 +15,7 @@ use crate::clock::NeedReservation;
 use crate::coordinator::{self, NewValue, Refusal, WriteLimits};
 use crate::core::{Serving, Status, Time};
 use crate::liveness::LivenessState;
-use crate::roster::RosterVersion;
+use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 use crate::time::Now;
 
@@ -28,13 +28,13 @@ pub enum Intent {
     Write,
 }
 
-/// By what a member serves a client: roster and watermark of that moment. As long as it is not behind it holds all that lies at or
+/// By what a member serves a client: membership and watermark of that moment. As long as it is not behind it holds all that lies at or
 /// under the watermark, and a write that it takes at that moment may claim so. A later watermark may be one that it is behind of
 /// (H30).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Basis {
-    /// The roster.
-    pub roster: RosterVersion,
+    /// The membership.
+    pub membership: MembershipVersion,
     /// The watermark.
     pub watermark: Hlc,
 }
@@ -48,7 +48,7 @@ pub fn serves(status: &Status, intent: Intent, rules: Rules) -> Option<Basis> {
         Serving::Behind => !rules.hold(Rule::H22),
         Serving::Removed | Serving::Stopping => false,
     };
-    serves.then_some(Basis { roster: status.roster, watermark: status.forgetting.watermark })
+    serves.then_some(Basis { membership: status.membership, watermark: status.forgetting.watermark })
 }
 
 /// As many members as a client wants do not answer, or there are not as many.
@@ -146,8 +146,8 @@ impl Taker<'_> {
         seen: Option<&Seen>,
         conditions: &Conditions,
     ) -> Result<Made, UpdateError<Unwritten>> {
-        let Basis { roster, watermark } = self.basis;
-        let replaced = seen.map(|seen| coordinator::replaced(seen, roster, watermark, self.limits.rules));
+        let Basis { membership, watermark } = self.basis;
+        let replaced = seen.map(|seen| coordinator::replaced(seen, membership, watermark, self.limits.rules));
         let newest_seen = seen.map_or(Hlc::ZERO, |seen| seen.context().newest());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.store.update(key, |held| {

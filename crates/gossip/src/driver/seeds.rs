@@ -4,7 +4,7 @@
 //!
 //! | the answers of a round | what follows |
 //! |---|---|
-//! | a seed is of this cluster | its roster is merged |
+//! | a seed is of this cluster | its membership is merged |
 //! | a seed is of another cluster, and this one is a single member that holds nothing | this one gives way (H16) |
 //! | **all** seeds are of other clusters, and the node has just started on data | the node ends: a person has to correct one of the two |
 //! | a seed is of another cluster, otherwise | a person is told, and the node goes on |
@@ -20,7 +20,7 @@ use model::{ClusterId, NodeId};
 use crate::core::{MemberStatus, Serving, Status};
 use crate::founding::{ClusterFacts, JoinAnswer, JoinRefusal, SeedResult, should_dissolve};
 use crate::liveness::LivenessState;
-use crate::roster::Roster;
+use crate::membership::Membership;
 
 /// The pause between two rounds.
 pub const ASKED_EVERY: Duration = Duration::from_secs(5);
@@ -40,8 +40,8 @@ pub fn wants_seeds(status: &Status) -> bool {
 /// What all seeds have answered, once each.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// The rosters of those that are of this cluster.
-    pub rosters: Vec<Box<Roster>>,
+    /// The memberships of those that are of this cluster.
+    pub memberships: Vec<Box<Membership>>,
     /// Those that are of other clusters, and what these have to lose.
     pub strangers: Vec<(String, ClusterFacts)>,
     /// Whether there are others than these, silent ones among them.
@@ -59,8 +59,8 @@ impl Round {
                     continue;
                 }
                 SeedResult::Answered(JoinAnswer::NotJoinedYet { node, .. }) if node == me => continue,
-                SeedResult::Answered(JoinAnswer::Joined { cluster, roster, .. }) if cluster == own => {
-                    round.rosters.push(roster);
+                SeedResult::Answered(JoinAnswer::Joined { cluster, membership, .. }) if cluster == own => {
+                    round.memberships.push(membership);
                 }
                 _ => {}
             }

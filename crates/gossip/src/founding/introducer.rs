@@ -6,14 +6,16 @@ use storage::Store;
 
 use super::{JoinRefusal, JoinRequest, WireVersions};
 use crate::liveness::LivenessState;
-use crate::roster::{Add, IDS_MAX, Roster, RosterChange, RosterError, check_address, check_http, check_name};
+use crate::membership::{
+    Add, IDS_MAX, Membership, MembershipChange, MembershipError, check_address, check_http, check_name,
+};
 
 /// What a member does about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JoinDecision {
-    /// [`admit`] it, put the roster on disk, then answer with it.
+    /// [`admit`] it, put the membership on disk, then answer with it.
     Add,
-    /// It was let in already and has not heard of it, or moved: refresh its contact, answer with the roster.
+    /// It was let in already and has not heard of it, or moved: refresh its contact, answer with the membership.
     AlreadyMember,
     /// A member of that name is down: evict it by promises first (H23, H34), then decide again.
     ReplaceFirst {
@@ -24,9 +26,9 @@ pub enum JoinDecision {
     Refuse(JoinRefusal),
 }
 
-/// What member `me` does about a request, by its roster and by who answers. Changes nothing.
+/// What member `me` does about a request, by its membership and by who answers. Changes nothing.
 pub fn decide_join(
-    roster: &Roster,
+    membership: &Membership,
     me: NodeId,
     liveness: impl Fn(NodeId) -> LivenessState,
     wire: WireVersions,
@@ -39,20 +41,20 @@ pub fn decide_join(
     if !wire.meets(request.wire) {
         return refuse(JoinRefusal::Wire(wire));
     }
-    if roster.removal(request.node).is_some() {
+    if membership.removal(request.node).is_some() {
         return refuse(JoinRefusal::RemovedForEver);
     }
-    if roster.contains(request.node) {
+    if membership.contains(request.node) {
         return JoinDecision::AlreadyMember;
     }
     // After a partition several members may have the name; all of them must be down.
-    let owners = roster.all_by_name(&request.name);
+    let owners = membership.all_by_name(&request.name);
     let answers = |id: &&NodeId| **id == me || liveness(**id) != LivenessState::Down;
     if let Some(by) = owners.iter().find(answers) {
         return refuse(JoinRefusal::NameInUse { by: *by });
     }
-    // A replaced id stays in the roster as removed, so a full one has no room for its successor either.
-    if roster.ids() >= IDS_MAX {
+    // A replaced id stays in the membership as removed, so a full one has no room for its successor either.
+    if membership.ids() >= IDS_MAX {
         return refuse(JoinRefusal::Full);
     }
     match owners.first() {
@@ -65,23 +67,23 @@ pub fn decide_join(
 /// contact alone. To be put on disk before it is answered.
 ///
 /// # Errors
-/// Those of [`Roster::add`] and [`Roster::set_contact`]. After a bad contact the add may have been made;
+/// Those of [`Membership::add`] and [`Membership::set_contact`]. After a bad contact the add may have been made;
 /// a request that [`decide_join`] accepted has none.
 pub fn admit(
-    roster: &mut Roster,
+    membership: &mut Membership,
     me: NodeId,
     at: Hlc,
     request: &JoinRequest,
-) -> Result<RosterChange, RosterError> {
-    let mut change = RosterChange::default();
-    if !roster.contains(request.node) {
-        change = roster.add(request.node, Add { at, introducer: me, name: request.name.clone() })?;
+) -> Result<MembershipChange, MembershipError> {
+    let mut change = MembershipChange::default();
+    if !membership.contains(request.node) {
+        change = membership.add(request.node, Add { at, introducer: me, name: request.name.clone() })?;
     }
-    change.contacts |= roster.set_contact(request.node, request.contact(at))?.contacts;
+    change.contacts |= membership.set_contact(request.node, request.contact(at))?.contacts;
     Ok(change)
 }
 
-fn check_request(request: &JoinRequest) -> Result<(), RosterError> {
+fn check_request(request: &JoinRequest) -> Result<(), MembershipError> {
     check_name(&request.name)?;
     check_address(&request.gossip)?;
     check_http(&request.http)

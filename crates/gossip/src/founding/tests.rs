@@ -7,7 +7,7 @@ use net::Net;
 
 use super::*;
 use crate::liveness::LivenessState;
-use crate::roster::{Add, Contact, Removal};
+use crate::membership::{Add, Contact, Removal};
 
 const WIRE: WireVersions = WireVersions { oldest: 1, newest: 2 };
 
@@ -185,21 +185,21 @@ fn contact(ms: u64) -> Contact {
 
 #[test]
 fn being_let_in_ends_it_however_late() {
-    let mut roster = Roster::found(NodeId(9), "z", contact(1)).unwrap();
-    let answer = |roster: &Roster| {
-        let roster = Box::new(roster.clone());
+    let mut membership = Membership::found(NodeId(9), "z", contact(1)).unwrap();
+    let answer = |membership: &Membership| {
+        let membership = Box::new(membership.clone());
         let joined =
-            JoinAnswer::Joined { cluster: ClusterId([9; 16]), digest_key: DigestKey([9; 32]), roster };
+            JoinAnswer::Joined { cluster: ClusterId([9; 16]), digest_key: DigestKey([9; 32]), membership };
         SeedResult::Answered(joined)
     };
     let mut founding = Founding::new(at(0), settings(1, &["b:7711"], true), 1);
     founding.wake(at(0));
-    assert_eq!(founding.result(at(1), 1, answer(&roster)), []);
+    assert_eq!(founding.result(at(1), 1, answer(&membership)), []);
     assert!(founding.report(at(1)).to_string().contains("this node is not in"));
     founding.wake(founding.next_wake().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
-    admit(&mut roster, NodeId(9), Hlc::new(5, 0), founding.request()).unwrap();
-    assert_eq!(founding.result(at(900), 77, answer(&roster)), []);
-    let steps = founding.result(at(900), 1, answer(&roster));
+    admit(&mut membership, NodeId(9), Hlc::new(5, 0), founding.request()).unwrap();
+    assert_eq!(founding.result(at(900), 77, answer(&membership)), []);
+    let steps = founding.result(at(900), 1, answer(&membership));
     assert!(matches!(&steps[..], [FoundingStep::Joined { cluster: ClusterId([9, ..]), .. }]));
     assert_eq!((founding.next_wake(), founding.result(at(901), 2, unreachable())), (None, vec![]));
 }
@@ -214,22 +214,22 @@ fn of_founders_that_see_each_other_one_founds_and_all_join_it() {
     }
 }
 
-fn roster_of_three() -> Roster {
-    let mut roster = Roster::found(NodeId(1), "one", contact(10)).unwrap();
+fn membership_of_three() -> Membership {
+    let mut membership = Membership::found(NodeId(1), "one", contact(10)).unwrap();
     for (id, name) in [(2, "two"), (3, "three")] {
-        roster
+        membership
             .add(NodeId(id), Add { at: Hlc::new(20, 0), introducer: NodeId(1), name: name.to_owned() })
             .unwrap();
     }
-    roster
+    membership
 }
 
 #[test]
 fn an_introducer_decides() {
     use JoinDecision::{Add, AlreadyMember, Refuse, ReplaceFirst};
-    let mut roster = roster_of_three();
-    roster.remove(NodeId(3), Removal { at: Hlc::new(30, 0), by: NodeId(1) }).unwrap();
-    let decide = |request: &JoinRequest, two| decide_join(&roster, NodeId(1), |_| two, WIRE, request);
+    let mut membership = membership_of_three();
+    membership.remove(NodeId(3), Removal { at: Hlc::new(30, 0), by: NodeId(1) }).unwrap();
+    let decide = |request: &JoinRequest, two| decide_join(&membership, NodeId(1), |_| two, WIRE, request);
     let (alive, suspect, down) = (LivenessState::Alive, LivenessState::Suspect, LivenessState::Down);
     assert_eq!(decide(&request(4, "four", false), alive), Add);
     assert_eq!(decide(&request(4, "three", false), alive), Add);
@@ -256,16 +256,16 @@ fn an_introducer_decides() {
 
 #[test]
 fn a_joiner_is_added_under_the_introducers_clock_and_refreshed_later() {
-    let mut roster = roster_of_three();
-    let change = admit(&mut roster, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
+    let mut membership = membership_of_three();
+    let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
     assert!(change.members && change.contacts);
-    let add = roster.added(NodeId(4)).unwrap();
+    let add = membership.added(NodeId(4)).unwrap();
     assert_eq!((add.at, add.introducer, add.name.as_str()), (Hlc::new(40, 1), NodeId(2), "four"));
     let moved = JoinRequest { gossip: "elsewhere:7711".to_owned(), ..request(4, "four", false) };
-    let change = admit(&mut roster, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
+    let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
     assert!(!change.members && change.contacts);
-    assert_eq!(roster.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
-    assert_eq!(roster.added(NodeId(4)).unwrap().at, Hlc::new(40, 1));
+    assert_eq!(membership.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
+    assert_eq!(membership.added(NodeId(4)).unwrap().at, Hlc::new(40, 1));
 }
 
 #[test]
@@ -291,7 +291,7 @@ fn messages_read_back_and_damaged_ones_do_not() {
     let joined = JoinAnswer::Joined {
         cluster: ClusterId([3; 16]),
         digest_key: DigestKey([4; 32]),
-        roster: Box::new(roster_of_three()),
+        membership: Box::new(membership_of_three()),
     };
     let bytes = joined.encode();
     assert_eq!(JoinAnswer::decode(&bytes), Ok(joined));

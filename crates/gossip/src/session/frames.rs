@@ -8,7 +8,7 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::Marks;
 
-use crate::roster::{Roster, RosterVersion};
+use crate::membership::{Membership, MembershipVersion};
 use crate::stability::{Said, SaidVector, in_steps};
 
 /// Which session a frame belongs to.
@@ -75,9 +75,9 @@ impl SessionFrame {
 /// The initiator's opening.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Open {
-    /// The initiator's roster, by version: unequal rosters merge before anything else. The roster itself travels in a frame of its
+    /// The initiator's membership, by version: unequal memberships merge before anything else. The membership itself travels in a frame of its
     /// own, as each connection begins and when it changes: here it would make each check that finds nothing longer.
-    pub roster: RosterVersion,
+    pub membership: MembershipVersion,
     /// Whether the initiator is behind.
     pub behind: bool,
     /// The initiator's root and what helps to find what differs.
@@ -102,7 +102,7 @@ pub struct Stability {
     /// When the sender published last: the time beside which all others here are told, its own component too.
     pub published: Hlc,
     /// The sender's vector, read before it froze its view: merged if the session completes. None before it has published
-    /// anything under this roster.
+    /// anything under this membership.
     pub vector: Option<SaidVector>,
     /// Publications that the receiver may not know, of any member.
     pub said: Vec<Said>,
@@ -134,9 +134,9 @@ pub enum Opened {
         /// The responder's own.
         stability: Stability,
     },
-    /// The rosters differ: here is the responder's. The initiator merges it, sends the outcome and opens
+    /// The memberships differ: here is the responder's. The initiator merges it, sends the outcome and opens
     /// again.
-    RosterFirst(Box<Roster>),
+    MembershipFirst(Box<Membership>),
     /// Not now.
     Busy,
     /// Watermark or horizon differ: here are the responder's, which it has raised to the initiator's. The initiator

@@ -15,7 +15,7 @@ use super::frames::{Close, Open, Opened, SessionFrame, SessionId, Stability};
 use super::incoming::Incoming;
 use super::report::{Account, Report, SessionMethod, SessionPhase, Way};
 use super::{Ending, Failure, Found, Step, Tally};
-use crate::roster::RosterVersion;
+use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 use crate::session::exchange::{Came, ExchangeEnv, Joiner, Namer, Own, Pumped};
 use crate::session::packed::{unpack_data, unpack_wants};
@@ -46,8 +46,8 @@ struct PeerDone {
 pub struct Begin {
     /// The other side.
     pub peer: NodeId,
-    /// This side's roster version.
-    pub roster: RosterVersion,
+    /// This side's membership version.
+    pub membership: MembershipVersion,
     /// Whether this side is behind.
     pub behind: bool,
     /// How this side searches where it chooses.
@@ -100,7 +100,7 @@ pub struct Session {
     peer_unproven: bool,
     /// Whether this side said that it is behind, and what it said of watermark and publications.
     behind: bool,
-    roster: RosterVersion,
+    membership: MembershipVersion,
     stability: Stability,
     judge: Judge,
     /// The vector that the peer said, read before it froze its view.
@@ -120,8 +120,8 @@ impl Session {
     /// When no view can be frozen.
     pub fn open(id: SessionId, begin: Begin, env: SessionEnv<'_>) -> Result<(Self, Vec<Step>), Failure> {
         let (session, after) = Self::frozen(id, begin, env)?;
-        let (roster, behind, stability) = (session.roster, session.behind, session.stability.clone());
-        let open = Open { roster, behind, tree: session.mine, stability };
+        let (membership, behind, stability) = (session.membership, session.behind, session.stability.clone());
+        let open = Open { membership, behind, tree: session.mine, stability };
         let frame = SessionFrame::Open(Box::new(open));
         Ok((session, vec![Step::Send { frame, after }]))
     }
@@ -202,7 +202,7 @@ impl Session {
             peer_behind: false,
             peer_unproven: false,
             behind: begin.behind,
-            roster: begin.roster,
+            membership: begin.membership,
             stability: begin.stability,
             judge: Judge::default(),
             peer_vector: None,
@@ -273,9 +273,9 @@ impl Session {
         self.peer_unproven
     }
 
-    /// The roster under which it was opened.
-    pub fn roster(&self) -> RosterVersion {
-        self.roster
+    /// The membership under which it was opened.
+    pub fn membership(&self) -> MembershipVersion {
+        self.membership
     }
 
     /// What the two sides are to each other, once both have opened.
@@ -650,7 +650,7 @@ impl Session {
         }
         match opened {
             Opened::Busy => Ok(vec![Step::End(Ending::Busy)]),
-            Opened::RosterFirst(roster) => Ok(vec![Step::End(Ending::RosterFirst(roster))]),
+            Opened::MembershipFirst(membership) => Ok(vec![Step::End(Ending::MembershipFirst(membership))]),
             Opened::MarksFirst(_) => Ok(vec![Step::End(Ending::MarksFirst)]),
             Opened::Identical { behind, stability } => {
                 self.agree(behind, &stability)?;

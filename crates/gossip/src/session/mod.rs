@@ -2,9 +2,9 @@
 //!
 //! A session, as a row of frames (`I` began it, `R` answers):
 //! ```text
-//! I  Open      roster version, root                    R  freezes its view
+//! I  Open      membership version, root                    R  freezes its view
 //! R  Opened    roots equal: done, one round trip       or: the search begins
-//!              rosters, watermarks or horizons differ: those first, then from the beginning
+//!              memberships, watermarks or horizons differ: those first, then from the beginning
 //! *  Find      whole frontiers, one level a message, until both know what differs
 //! N  Names     one side, the namer: keys that differ, and what it holds of them
 //! J  Wants     the other, the joiner: which of them it lacks something of
@@ -53,7 +53,7 @@ use model::{Entry, Key};
 use storage::{Seq, StoreError};
 use thiserror::Error;
 
-use crate::roster::Roster;
+use crate::membership::Membership;
 
 pub use flow::Allowance;
 pub use frames::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
@@ -112,8 +112,8 @@ pub enum Ending {
     More,
     /// Something was withheld on one of the sides: nothing is claimed, and going on at once would not help.
     Withheld,
-    /// The rosters differ; this is the peer's.
-    RosterFirst(Box<Roster>),
+    /// The memberships differ; this is the peer's.
+    MembershipFirst(Box<Membership>),
     /// Watermark or horizon differ.
     MarksFirst,
     /// The peer has no time now.

@@ -11,7 +11,7 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::Places;
-use crate::roster::{Roster, RosterVersion};
+use crate::membership::{Membership, MembershipVersion};
 use crate::stability::vector::Vector;
 
 /// Up to so many members each publishes its row. The table grows with their square.
@@ -166,13 +166,13 @@ impl Evidence {
 pub struct Published {
     /// When, by its own clock. Its own component, once it is proven. A later one takes the place of an earlier one.
     pub at: Hlc,
-    /// Under which roster.
-    pub roster: RosterVersion,
+    /// Under which membership.
+    pub membership: MembershipVersion,
     /// Its own time at its last adoption.
     pub adopted: Hlc,
     /// Whether its disk may have been an old one then: no session had shown otherwise since its start.
     pub unproven: bool,
-    /// The least component of its vector over all members of that roster: its *stable*.
+    /// The least component of its vector over all members of that membership: its *stable*.
     pub least: Hlc,
     /// Of whom that component is.
     pub least_of: NodeId,
@@ -184,30 +184,30 @@ pub struct Published {
 }
 
 impl Published {
-    /// What `me` publishes of this vector, which is complete over the roster, where `known` is what it knows of the others.
+    /// What `me` publishes of this vector, which is complete over the membership, where `known` is what it knows of the others.
     pub fn new(
         me: NodeId,
-        Own { roster, adopted, unproven }: Own,
+        Own { membership, adopted, unproven }: Own,
         vector: &Vector,
         known: &Publications,
     ) -> Self {
         let (least_of, least) = vector.iter().min_by_key(|(_, at)| *at).unwrap_or((me, Hlc::ZERO));
-        let of = |member| match known.under(roster, member) {
+        let of = |member| match known.under(membership, member) {
             _ if member == me => Some(adopted),
             published => published.map(|published| published.adopted),
         };
         let held = vector.iter().map(|(member, at)| of(member).filter(|adopted| *adopted <= at));
         let meets = Adoptions::of(vector.iter().map(|(member, _)| member).zip(held));
         let agreed = Agreed::default();
-        Self { at: vector.get(me), roster, adopted, unproven, least, least_of, meets, agreed }
+        Self { at: vector.get(me), membership, adopted, unproven, least, least_of, meets, agreed }
     }
 }
 
 /// What a member publishes of itself beside its vector.
 #[derive(Clone, Copy, Debug)]
 pub struct Own {
-    /// Under which roster.
-    pub roster: RosterVersion,
+    /// Under which membership.
+    pub membership: MembershipVersion,
     /// Its own time at its last adoption.
     pub adopted: Hlc,
     /// Whether its disk may be an old one.
@@ -247,12 +247,13 @@ struct Known {
 }
 
 impl Publications {
-    /// Keeps the later of two under one roster; of two under different ones the one given, which came from this member.
-    /// True if that is kept. What was published under a former roster is not heard any more: see [`super::Said::hear`].
+    /// Keeps the later of two under one membership; of two under different ones the one given, which came from this member.
+    /// True if that is kept. What was published under a former membership is not heard any more: see [`super::Said::hear`].
     pub fn take(&mut self, of: NodeId, published: Published, from: NodeId) -> bool {
         let known = self.of.get(&of);
         // A member whose disk and clock were put back begins again with earlier times.
-        let is_later = |known: &Published| known.roster == published.roster && known.at >= published.at;
+        let is_later =
+            |known: &Published| known.membership == published.membership && known.at >= published.at;
         if known.is_some_and(|known| is_later(&known.published)) {
             return false;
         }
@@ -270,9 +271,9 @@ impl Publications {
         self.of.get(&of).map(|known| &known.published)
     }
 
-    /// The same, if it was published under this roster: nothing else counts.
-    pub fn under(&self, roster: RosterVersion, of: NodeId) -> Option<&Published> {
-        self.get(of).filter(|published| published.roster == roster)
+    /// The same, if it was published under this membership: nothing else counts.
+    pub fn under(&self, membership: MembershipVersion, of: NodeId) -> Option<&Published> {
+        self.get(of).filter(|published| published.membership == membership)
     }
 
     /// How many have been learned so far.
@@ -315,24 +316,24 @@ impl Publications {
     }
 
     /// Forgets those of nodes that are no members.
-    pub fn keep_members(&mut self, roster: &Roster) {
-        self.of.retain(|of, _| roster.contains(*of));
-        self.order.retain(|_, of| roster.contains(*of));
+    pub fn keep_members(&mut self, membership: &Membership) {
+        self.of.retain(|of, _| membership.contains(*of));
+        self.order.retain(|_, of| membership.contains(*of));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::roster::{Add, Roster};
+    use crate::membership::{Add, Membership};
 
-    fn roster(members: u64) -> Roster {
-        let mut roster = Roster::default();
+    fn membership(members: u64) -> Membership {
+        let mut membership = Membership::default();
         for n in 1..=members {
             let add = Add { at: Hlc::new(n, 0), introducer: NodeId(1), name: format!("n{n}") };
-            roster.add(NodeId(n), add).unwrap();
+            membership.add(NodeId(n), add).unwrap();
         }
-        roster
+        membership
     }
 
     fn row(identical: &[(u64, u64)]) -> Agreed {
@@ -343,9 +344,9 @@ mod tests {
     fn a_row_travels_in_seconds_and_never_claims_more() {
         let at = Hlc::new(500_000, 3);
         for members in [4, 50, 51] {
-            let roster = roster(members);
-            let ids: Vec<NodeId> = roster.members().collect();
-            let places = Places { members: &ids, version: roster.version() };
+            let membership = membership(members);
+            let ids: Vec<NodeId> = membership.members().collect();
+            let places = Places { members: &ids, version: membership.version() };
             // One in the time to come, one a moment ago, one long ago; never with the others.
             let own = row(&[(1, 500_900), (3, 499_999), (4, 1)]);
             let said = own.say(places, NodeId(2), at);

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use storage::Marks;
 pub use vector::{STEP_MS, Vector, in_steps, step};
 
-use crate::roster::{Roster, RosterVersion};
+use crate::membership::{Membership, MembershipVersion};
 use crate::rules::{Rule, Rules};
 pub use crate::stability::agreed::{Adoptions, Own, Publications, Published};
 pub use crate::stability::judge::Cause;
@@ -45,7 +45,7 @@ pub struct Kept {
     pub horizon: Hlc,
     /// Of each other member, removed ones too: up to which of its times all that it held is durably held here.
     pub vector: Vector,
-    /// This node's own time at its last adoption: of another roster, or a new incarnation.
+    /// This node's own time at its last adoption: of another membership, or a new incarnation.
     pub adopted: Hlc,
     /// The time of what was last published: the own component, but for what is said under `unproven`.
     pub published: Hlc,
@@ -87,8 +87,8 @@ impl Kept {
 
     /// A peer has held of this node all up to `held`. Where the disk says that no such time was ever published, it is an old
     /// one. What was never published is held up to the addition (H11).
-    pub fn held_by_peer(&mut self, me: NodeId, roster: &crate::roster::Roster, held: Hlc) {
-        let begins = roster.added(me).map_or(Hlc::ZERO, |add| add.at);
+    pub fn held_by_peer(&mut self, me: NodeId, membership: &crate::membership::Membership, held: Hlc) {
+        let begins = membership.added(me).map_or(Hlc::ZERO, |add| add.at);
         self.lost |= self.unproven.is_some_and(|unproven| held > unproven.max(begins));
     }
 
@@ -135,9 +135,9 @@ impl Kept {
         self.vector.lower(member, at.max(self.watermark));
     }
 
-    /// This node's vector over all members of the roster, its own component among them.
-    pub fn complete(&self, me: NodeId, own: Hlc, roster: &crate::roster::Roster) -> Vector {
-        self.vector.complete(me, own, roster)
+    /// This node's vector over all members, its own component among them.
+    pub fn complete(&self, me: NodeId, own: Hlc, membership: &crate::membership::Membership) -> Vector {
+        self.vector.complete(me, own, membership)
     }
 }
 
@@ -211,19 +211,19 @@ impl Believed {
     }
 }
 
-// Publications and vectors as they travel between two members of one roster: members by their place in it, times as
+// Publications and vectors as they travel between two members of one membership: members by their place in it, times as
 // distances.
 
 /// Publications in one opening at most: some 7 KB.
 pub const SAID_MAX: usize = 256;
 
-/// Who belongs, ascending, under one version of the roster.
+/// Who belongs, ascending, under one version of the membership.
 #[derive(Clone, Copy, Debug)]
 pub struct Places<'a> {
     /// The members.
     pub members: &'a [NodeId],
     /// The version.
-    pub version: RosterVersion,
+    pub version: MembershipVersion,
 }
 
 impl Places<'_> {
@@ -256,10 +256,10 @@ pub struct Said {
 }
 
 impl Said {
-    /// The form of what is known of a member, beside this time; none under another roster than this one, which would not
+    /// The form of what is known of a member, beside this time; none under another membership than this one, which would not
     /// be of use.
     pub fn of(places: Places<'_>, base: Hlc, of: NodeId, published: &Published) -> Option<Self> {
-        if published.roster != places.version {
+        if published.membership != places.version {
             return None;
         }
         Some(Self {
@@ -274,16 +274,16 @@ impl Said {
         })
     }
 
-    /// What it says, under this roster and beside this time; none if it cannot be.
+    /// What it says, under this membership and beside this time; none if it cannot be.
     pub fn hear(&self, places: Places<'_>, base: Hlc) -> Option<(NodeId, Published)> {
         let of = places.at(self.of)?;
         let at = after(base, self.at);
         let (adopted, least) = (after(at, self.adopted), after(at, self.least));
         let least_of = places.at(self.least_of)?;
         let holds_together = adopted <= at && least <= at;
-        let (roster, unproven, meets) = (places.version, self.unproven, self.meets);
+        let (membership, unproven, meets) = (places.version, self.unproven, self.meets);
         let agreed = Agreed::hear(places, of, at, &self.agreed)?;
-        let published = Published { at, roster, adopted, unproven, least, least_of, meets, agreed };
+        let published = Published { at, membership, adopted, unproven, least, least_of, meets, agreed };
         holds_together.then_some((of, published))
     }
 }
@@ -300,7 +300,7 @@ impl SaidVector {
         Self(vector.iter().map(|(_, at)| before(base, at)).collect())
     }
 
-    /// What it says, under this roster and beside this time; none if it cannot be.
+    /// What it says, under this membership and beside this time; none if it cannot be.
     pub fn hear(&self, places: Places<'_>, base: Hlc) -> Option<Vector> {
         let components = self.0.iter().map(|distance| after(base, *distance));
         (self.0.len() == places.members.len())
@@ -334,29 +334,34 @@ pub struct Waits {
 /// What was reckoned from all that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reckoned {
-    /// The watermark; none while not all members have published under this roster, or have not yet exchanged whole
+    /// The watermark; none while not all members have published under this membership, or have not yet exchanged whole
     /// states since the last adoption of each.
     pub watermark: Option<Hlc>,
     /// What it would be were it no matter whether all have exchanged whole states since.
     pub unmet: Option<Hlc>,
-    /// What holds it; none in a roster of nobody.
+    /// What holds it; none in a membership of nobody.
     pub waits: Option<Waits>,
 }
 
-/// Reckons the watermark: the least component over what all members have published under this roster. It counts only
+/// Reckons the watermark: the least component over what all members have published under this membership. It counts only
 /// once every member holds all that each other one held at its last adoption, each clock compared with itself alone:
 /// then all have exchanged whole states since, and nothing that a departed member or an earlier incarnation wrote is stranded
-/// (H13, H26). `version` is the roster's; `own` is this node's vector, to tell since when a member is waited for that has
+/// (H13, H26). `version` is the membership's; `own` is this node's vector, to tell since when a member is waited for that has
 /// not published. Costs no more than the number of members.
-pub fn reckon(roster: &Roster, version: RosterVersion, known: &Publications, own: &Vector) -> Reckoned {
+pub fn reckon(
+    membership: &Membership,
+    version: MembershipVersion,
+    known: &Publications,
+    own: &Vector,
+) -> Reckoned {
     let mut all: Vec<(NodeId, &Published)> = Vec::new();
     let mut silent: Option<Waits> = None;
-    for member in roster.members() {
+    for member in membership.members() {
         match known.under(version, member) {
             Some(published) => all.push((member, published)),
             None => {
                 let heard = known.get(member).map_or(Hlc::ZERO, |published| published.at);
-                let since = heard.max(own.of(member, roster));
+                let since = heard.max(own.of(member, membership));
                 if silent.is_none_or(|longer| since < longer.since) {
                     silent = Some(Waits { member, since });
                 }

@@ -64,7 +64,7 @@ mod tests {
     use model::{Hlc, NodeId};
     use proptest::prelude::*;
 
-    use crate::roster::{Add, Roster};
+    use crate::membership::{Add, Membership};
     use crate::stability::{Own, Places, Publications, Published, Said, SaidVector};
 
     #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -113,19 +113,19 @@ mod tests {
     /// by another member, and a vector.
     fn costs(members: u64) -> (usize, usize) {
         let (start, now) = (1_700_000_000_000, 1_700_000_600_000);
-        let mut roster = Roster::default();
+        let mut membership = Membership::default();
         for id in 1..=members {
             let name = format!("n{id}");
             let add = Add { at: Hlc::new(start + id, 0), introducer: NodeId(1), name };
-            roster.add(NodeId(id), add).unwrap();
+            membership.add(NodeId(id), add).unwrap();
         }
-        let ids: Vec<NodeId> = roster.members().collect();
-        let places = Places { members: &ids, version: roster.version() };
+        let ids: Vec<NodeId> = membership.members().collect();
+        let places = Places { members: &ids, version: membership.version() };
         // Members publish at a step, each some milliseconds behind it by its clock.
         let ago = |id: u64| if id == members { 0 } else { id % 6 * 10_000 + id * 7 % 40 };
         let vector = ids.iter().map(|id| (*id, Hlc::new(now - ago(id.0), 0))).collect();
         let of = NodeId(members);
-        let own = Own { roster: places.version, adopted: Hlc::new(start + 5_000, 0), unproven: false };
+        let own = Own { membership: places.version, adopted: Hlc::new(start + 5_000, 0), unproven: false };
         let mut published = Published::new(of, own, &vector, &Publications::default());
         published.meets = crate::stability::Adoptions::of([]);
         let base = Hlc::new(now - 8_500, 0);

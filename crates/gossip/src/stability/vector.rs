@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::roster::Roster;
+use crate::membership::Membership;
 
 /// Watermark and horizon move in steps of so many milliseconds, so that members mostly agree on them; so does a node's
 /// own component while nothing happens.
@@ -65,8 +65,8 @@ impl Vector {
     }
 
     /// A member's component, which begins with the time of its add: before that it held nothing (H11).
-    pub fn of(&self, member: NodeId, roster: &Roster) -> Hlc {
-        self.get(member).max(roster.added(member).map_or(Hlc::ZERO, |add| add.at))
+    pub fn of(&self, member: NodeId, membership: &Membership) -> Hlc {
+        self.get(member).max(membership.added(member).map_or(Hlc::ZERO, |add| add.at))
     }
 
     /// Raises a component to at least this time. True if it was less.
@@ -93,14 +93,14 @@ impl Vector {
     }
 
     /// Takes the greater of each component, after a session that has shown that all which the other held is held here.
-    /// Ids that are not in the roster are not taken; those of removed members are kept for as long as they are there. The time of an add is not
+    /// Ids that are not in the membership are not taken; those of removed members are kept for as long as they are there. The time of an add is not
     /// taken either: it claims nothing, and another introducer may have let the same node in before.
-    pub fn merge(&mut self, other: &Self, roster: &Roster) {
+    pub fn merge(&mut self, other: &Self, membership: &Membership) {
         let mut new = Vec::new();
         let mut own = self.0.iter_mut().peekable();
         for (member, at) in &other.0 {
             while own.next_if(|(of, _)| of < member).is_some() {}
-            let is_claim = || roster.added(*member).is_some_and(|add| *at > add.at);
+            let is_claim = || membership.added(*member).is_some_and(|add| *at > add.at);
             match own.peek_mut() {
                 Some((of, known)) if of == member && (*at <= *known || !is_claim()) => {}
                 Some((of, known)) if of == member => *known = *at,
@@ -113,22 +113,22 @@ impl Vector {
         }
     }
 
-    /// Drops the components of ids that the roster has forgotten.
-    pub fn keep_known(&mut self, roster: &Roster) {
-        if roster.forgotten() > Hlc::ZERO {
-            self.0.retain(|(member, _)| roster.added(*member).is_some());
+    /// Drops the components of ids that the membership has forgotten.
+    pub fn keep_known(&mut self, membership: &Membership) {
+        if membership.forgotten() > Hlc::ZERO {
+            self.0.retain(|(member, _)| membership.added(*member).is_some());
         }
     }
 
     /// The components of all members, with `own` for this node's. None lies before the time of the member's add (H11).
-    pub fn complete(&self, me: NodeId, own: Hlc, roster: &Roster) -> Self {
+    pub fn complete(&self, me: NodeId, own: Hlc, membership: &Membership) -> Self {
         let mut known = self.0.iter().peekable();
         let of = |(member, added): (NodeId, Hlc)| {
             while known.next_if(|(of, _)| *of < member).is_some() {}
             let held = known.next_if(|(of, _)| *of == member).map_or(Hlc::ZERO, |(_, at)| *at);
             (member, added.max(if member == me { own } else { held }))
         };
-        Self(roster.member_adds().map(|(member, add)| (member, add.at)).map(of).collect())
+        Self(membership.member_adds().map(|(member, add)| (member, add.at)).map(of).collect())
     }
 
     /// The least component: of a complete vector, the node's *stable*.

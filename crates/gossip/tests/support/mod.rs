@@ -11,8 +11,8 @@ use bytes::Bytes;
 use gossip::coordinator::{self, NewValue, WriteLimits};
 use gossip::core::{Action, Answered, Core, CoreConfig, Env, Event, Status, Time};
 use gossip::founding::JoinAnswer;
+use gossip::membership::{Add, Contact, Membership};
 use gossip::meta::Meta;
-use gossip::roster::{Add, Contact, Roster};
 use gossip::stability::{Kept, take_out};
 use gossip::time::Now;
 use gossip::wire::{self, Frame};
@@ -100,7 +100,7 @@ pub fn key(text: &str) -> Key {
 }
 
 impl Cluster {
-    /// Members 1 to `n`, one roster, empty stores, started.
+    /// Members 1 to `n`, one membership, empty stores, started.
     pub fn new(n: u64, seed: u64, config: CoreConfig) -> Self {
         let mut cluster = Self {
             now: Duration::ZERO,
@@ -122,13 +122,13 @@ impl Cluster {
             sent: 0,
             lives: seed << 16,
         };
-        let mut roster = Roster::default();
+        let mut membership = Membership::default();
         for i in 1..=n {
             let add = Add { at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
-            roster.add(id(i), add).unwrap();
+            membership.add(id(i), add).unwrap();
             let contact =
                 Contact { stamp: Hlc::new(i, 0), gossip: format!("n{i}:7711"), http: format!("n{i}:7710") };
-            roster.set_contact(id(i), contact).unwrap();
+            membership.set_contact(id(i), contact).unwrap();
         }
         for i in 1..=n {
             let meta = Meta {
@@ -136,7 +136,7 @@ impl Cluster {
                 name: format!("n{i}"),
                 cluster: ClusterId([9; 16]),
                 digest_key: DIGEST_KEY,
-                roster: roster.clone(),
+                membership: membership.clone(),
                 promises: Default::default(),
                 caught_up: true,
                 stability: Kept { founded_now: true, ..Kept::default() },

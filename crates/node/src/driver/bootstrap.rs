@@ -70,8 +70,8 @@ pub async fn find_cluster(bootstrap: Bootstrap<'_>, inbox: &mut Inbox) -> Result
                 FoundingStep::Founded { cluster, digest_key } => {
                     return found(&bootstrap, cluster, digest_key);
                 }
-                FoundingStep::Joined { cluster, digest_key, roster } => {
-                    return Ok(Meta::joined(&bootstrap.request, cluster, digest_key, *roster));
+                FoundingStep::Joined { cluster, digest_key, membership } => {
+                    return Ok(Meta::joined(&bootstrap.request, cluster, digest_key, *membership));
                 }
             }
         }

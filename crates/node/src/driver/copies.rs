@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::membership::Contact;
 use gossip::meta::Meta;
-use gossip::roster::Contact;
 use model::WriterId;
 use tokio::time::timeout;
 use transport::Identity;
@@ -43,9 +43,9 @@ impl Node {
                 stamp: contact.stamp.as_u64(),
             },
         };
-        let others = meta.roster.members().filter(|id| with_data && *id != meta.node);
+        let others = meta.membership.members().filter(|id| with_data && *id != meta.node);
         let others: Vec<_> =
-            others.filter_map(|id| Some((id, meta.roster.contact(id)?.gossip.clone()))).collect();
+            others.filter_map(|id| Some((id, meta.membership.contact(id)?.gossip.clone()))).collect();
         if let Some(refusal) = self.transport.refused_as_copy(&identity, &others).await {
             return Err(self.copy(refusal.reason));
         }

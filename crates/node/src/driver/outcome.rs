@@ -65,8 +65,8 @@ impl ActiveMember {
     }
 
     pub(super) fn mint(&self, key: &Key, entry: &Entry) -> String {
-        let roster = self.status.borrow().roster.short();
-        context_token::mint(&self.token_key, &self.cluster, key, &Seen::of(entry, roster))
+        let membership = self.status.borrow().membership.short();
+        context_token::mint(&self.token_key, &self.cluster, key, &Seen::of(entry, membership))
     }
 
     /// The client is told of the value that a GET would show. A token only comes where there is none, for it has seen nothing.

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use gossip::core::{Answered, Event, ReadWanted, Serving, Status, StoreWanted};
 use gossip::driver::requests::{TooFewMembers, members_wanted};
 use gossip::liveness::LivenessState;
+use gossip::membership::MembershipVersion;
 use gossip::quorum::{Alike, Unmet, held_digest};
-use gossip::roster::RosterVersion;
 use http_api::ServiceError;
 use model::{Entry, HowMany, Key, NodeId, Seen, SpanRef};
 use rand::seq::IteratorRandom;
@@ -31,9 +31,9 @@ const SPARE: Duration = Duration::from_secs(2);
 pub struct Quorum {
     /// How many, this node counted in: 1 or more.
     pub members: usize,
-    /// The same as the client said it, and the roster by which it was reckoned.
+    /// The same as the client said it, and the membership by which it was reckoned.
     how_many: HowMany,
-    roster: RosterVersion,
+    membership: MembershipVersion,
     since: Instant,
     timeout: Duration,
     trace: Option<SpanRef>,
@@ -62,7 +62,7 @@ impl ActiveMember {
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
-        let roster = status.roster;
+        let membership = status.membership;
         let timeout = timeout.unwrap_or(TIMEOUT);
         let members =
             members_wanted(&status, how_many).map_err(|TooFewMembers { wanted, live, members }| {
@@ -72,7 +72,7 @@ impl ActiveMember {
                     ServiceError::TooFewMembers { wanted, live, members }
                 }
             })?;
-        Ok(Quorum { members, how_many, roster, since: Instant::now(), timeout, trace })
+        Ok(Quorum { members, how_many, membership, since: Instant::now(), timeout, trace })
     }
 
     /// Waits until so many members store what a write has made of an entry. They and the others are told of it by that.
@@ -164,7 +164,7 @@ impl ActiveMember {
         }
         // Who has fallen behind since the client asked cannot know (H22), and who was removed counts for nothing (H13).
         let status = self.status.borrow();
-        speaks_for_what_it_holds(&status) && status.roster == quorum.roster
+        speaks_for_what_it_holds(&status) && status.membership == quorum.membership
     }
 
     /// What is held of a key once so many members have said what they hold, and all that was seen is known.

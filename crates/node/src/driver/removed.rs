@@ -16,9 +16,9 @@ impl ActiveMember {
 /// A node that starts on the data of one that was removed says so in its log: those that it meets need not say it again.
 pub(super) fn told_again(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
-    if let Some(removal) = meta.roster.removal(meta.node).filter(|_| !meta.has_left()) {
+    if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
         tracing::error!(
-            by = %meta.roster.shown_name(removal.by),
+            by = %meta.membership.shown_name(removal.by),
             at = %http_api::rfc3339(removal.at.millis()).unwrap_or_default(),
             "this node was removed from the cluster; it serves nothing any more, its data is kept: to join anew it needs \
              an empty data directory"

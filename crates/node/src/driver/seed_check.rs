@@ -70,8 +70,8 @@ async fn heard(node: &Node, member: &ActiveMember, round: Round, may_refuse: boo
     if !round.strangers.is_empty() && met_strangers(node, member, &round, may_refuse).await? {
         return Ok(true);
     }
-    for roster in round.rosters {
-        let _ = member.events.try_send(Event::RosterHeard { roster });
+    for membership in round.memberships {
+        let _ = member.events.try_send(Event::MembershipHeard { membership });
     }
     Ok(false)
 }

@@ -23,7 +23,7 @@ pub(crate) struct Kept {
 /// Who belonged when a client began to wait for others, as its node knew it, and how often a disk or a record had been lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Since {
-    pub(crate) roster: BTreeSet<NodeId>,
+    pub(crate) membership: BTreeSet<NodeId>,
     losses: u64,
 }
 
@@ -31,17 +31,17 @@ impl World {
     /// Now, as this host's node sees it.
     pub(crate) fn since_now(&self, host: HostId) -> Option<Since> {
         let member = self.hosts.get(&host)?.member()?;
-        let roster = member.core.meta().roster.members().collect();
-        Some(Since { roster, losses: self.ledger.losses })
+        let membership = member.core.meta().membership.members().collect();
+        Some(Since { membership, losses: self.ledger.losses })
     }
 
     /// What is on the disks of these members under a key.
-    pub(crate) fn on_disks_of(&self, host: HostId, roster: &BTreeSet<NodeId>, key: &Key) -> Vec<Entry> {
+    pub(crate) fn on_disks_of(&self, host: HostId, membership: &BTreeSet<NodeId>, key: &Key) -> Vec<Entry> {
         let Some(cluster) = self.hosts.get(&host).and_then(Host::record).map(|record| record.cluster) else {
             return Vec::new();
         };
         let is_one = |host: &&Host| {
-            host.record().is_some_and(|record| record.cluster == cluster && roster.contains(&record.node))
+            host.record().is_some_and(|record| record.cluster == cluster && membership.contains(&record.node))
         };
         self.hosts.values().filter(is_one).filter_map(|host| entry_on_disk(host, key)).collect()
     }
@@ -65,16 +65,16 @@ impl World {
             .hosts
             .get(&host)
             .and_then(Host::record)
-            .is_none_or(|record| !now.roster.contains(&record.node))
+            .is_none_or(|record| !now.membership.contains(&record.node))
         {
             return;
         }
         // Who has come since was not counted, and who has gone is no member whose disk would count.
-        let counted: BTreeSet<NodeId> = since.roster.intersection(&now.roster).copied().collect();
+        let counted: BTreeSet<NodeId> = since.membership.intersection(&now.membership).copied().collect();
         // That it has gone its node may not have heard yet; of one that leaves it has, and does not count on it.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
         let gone: BTreeSet<NodeId> = self.ledger.removed.intersection(&counted).copied().collect();
-        if !gone.iter().all(|id| member.core.meta().roster.is_leaving(*id)) {
+        if !gone.iter().all(|id| member.core.meta().membership.is_leaving(*id)) {
             return;
         }
         let told = match stored {

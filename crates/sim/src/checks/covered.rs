@@ -1,7 +1,7 @@
 //! A dot that a context covers is a sibling, was replaced by a dot that the context covers too, or was lost with its only
 //! disks. Otherwise the context claims what was never seen, and a merge with it drops an acknowledged write.
 
-use gossip::roster::Roster;
+use gossip::membership::Membership;
 use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId};
 
 use storage::Marks;
@@ -49,10 +49,10 @@ impl World {
         let watermark = self.watermark_of(cluster);
         let limits = self.limits;
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        let roster = &member.core.meta().roster;
+        let membership = &member.core.meta().membership;
         let found = forgot.map_or(Ok(()), Err).and_then(|()| match &now {
             Some(entry) => {
-                let unreplicated = |dot, written: &Written| self.is_unreplicated(roster, dot, written);
+                let unreplicated = |dot, written: &Written| self.is_unreplicated(membership, dot, written);
                 covered(&self.ledger, cluster, key, entry, watermark, &unreplicated)
                     .map_err(|why| format!("{host} {why}"))
             }
@@ -81,12 +81,14 @@ impl World {
     /// no member: the removed one's disk is kept for people to look at, and the others go on without it. Or whether its
     /// member's disk was lost, and the only one left that has it is a node which that member had let in, and nobody else has
     /// heard of: it must join anew (H32).
-    pub(crate) fn is_unreplicated(&self, roster: &Roster, dot: Dot, written: &Written) -> bool {
+    pub(crate) fn is_unreplicated(&self, membership: &Membership, dot: Dot, written: &Written) -> bool {
         // Where ids are forgotten, those that somebody has removed.
         let is_forgotten = |of| {
-            roster.forgotten() > Hlc::ZERO && roster.added(of).is_none() && self.ledger.removed.contains(&of)
+            membership.forgotten() > Hlc::ZERO
+                && membership.added(of).is_none()
+                && self.ledger.removed.contains(&of)
         };
-        let removed = |of: NodeId| roster.removed().any(|(id, _)| id == of) || is_forgotten(of);
+        let removed = |of: NodeId| membership.removed().any(|(id, _)| id == of) || is_forgotten(of);
         let any = |is: &dyn Fn(NodeId) -> bool, holds: &dyn Fn(&Entry) -> bool| {
             self.hosts.values().any(|host| match host.member() {
                 Some(member) => is(member.node) && member.seen.entries.get(&written.key).is_some_and(holds),
@@ -99,9 +101,9 @@ impl World {
         let holds = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
         let elsewhere = removed(written.node)
-            || any(&|id| roster.added(id).is_none(), &covers)
+            || any(&|id| membership.added(id).is_none(), &covers)
             || (written.hurt && any(&removed, &covers));
-        elsewhere && !any(&|id| roster.contains(id), &holds)
+        elsewhere && !any(&|id| membership.contains(id), &holds)
     }
 }
 

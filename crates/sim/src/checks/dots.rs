@@ -75,7 +75,7 @@ impl World {
             return own.stability.watermark;
         }
         let records = self.hosts.values().filter_map(|host| host.record());
-        let counts = records.filter(|meta| meta.cluster == cluster && meta.roster.contains(own.node));
+        let counts = records.filter(|meta| meta.cluster == cluster && meta.membership.contains(own.node));
         counts.map(|meta| meta.stability.watermark).max().unwrap_or_default()
     }
 

@@ -62,7 +62,7 @@ impl World {
             let meta = member.core.meta();
             // A node that began an incarnation alone waits longer than this for a call of others.
             let waits_for_a_call = meta.stability.alone.is_some();
-            waits_for_a_call || meta.roster.members().any(|id| !at_work.contains(&(member.cluster, id)))
+            waits_for_a_call || meta.membership.members().any(|id| !at_work.contains(&(member.cluster, id)))
         };
         let waiting = self.serving().filter(|(_, _, member)| lacks(member));
         waiting.map(|(_, _, member)| member.cluster).collect()
@@ -83,8 +83,9 @@ impl World {
             let stands = member.store.marks().watermark;
             if stands < *goal {
                 let waits = member.status.as_ref().and_then(|status| status.forgetting.waits);
-                let whom = waits
-                    .map_or("nobody".to_owned(), |waits| member.core.meta().roster.shown_name(waits.member));
+                let whom = waits.map_or("nobody".to_owned(), |waits| {
+                    member.core.meta().membership.shown_name(waits.member)
+                });
                 return Err(format!("{id} has a watermark of {stands}, under {goal}, and waits for {whom}"));
             }
             let is_left = |entry: &Entry| entry.is_tombstone() && entry.context().newest() <= *goal;

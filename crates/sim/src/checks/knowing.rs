@@ -15,19 +15,19 @@ impl World {
     pub(crate) fn what_everyone_knows(&self, host: HostId) -> BTreeMap<Key, BTreeSet<Dot>> {
         let mut everyone: Option<BTreeMap<Key, BTreeSet<Dot>>> = None;
         let Some(own) = self.hosts.get(&host).and_then(|h| h.record()) else { return BTreeMap::new() };
-        // Its own roster may be an old one: who belongs is what all records together say.
-        let mut roster = own.roster.clone();
+        // Its own membership may be an old one: who belongs is what all records together say.
+        let mut membership = own.membership.clone();
         for record in self.hosts.values().filter_map(|host| host.record()) {
-            if record.cluster == own.cluster && roster.merge(&record.roster).is_err() {
+            if record.cluster == own.cluster && membership.merge(&record.membership).is_err() {
                 return BTreeMap::new();
             }
         }
-        let others: BTreeSet<_> = roster.members().filter(|id| *id != own.node).collect();
+        let others: BTreeSet<_> = membership.members().filter(|id| *id != own.node).collect();
         let mut found = BTreeSet::new();
         for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
             let Some(meta) = other.record() else { continue };
             // One that was removed may tell this node all it knows, where neither has heard of that.
-            let may_tell = others.contains(&meta.node) || own.roster.contains(meta.node);
+            let may_tell = others.contains(&meta.node) || own.membership.contains(meta.node);
             if meta.cluster != own.cluster || !may_tell || !meta.caught_up {
                 continue;
             }
@@ -56,7 +56,7 @@ impl World {
     pub(crate) fn check_knows(&mut self, host: HostId, key: &Key) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // The only member has nobody left to wait for.
-        if self.refuses(host, false).is_some() || member.core.meta().roster.len() == 1 {
+        if self.refuses(host, false).is_some() || member.core.meta().membership.len() == 1 {
             return;
         }
         let Some(must) = member.seen.must_know.get(key) else { return };

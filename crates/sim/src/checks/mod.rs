@@ -10,7 +10,7 @@
 //! | `watermark` | it never falls, lies under its node's own stable, and all under it is known there | 4 |
 //! | `purged` | what a tombstone replaced that was taken off a disk is nowhere, and is taken in nowhere | 5 |
 //! | `dots` | dots are unique and rise, above every watermark; contexts stay within bounds | 4, 7 |
-//! | `roster` | a member is removed by promises only, a name is given to one | |
+//! | `membership` | a member is removed by promises only, a name is given to one | |
 //! | `knowing` | who answers knows what everyone knew when it came | |
 //! | `copies` | a write is on as many disks as its client was told | 8 |
 //! | `shown` | a read that several members answer shows what one of them must have | 9 |
@@ -29,11 +29,11 @@ mod dots;
 mod expired;
 mod forgotten;
 mod knowing;
+mod membership;
 mod purged;
 mod quarantined;
 mod quiet;
 mod returned;
-mod roster;
 mod seen;
 mod shown;
 #[cfg(test)]

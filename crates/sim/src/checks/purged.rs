@@ -82,7 +82,7 @@ impl World {
         member.cluster == cluster
             && meta.caught_up
             && !unsure
-            && meta.roster.contains(member.node)
+            && meta.membership.contains(member.node)
             && !self.ledger.removed.contains(&member.node)
     }
 }

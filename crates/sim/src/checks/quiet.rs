@@ -1,4 +1,4 @@
-//! What holds once faults stop: within bounded time rosters and roots are equal, everyone serves, every acknowledged
+//! What holds once faults stop: within bounded time memberships and roots are equal, everyone serves, every acknowledged
 //! write that was not replaced is a sibling at every member, and deletes are forgotten (see `forgotten`).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +100,7 @@ impl World {
                     let root = member.store.root();
                     let (other, theirs, their_root) =
                         of_cluster.entry(meta.cluster).or_insert((*id, meta, root));
-                    if theirs.roster != meta.roster {
+                    if theirs.membership != meta.membership {
                         return Err(format!("{id} and {other} have different rosters"));
                     }
                     if *their_root != root {
@@ -130,13 +130,13 @@ impl World {
         let of_cluster = |host: &&Host| host.given_up.is_none() && is_of(host);
         let records: Vec<Rc<Meta>> =
             self.hosts.values().filter(of_cluster).filter_map(Host::record).collect();
-        // Its roster may be an old one: who counts it as a member is one, too.
+        // Its membership may be an old one: who counts it as a member is one, too.
         let is_member = |record: &Meta| {
-            meta.roster.contains(record.node)
-                || (record.roster.contains(meta.node) && record.roster.contains(record.node))
+            meta.membership.contains(record.node)
+                || (record.membership.contains(meta.node) && record.membership.contains(record.node))
         };
         let knows = records.iter().any(|record| record.caught_up && is_member(record));
-        let gone = meta.roster.members().any(|id| !records.iter().any(|record| record.node == id));
+        let gone = meta.membership.members().any(|id| !records.iter().any(|record| record.node == id));
         gone && !knows
     }
 
@@ -146,7 +146,7 @@ impl World {
         let is = |record: &Meta, id| record.node == id && record.cluster == meta.cluster;
         let at_work = || self.hosts.values().filter(|host| host.given_up.is_none()).filter_map(Host::record);
         let gone = |id: NodeId| !at_work().any(|record| is(&record, id));
-        meta.roster.members().all(|id| meta.roster.is_leaving(id) || gone(id))
+        meta.membership.members().all(|id| meta.membership.is_leaving(id) || gone(id))
     }
 
     /// A node may look for its cluster for ever where its name belongs to one that answers, or to one that is gone and
@@ -168,38 +168,38 @@ impl World {
         for core in self.hosts.values().filter_map(|other| Some(&other.member()?.core)) {
             let meta = core.meta();
             // Who is left leaves, and lets nobody in: those that are looked for, to stay, are gone.
-            if self.nobody_knows(meta) || (meta.roster.is_leaving(meta.node) && self.nobody_stays(meta)) {
+            if self.nobody_knows(meta) || (meta.membership.is_leaving(meta.node) && self.nobody_stays(meta)) {
                 return Ok(());
             }
             // A backup of the time before it was let in, put back after it was replaced: it says that it was removed, and
             // waits for somebody to empty its directory.
             let node = host.disk.small.borrow().node;
-            if node.is_some_and(|node| meta.roster.may_be_removed(node)) {
+            if node.is_some_and(|node| meta.membership.may_be_removed(node)) {
                 return Ok(());
             }
             seen = true;
-            let owners = meta.roster.all_by_name(&host.settings.name);
+            let owners = meta.membership.all_by_name(&host.settings.name);
             // Who has promised to remove this one promises it nothing. Where who was promised has lost its disk since, that
             // stays so until a person asks another.
             let may_promise = members().filter(|other| !other.promises.has_promised_to_remove(meta.node));
             let may_promise: BTreeSet<NodeId> = may_promise.map(|other| other.node).collect();
             // Of all, and of those whose addition everybody knows (H33).
             let watermark = meta.stability.watermark;
-            let old = |id: &NodeId| meta.roster.added(*id).is_some_and(|add| add.at <= watermark);
+            let old = |id: &NodeId| meta.membership.added(*id).is_some_and(|add| add.at <= watermark);
             // A member may know better than by the watermark which additions those are.
             let known = |id: &NodeId| old(id) || core.known_to_all().contains(id);
             let more_than_half = |of: Vec<NodeId>| {
                 of.is_empty() || of.iter().filter(|id| may_promise.contains(id)).count() > of.len() / 2
             };
-            let majority = more_than_half(meta.roster.members().collect())
-                && more_than_half(meta.roster.members().filter(old).collect());
+            let majority = more_than_half(meta.membership.members().collect())
+                && more_than_half(meta.membership.members().filter(old).collect());
             let in_use = owners.iter().any(|owner| members().any(|other| other.node == *owner));
             if in_use || (!owners.is_empty() && !majority) {
                 return Ok(());
             }
-            let may = owners.is_empty() || more_than_half(meta.roster.members().filter(known).collect());
+            let may = owners.is_empty() || more_than_half(meta.membership.members().filter(known).collect());
             // Who was removed lets nobody in.
-            is_helped |= may && asked.contains(&meta.node) && meta.roster.contains(meta.node);
+            is_helped |= may && asked.contains(&meta.node) && meta.membership.contains(meta.node);
         }
         if seen && !asked.is_empty() && !is_helped {
             return Ok(());
@@ -219,7 +219,7 @@ impl World {
                 if !counts
                     || written.cluster != member.cluster
                     || self.only_removed_hold(*dot)
-                    || self.is_unreplicated(&member.core.meta().roster, *dot, written)
+                    || self.is_unreplicated(&member.core.meta().membership, *dot, written)
                 {
                     continue;
                 }

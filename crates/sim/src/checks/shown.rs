@@ -23,15 +23,15 @@ impl World {
         else {
             return Must { dots: Vec::new(), since: None };
         };
-        let all = since.roster.len();
-        let entries = self.on_disks_of(host, &since.roster, key);
+        let all = since.membership.len();
+        let entries = self.on_disks_of(host, &since.membership, key);
         let on_enough = |dot: Dot| {
             let copies = entries.iter().filter(|entry| self.keeps(entry, dot)).count();
             copies + members > all
         };
         // As a client sees it: most had it, and no disk was lost. One member more or less leaves two majorities one in common.
         let with_most = |written: &Written| {
-            let others = written.with_most_of.symmetric_difference(&since.roster).count();
+            let others = written.with_most_of.symmetric_difference(&since.membership).count();
             !written.with_most_of.is_empty() && !written.hurt && others <= 1 && members > all / 2
         };
         let dots = self.ledger.of_key(cluster, key).filter(|(dot, of)| with_most(of) || on_enough(*dot));

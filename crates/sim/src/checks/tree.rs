@@ -45,14 +45,14 @@ impl World {
         add_up(member);
         let entries: Vec<_> =
             member.seen.entries.iter().map(|(key, entry)| (key.clone(), entry.clone())).collect();
-        let (cluster, roster) = (member.cluster, member.core.meta().roster.clone());
+        let (cluster, membership) = (member.cluster, member.core.meta().membership.clone());
         let watermark = self.watermark_of(cluster);
         self.check_store(host);
         self.note_held_no_more(host);
         self.check_whole_vector(host);
         self.check_all_returned(host);
         for (key, entry) in entries {
-            let unreplicated = |dot, written: &Written| self.is_unreplicated(&roster, dot, written);
+            let unreplicated = |dot, written: &Written| self.is_unreplicated(&membership, dot, written);
             let found =
                 super::covered::covered(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
             self.judge("covered", found.map_err(|why| format!("{host}, opened, {why}")));

@@ -61,7 +61,7 @@ impl World {
     pub(super) fn note_held_no_more(&mut self, host: HostId) {
         let Some(h) = self.hosts.get(&host) else { return };
         let Some(member) = h.member() else { return };
-        let began = member.core.meta().roster.contact(member.node).map(|contact| contact.stamp);
+        let began = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
         let Some(history) = self.ledger.holdings.0.get_mut(&(member.cluster, member.node)) else { return };
         let (published, entries) = (history.published, &member.seen.entries);
         let is_held = |holding: &Holding| context(entries.get(&holding.key)).covers(holding.dot);
@@ -90,7 +90,7 @@ impl World {
             return;
         }
         let mut found = Ok(());
-        for of in now.roster.members() {
+        for of in now.membership.members() {
             let (from, upto) = (before.map_or(Hlc::ZERO, |meta| component(meta, of)), component(now, of));
             // Of a disk that was lost what it once held is not expected.
             let anew = before.is_none() || self.ledger.put_back.contains(&me);
@@ -113,7 +113,7 @@ impl World {
                     found = Err(format!(
                         "{host} claims to hold all that {} held at {upto} of that member's time, and {dot} of {key}, \
                          which {whose} held then, is not on its disk",
-                        now.roster.shown_name(of)
+                        now.membership.shown_name(of)
                     ));
                 }
             }
@@ -124,7 +124,7 @@ impl World {
     fn is_accounted(&self, record: &Meta, entry: Option<&Entry>, holding: &Holding) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
         // What a removed member alone took the others' floors may cover; nobody of them holds it.
-        let unreplicated = |written: &Written| self.is_unreplicated(&record.roster, holding.dot, written);
+        let unreplicated = |written: &Written| self.is_unreplicated(&record.membership, holding.dot, written);
         covers(holding.dot)
             || self.only_removed_hold(holding.dot)
             || self

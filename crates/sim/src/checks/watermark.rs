@@ -16,16 +16,16 @@ impl World {
         let found = if to < from {
             Err(format!("{host} put its watermark back from {from} to {to}"))
         } else if now.caught_up
-            && now.roster.contains(now.node)
-            && now.stability.holds_too_little(now.node, &now.roster)
+            && now.membership.contains(now.node)
+            && now.stability.holds_too_little(now.node, &now.membership)
         {
-            let stable = now.stability.stable(now.node, &now.roster);
+            let stable = now.stability.stable(now.node, &now.membership);
             Err(format!(
                 "{host} has a watermark of {to}, above its own stable of {stable}, and is not behind"
             ))
         } else if now.caught_up {
             // What a new member has written must be known, too, however long ago.
-            let joined = now.roster.ids() > before.roster.ids();
+            let joined = now.membership.ids() > before.membership.ids();
             let from = if before.caught_up && !joined { from } else { Hlc::ZERO };
             self.knows_all(host, now, (from, to))
         } else {
@@ -44,7 +44,7 @@ impl World {
         let between = (Bound::Excluded(last(from)), Bound::Included(last(to)));
         for (dot, written) in self.ledger.dots.range(between) {
             // Nothing is said of who was let in by a member that is cut off: when it is met it must join anew (H32).
-            let unheard_of = record.roster.added(written.node).is_none();
+            let unheard_of = record.membership.added(written.node).is_none();
             if !written.acknowledged
                 || written.is_excused()
                 || written.cluster != record.cluster
@@ -59,11 +59,11 @@ impl World {
                 // A delete is known where nothing is that it deleted.
                 || (written.hash.is_none() && !self.still_holds_of(member, *dot, key))
                 || (written.hash.is_some() && self.ledger.is_forgotten(*dot, to, &covers))
-                || self.is_unreplicated(&record.roster, *dot, written)
+                || self.is_unreplicated(&record.membership, *dot, written)
                 || self.only_removed_hold(*dot)
                 || self.is_rotten(host, Some(key))
                 // Where nobody else is known there is nobody to be behind of.
-                || (written.hurt && record.roster.len() == 1);
+                || (written.hurt && record.membership.len() == 1);
             if !is_known {
                 return Err(format!(
                     "{host} has a watermark of {to} and has not seen {dot} of {key}, written at {}: its next write \

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::membership::{Add, Membership, MembershipError};
 use gossip::meta::Meta;
-use gossip::roster::{Add, Roster, RosterError};
 use model::{ClusterId, DigestKey, Hlc, NodeId};
 use rand::RngExt;
 use storage::MemoryEngine;
@@ -25,14 +25,14 @@ impl World {
     /// Machines 1 to `nodes`, members of one cluster, all about to start.
     ///
     /// # Errors
-    /// There are more than a roster holds.
-    pub(crate) fn form(&mut self, nodes: u16) -> Result<(), RosterError> {
+    /// There are more than a membership holds.
+    pub(crate) fn form(&mut self, nodes: u16) -> Result<(), MembershipError> {
         if nodes > PAIRS_MAX {
             self.net.share_rng();
         }
         let mut rng = self.rng_source.of("form", (0, 0));
         let ids: Vec<(HostId, NodeId)> = (1..=nodes).map(|n| (HostId(n), NodeId(rng.random()))).collect();
-        let roster = roster(&ids)?;
+        let membership = membership(&ids)?;
         let (cluster, digest_key) = (ClusterId(rng.random()), DigestKey(rng.random()));
         for (id, node) in ids {
             let name = format!("n{}", id.0);
@@ -42,7 +42,7 @@ impl World {
                 name,
                 cluster,
                 digest_key: digest_key.clone(),
-                roster: roster.clone(),
+                membership: membership.clone(),
                 promises: Default::default(),
                 caught_up: true,
                 stability: Default::default(),
@@ -63,16 +63,16 @@ impl World {
     }
 }
 
-fn roster(ids: &[(HostId, NodeId)]) -> Result<Roster, RosterError> {
+fn membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
     // Before any of them started.
     let at = |n: u16| Hlc::new(Wall::default().ms(Duration::ZERO).saturating_sub(1), n);
-    let mut roster = Roster::default();
+    let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {
-        roster.add(*node, Add { at: at(id.0), introducer, name: format!("n{}", id.0) })?;
-        roster.set_contact(*node, contact(&address(*id, 0), at(id.0)))?;
+        membership.add(*node, Add { at: at(id.0), introducer, name: format!("n{}", id.0) })?;
+        membership.set_contact(*node, contact(&address(*id, 0), at(id.0)))?;
     }
-    Ok(roster)
+    Ok(membership)
 }
 
 #[cfg(test)]
@@ -93,7 +93,8 @@ mod tests {
         world.inject(&Fault::Restart { host: HostId(3), off: Duration::from_millis(500), moves: true });
         let knows = |host: &crate::host::Host| {
             let meta = host.member().map(|member| member.core.meta());
-            meta.and_then(|meta| meta.roster.contact(moved)).is_some_and(|known| known.gossip == "h3-1:7711")
+            meta.and_then(|meta| meta.membership.contact(moved))
+                .is_some_and(|known| known.gossip == "h3-1:7711")
         };
         let mut waited = 0;
         while world.hosts.values().filter(|host| knows(host)).count() < 70 {
@@ -105,7 +106,7 @@ mod tests {
     }
 
     /// Each member says of itself that it lives, and all hear of each. That is news of all members in a frame now and
-    /// then, not a frame for each two of them, nor whole rosters again and again.
+    /// then, not a frame for each two of them, nor whole memberships again and again.
     #[test]
     fn a_large_cluster_that_starts_together_does_not_flood_itself() {
         const NODES: u16 = 100;
@@ -118,7 +119,7 @@ mod tests {
         let versions: std::collections::BTreeSet<_> = world
             .hosts
             .values()
-            .filter_map(|host| host.member().map(|member| member.core.roster_version()))
+            .filter_map(|host| host.member().map(|member| member.core.membership_version()))
             .collect();
         assert_eq!(versions.len(), 1, "not all know of each incarnation");
         let sent = &world.watch.as_ref().unwrap().sent;

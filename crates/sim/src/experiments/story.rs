@@ -108,7 +108,7 @@ impl World {
     fn all_proven(&self, since: Duration) -> bool {
         self.hosts.values().all(|host| {
             let proven = |member: &crate::host::Member| {
-                let others = member.core.meta().roster.len().saturating_sub(1);
+                let others = member.core.meta().membership.len().saturating_sub(1);
                 let since = host.wall.ms(since);
                 member.core.meta().identical.values().filter(|at| **at > since).count() == others
             };

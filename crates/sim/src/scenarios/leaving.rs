@@ -94,7 +94,7 @@ impl World {
         let known = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
             let knows = |meta: Meta| {
-                let mut adds = meta.roster.members().filter_map(|id| meta.roster.added(id));
+                let mut adds = meta.membership.members().filter_map(|id| meta.membership.added(id));
                 adds.all(|add| add.at <= meta.stability.watermark)
             };
             meta.is_some_and(knows)
@@ -109,11 +109,11 @@ impl World {
         self.hosts.get(&host).is_some_and(|host| host.given_up.is_some())
     }
 
-    /// The roster of a host, as it is, does not name the node of another.
+    /// The membership of a host, as it is, does not name the node of another.
     fn has_removed(&self, host: HostId, other: HostId) -> bool {
         let node = self.hosts.get(&other).and_then(|h| h.record()).map(|record| record.node);
         let meta = self.meta(host).ok();
-        meta.zip(node).is_some_and(|(meta, node)| meta.roster.removal(node).is_some())
+        meta.zip(node).is_some_and(|(meta, node)| meta.membership.removal(node).is_some())
     }
 }
 
@@ -195,7 +195,7 @@ fn let_in_too_late(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violat
         return world.stuck("two of three do not remove the third");
     }
     let meta = world.meta(h(4))?;
-    let added = meta.roster.added(meta.node).map_or(Hlc::MAX, |add| add.at);
+    let added = meta.membership.added(meta.node).map_or(Hlc::MAX, |add| add.at);
     let passed = |world: &World| {
         world.meta(h(2)).is_ok_and(|meta| meta.stability.watermark >= added.next().unwrap_or(added))
     };
@@ -207,7 +207,7 @@ fn let_in_too_late(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violat
 
 /// They write where the new node has written, too.
 fn write_over_it(world: &mut World, node: NodeId) -> Result<(), Violation> {
-    let heard = |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.roster.added(node).is_some());
+    let heard = |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.added(node).is_some());
     if !world.until(secs(120), heard)? {
         return world.stuck("the others do not hear of the addition");
     }
@@ -342,7 +342,7 @@ mod tests {
             );
             world.inject(&Fault::DiskFull { host: h(2), time: secs(30) });
             world.start(h(2));
-            let knows_two = |world: &World| world.meta(h(1)).is_ok_and(|meta| meta.roster.len() == 2);
+            let knows_two = |world: &World| world.meta(h(1)).is_ok_and(|meta| meta.membership.len() == 2);
             world.wait_until("the second is let in", knows_two)?;
             world.run_for(secs(1))?;
             assert!(world.hosts.get(&h(2)).is_some_and(crate::host::Host::is_down), "its disk was not full");

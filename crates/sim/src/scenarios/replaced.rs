@@ -18,7 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[Scenario {
     play: one_let_in_while_others_forget,
 }];
 
-/// As if a roster were large once it has eight ids.
+/// As if a membership were large once it has eight ids.
 fn keeps_few(setting: &mut Setting) {
     setting.core.ids_kept = 8;
 }
@@ -44,7 +44,7 @@ impl World {
 
     fn has_forgotten_some(&self, host: HostId) -> bool {
         let member = self.hosts.get(&host).and_then(|host| host.member());
-        member.is_some_and(|member| member.core.meta().roster.forgotten() > Hlc::ZERO)
+        member.is_some_and(|member| member.core.meta().membership.forgotten() > Hlc::ZERO)
     }
 }
 
@@ -74,12 +74,12 @@ fn one_let_in_while_others_forget(world: &mut World) -> Result<(), Violation> {
 #[cfg(test)]
 mod tests {
     use gossip::core::CoreConfig;
-    use gossip::roster::IDS_MAX;
+    use gossip::membership::IDS_MAX;
 
     use super::*;
     use crate::disk::Kept;
 
-    /// Each night one of four machines has lost its disk, and takes its old place. Gives the most ids that a roster had.
+    /// Each night one of four machines has lost its disk, and takes its old place. Gives the most ids that a membership had.
     fn replace_every_night(nights: u16, ids_kept: usize) -> usize {
         let mut setting = Setting { seed: 1, ..Setting::default() };
         setting.core.ids_kept = ids_kept;
@@ -94,7 +94,7 @@ mod tests {
                 world.wait_until("it is a member again", |world| world.refuses(host, true).is_none())?;
                 world.run_for(secs(5))?;
                 let member = world.hosts.get(&host).and_then(|host| host.member());
-                most = most.max(member.map_or(0, |member| member.core.meta().roster.ids()));
+                most = most.max(member.map_or(0, |member| member.core.meta().membership.ids()));
             }
             Ok::<_, Violation>(most)
         };

@@ -16,7 +16,7 @@ pub struct Net {
 
 enum Node {
     Looking(Box<Founding>),
-    Member(ClusterId, Box<Roster>),
+    Member(ClusterId, Box<Membership>),
 }
 
 enum Event {
@@ -24,7 +24,7 @@ enum Event {
     Wake(u64),
     Asked { from: u64, to: u64, attempt: u64, request: JoinRequest },
     Result { to: u64, attempt: u64, result: SeedResult },
-    OnDisk(u64, ClusterId, Box<Roster>),
+    OnDisk(u64, ClusterId, Box<Membership>),
 }
 
 impl Net {
@@ -75,11 +75,11 @@ impl Net {
                 let result = match self.nodes.get_mut(&to) {
                     None => unreachable(),
                     Some(Node::Looking(founding)) => SeedResult::Answered(founding.asked(now, &request)),
-                    Some(Node::Member(cluster, roster)) => {
-                        admit(roster, NodeId(to), Hlc::new(1, 0), &request).unwrap();
+                    Some(Node::Member(cluster, membership)) => {
+                        admit(membership, NodeId(to), Hlc::new(1, 0), &request).unwrap();
                         let digest_key = DigestKey([0; 32]);
-                        let (cluster, roster) = (*cluster, roster.clone());
-                        SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, roster })
+                        let (cluster, membership) = (*cluster, membership.clone());
+                        SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, membership })
                     }
                 };
                 let delay = self.delay();
@@ -88,8 +88,8 @@ impl Net {
             Event::Result { to, attempt, result } => {
                 self.step(now, to, |founding| founding.result(now, attempt, result));
             }
-            Event::OnDisk(node, cluster, roster) => {
-                self.nodes.insert(node, Node::Member(cluster, roster));
+            Event::OnDisk(node, cluster, membership) => {
+                self.nodes.insert(node, Node::Member(cluster, membership));
             }
         }
     }
@@ -107,12 +107,12 @@ impl Net {
                 }
                 FoundingStep::Founded { cluster, .. } => {
                     self.founded.push(node);
-                    let roster = Roster::found(NodeId(node), "n", contact(1)).unwrap();
+                    let membership = Membership::found(NodeId(node), "n", contact(1)).unwrap();
                     let slow_disk = Duration::from_millis(self.rng.random_range(0..8_000));
-                    self.after(now.mono + slow_disk, Event::OnDisk(node, cluster, Box::new(roster)));
+                    self.after(now.mono + slow_disk, Event::OnDisk(node, cluster, Box::new(membership)));
                     continue;
                 }
-                FoundingStep::Joined { cluster, roster, .. } => Event::OnDisk(node, cluster, roster),
+                FoundingStep::Joined { cluster, membership, .. } => Event::OnDisk(node, cluster, membership),
             };
             self.after(now.mono + delay, event);
         }

@@ -6,8 +6,8 @@ use model::{Dot, Hlc, NodeId, WriterId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::{id, roster};
-use crate::roster::Roster;
+use super::{id, membership};
+use crate::membership::Membership;
 use crate::stability::{Kept, Own, Publications, Published, Terms, reckon};
 
 /// A member of the small model: which writes it holds, and what it keeps of the others.
@@ -30,19 +30,19 @@ impl Member {
         Hlc::new(self.clock, 0)
     }
 
-    fn publish(&mut self, roster: &Roster, now: u64) {
+    fn publish(&mut self, membership: &Membership, now: u64) {
         let at = self.tick(now);
         self.kept.published = at;
-        let vector = self.kept.complete(self.me, at, roster);
-        let own = Own { roster: roster.version(), adopted: self.kept.adopted, unproven: false };
+        let vector = self.kept.complete(self.me, at, membership);
+        let own = Own { membership: membership.version(), adopted: self.kept.adopted, unproven: false };
         let published = Published::new(self.me, own, &vector, &self.known);
         self.known.take(self.me, published, self.me);
     }
 
-    fn take(&mut self, watermark: Hlc, roster: &Roster) {
+    fn take(&mut self, watermark: Hlc, membership: &Membership) {
         self.kept.watermark = self.kept.watermark.max(watermark);
         self.clock = self.clock.max(self.kept.watermark.millis());
-        if self.kept.holds_too_little(self.me, roster) {
+        if self.kept.holds_too_little(self.me, membership) {
             self.caught_up = false;
         }
     }
@@ -61,7 +61,7 @@ impl Member {
 fn run(seed: u64) -> (u64, u64) {
     let mut rng = StdRng::seed_from_u64(seed);
     let count = rng.random_range(2..=4);
-    let roster = roster(count);
+    let membership = membership(count);
     let mut members: BTreeMap<NodeId, Member> = BTreeMap::new();
     for n in 1..=count {
         let kept = Kept::default();
@@ -95,7 +95,7 @@ fn run(seed: u64) -> (u64, u64) {
                 let written = Dot { hlc, writer: WriterId(member.incarnation) };
                 member.holds.insert(written);
             }
-            30..45 => member.publish(&roster, now),
+            30..45 => member.publish(&membership, now),
             45..50 => member.image = Some((member.kept.clone(), member.holds.clone(), member.caught_up)),
             50..53 => member.begin_incarnation(now),
             53 => {
@@ -105,33 +105,33 @@ fn run(seed: u64) -> (u64, u64) {
                     member.begin_incarnation(now);
                 }
             }
-            _ if a != b => session(&mut members, (a, b), &roster, &mut rng),
+            _ if a != b => session(&mut members, (a, b), &membership, &mut rng),
             _ => {}
         }
         let was_restored = restored > images;
         for member in members.values_mut() {
             let own = member.kept.vector.clone();
-            let reckoned = reckon(&roster, roster.version(), &member.known, &own);
+            let reckoned = reckon(&membership, membership.version(), &member.known, &own);
             let watermark = member.kept.watermark;
-            member.take(reckoned.watermark.unwrap_or_default(), &roster);
+            member.take(reckoned.watermark.unwrap_or_default(), &membership);
             risen += u64::from(member.kept.watermark > watermark);
         }
         let after = &members[&a].kept;
         assert!(was_restored || after.watermark >= before.watermark);
         assert!(was_restored || before.vector.iter().all(|(of, at)| after.vector.get(of) >= at));
-        check(&members, &roster, seed);
+        check(&members, &membership, seed);
     }
     (risen, restored)
 }
 
 /// Whoever is not behind holds every write at or under its watermark that still is anywhere.
-fn check(members: &BTreeMap<NodeId, Member>, roster: &Roster, seed: u64) {
+fn check(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
     let somewhere: BTreeSet<Dot> = members.values().flat_map(|m| m.holds.iter().copied()).collect();
     for member in members.values().filter(|member| member.caught_up) {
         let under = somewhere.iter().filter(|dot| dot.hlc <= member.kept.watermark);
         let missing: Vec<&Dot> = under.filter(|dot| !member.holds.contains(dot)).collect();
         assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.me);
-        assert!(member.kept.watermark <= member.kept.stable(member.me, roster), "seed {seed}");
+        assert!(member.kept.watermark <= member.kept.stable(member.me, membership), "seed {seed}");
     }
 }
 
@@ -139,7 +139,7 @@ fn check(members: &BTreeMap<NodeId, Member>, roster: &Roster, seed: u64) {
 fn session(
     members: &mut BTreeMap<NodeId, Member>,
     (a, b): (NodeId, NodeId),
-    roster: &Roster,
+    membership: &Membership,
     rng: &mut StdRng,
 ) {
     let watermark = members[&a].kept.watermark.max(members[&b].kept.watermark);
@@ -149,12 +149,12 @@ fn session(
         for (of, published) in theirs.iter().filter(|(of, _)| *of != me) {
             member.known.take(of, published.clone(), me);
         }
-        member.take(watermark, roster);
+        member.take(watermark, membership);
     }
     let all_behind = members.values().all(|member| !member.caught_up);
     let vectors = [a, b].map(|of| {
         let published = members[&of].known.get(of)?;
-        Some(members[&of].kept.complete(of, published.at, roster))
+        Some(members[&of].kept.complete(of, published.at, membership))
     });
     let states = [a, b].map(|of| members[&of].holds.clone());
     let behind = [a, b].map(|of| !members[&of].caught_up);
@@ -185,10 +185,10 @@ fn session(
             continue;
         }
         if let Some(vector) = &vectors[1 - side] {
-            member.kept.vector.merge(vector, roster);
+            member.kept.vector.merge(vector, membership);
         }
         if matches!(terms, Terms::Equal | Terms::Behind) {
-            member.caught_up = !member.kept.completed(me, roster, true, Hlc::ZERO);
+            member.caught_up = !member.kept.completed(me, membership, true, Hlc::ZERO);
         }
     }
 }

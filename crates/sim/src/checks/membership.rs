@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gossip::core::LeavingStatus;
+use gossip::membership::FORGOTTEN;
 use gossip::meta::Meta;
-use gossip::roster::FORGOTTEN;
 use model::NodeId;
 
 use crate::host::{Host, HostId};
@@ -18,11 +18,11 @@ impl World {
         for (target, evictor, _) in now.promises.iter() {
             self.ledger.promised.insert((now.node, target, evictor));
         }
-        if before.is_none_or(|before| before.roster.ids() != now.roster.ids()) {
-            self.ledger.knew.extend(now.roster.members().map(|id| (now.node, id)));
+        if before.is_none_or(|before| before.membership.ids() != now.membership.ids()) {
+            self.ledger.knew.extend(now.membership.members().map(|id| (now.node, id)));
         }
         let removed_before = self.ledger.removed.clone();
-        self.ledger.removed.extend(now.roster.removed().map(|(id, _)| id));
+        self.ledger.removed.extend(now.membership.removed().map(|(id, _)| id));
         let was_unproven = before.is_some_and(|before| before.stability.unproven.is_some());
         let proven = now.stability.unproven.is_none() && was_unproven;
         if proven {
@@ -51,7 +51,7 @@ impl World {
         // One that was put back to before that, and hears of it, has handed over nothing of what it wrote since.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
         if leaving == Some(LeavingStatus::Telling)
-            && before.roster.contains(own)
+            && before.membership.contains(own)
             && !self.ledger.forced.contains(&(own, own))
         {
             self.note_handed_over(host);
@@ -63,14 +63,14 @@ impl World {
 
     /// Who was removed was promised to be, by more than half.
     fn check_removed(&mut self, host: HostId, removed_before: &BTreeSet<NodeId>, before: &Meta, now: &Meta) {
-        for (removed, removal) in now.roster.removed() {
+        for (removed, removal) in now.membership.removed() {
             // Who leaves needs nobody's promise, and whom an operator removes by force neither.
             let asked = removed != now.node && !self.ledger.forced.contains(&(now.node, removed));
             // One that it had removed before its disk was put back, and hears of again, was looked at then.
-            let is_new = before.roster.contains(removed) && !removed_before.contains(&removed);
+            let is_new = before.membership.contains(removed) && !removed_before.contains(&removed);
             // Who turns out to have been let in too late is removed at once (H32).
             let is_late = |meta: &Meta| {
-                let add = meta.roster.added(removed);
+                let add = meta.membership.added(removed);
                 add.is_some_and(|add| add.at <= now.stability.watermark)
             };
             let is_new = is_new && (is_late(before) || !is_late(now));
@@ -83,8 +83,9 @@ impl World {
 
     /// Who is forgotten was removed, by somebody.
     fn check_forgotten(&mut self, host: HostId, removed: &BTreeSet<NodeId>, before: &Meta, now: &Meta) {
-        let gone = before.roster.members().filter(|id| now.roster.added(*id).is_none());
-        let by_nobody = now.roster.removed().filter(|(_, removal)| removal.by == FORGOTTEN).map(|(id, _)| id);
+        let gone = before.membership.members().filter(|id| now.membership.added(*id).is_none());
+        let by_nobody =
+            now.membership.removed().filter(|(_, removal)| removal.by == FORGOTTEN).map(|(id, _)| id);
         let found = match gone.chain(by_nobody).find(|id| !removed.contains(id)) {
             None => Ok(()),
             Some(gone) => Err(format!("{host} has forgotten {gone}, whom nobody has removed")),
@@ -94,10 +95,10 @@ impl World {
 
     /// A name is given to one. Adds only come.
     fn check_added(&mut self, host: HostId, before: &Meta, now: &Meta) {
-        let is_new = |id: &NodeId| before.roster.added(*id).is_none();
-        let grew = now.roster.ids() > before.roster.ids();
-        for added in now.roster.members().filter(|id| grew && is_new(id)) {
-            let Some(add) = now.roster.added(added).filter(|add| add.introducer == now.node) else {
+        let is_new = |id: &NodeId| before.membership.added(*id).is_none();
+        let grew = now.membership.ids() > before.membership.ids();
+        for added in now.membership.members().filter(|id| grew && is_new(id)) {
+            let Some(add) = now.membership.added(added).filter(|add| add.introducer == now.node) else {
                 continue;
             };
             // One that it had let in before its disk was put back, and hears of again, was looked at then.
@@ -105,7 +106,7 @@ impl World {
                 continue;
             }
             // An addition and the removal that made room for it may be in one record.
-            let same = now.roster.all_by_name(&add.name).into_iter().find(|other| *other != added);
+            let same = now.membership.all_by_name(&add.name).into_iter().find(|other| *other != added);
             let found = same.map_or(Ok(()), |other| {
                 Err(format!("{host} let {added} in under the name {}, which {other} has", add.name))
             });
@@ -117,7 +118,7 @@ impl World {
     fn note_all_behind(&mut self, before: &Meta, now: &Meta) {
         let knows = |meta: Rc<Meta>| {
             let other = meta.cluster == now.cluster && meta.node != now.node;
-            other && meta.caught_up && now.roster.contains(meta.node)
+            other && meta.caught_up && now.membership.contains(meta.node)
         };
         if now.caught_up && !before.caught_up && !self.hosts.values().filter_map(Host::record).any(knows) {
             self.ledger.deletes_may_return(now.cluster);
@@ -128,12 +129,12 @@ impl World {
     fn check_version(&mut self, host: HostId, now: &Meta) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // Of the core as it is: a record may be of a moment before.
-        let (version, roster) = (member.core.roster_version(), &member.core.meta().roster);
-        let as_it_is = (version, roster.ids(), roster.removed().count());
+        let (version, membership) = (member.core.membership_version(), &member.core.meta().membership);
+        let as_it_is = (version, membership.ids(), membership.removed().count());
         if self.ledger.versions_of.insert(host, as_it_is) == Some(as_it_is) {
             return;
         }
-        let members = roster.version();
+        let members = membership.version();
         let known = *self.ledger.versions.entry((now.cluster, version)).or_insert(members);
         let found = if known == members {
             Ok(())
@@ -147,12 +148,12 @@ impl World {
     }
 
     fn was_promised(&self, before: &Meta, target: NodeId) -> Result<(), String> {
-        let members: BTreeSet<NodeId> = before.roster.members().collect();
+        let members: BTreeSet<NodeId> = before.membership.members().collect();
         let promised = |id: &NodeId| self.ledger.promised.contains(&(*id, target, before.node));
         let promisers = members.iter().filter(|id| promised(id)).count();
         let needed = members.len() / 2 + 1;
         let watermark = before.stability.watermark;
-        let is_elder = |id: &&NodeId| before.roster.added(**id).is_some_and(|add| add.at <= watermark);
+        let is_elder = |id: &&NodeId| before.membership.added(**id).is_some_and(|add| add.at <= watermark);
         let elders: Vec<&NodeId> = members.iter().filter(is_elder).collect();
         let of_elders = elders.iter().filter(|id| promised(id)).count();
         // The watermark may not have passed yet what all know.

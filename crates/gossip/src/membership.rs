@@ -1,17 +1,17 @@
 //! Who belongs to the cluster: a replicated set of adds and removes, and where each member is reached.
 //!
-//! A roster is a join: [`Roster::merge`] is commutative, associative and idempotent, so members may
-//! exchange rosters in any order and end equal. A removed id never returns; its add and its removal are
-//! kept until one time can stand for them ([`Roster::forget`]). Whether two members mean the same roster is told by
-//! [`Roster::version`], a hash of the whole set and not a number, since two introducers may each add somebody at one time (H12).
+//! A membership is a join: [`Membership::merge`] is commutative, associative and idempotent, so members may
+//! exchange memberships in any order and end equal. A removed id never returns; its add and its removal are
+//! kept until one time can stand for them ([`Membership::forget`]). Whether two members mean the same membership is told by
+//! [`Membership::version`], a hash of the whole set and not a number, since two introducers may each add somebody at one time (H12).
 //!
 //! Names are unique as far as one member can see. Two introducers cut off from each other can add different
 //! ids under one name; both stay members, because dropping one could drop acknowledged writes. The elder
-//! add (by time, then id) owns the name in [`Roster::by_name`], and both are shown with the start of their
-//! id behind it ([`Roster::shown_name`]), until an operator removes one.
+//! add (by time, then id) owns the name in [`Membership::by_name`], and both are shown with the start of their
+//! id behind it ([`Membership::shown_name`]), until an operator removes one.
 //!
 //! Belonging is not liveness: a member that is down is a member. So is one that is leaving: a mark says so, which
-//! every member learns with the roster, and which counts in its version: no two members exchange data before
+//! every member learns with the membership, and which counts in its version: no two members exchange data before
 //! both know who is leaving (H38). A mark goes with its member, and never before.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,16 +22,16 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How many ids, removed ones included, an introducer lets a roster grow to.
+/// How many ids, removed ones included, an introducer lets a membership grow to.
 pub const IDS_MAX: usize = 1_024;
 
-/// How many ids a roster that arrives may hold. Above [`IDS_MAX`], since introducers cut off from each other
+/// How many ids a membership that arrives may hold. Above [`IDS_MAX`], since introducers cut off from each other
 /// may each fill theirs, and what they agree on later must not be refused.
 pub const IDS_HARD_MAX: usize = 4 * IDS_MAX;
 
-/// Why a roster or a change of it was refused. The roster is unchanged.
+/// Why a membership or a change of it was refused. The membership is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum RosterError {
+pub enum MembershipError {
     /// Not 1 to 63 bytes of `a-z A-Z 0-9 - _ .`.
     #[error("a node's name is 1 to {NAME_BYTES_MAX} of the characters a-z A-Z 0-9 - _ . and {0:?} is not")]
     Name(String),
@@ -44,7 +44,7 @@ pub enum RosterError {
     /// The id is not one that was ever added.
     #[error("node {0} is not in the roster")]
     Unknown(NodeId),
-    /// The roster holds as many ids as it may.
+    /// The membership holds as many ids as it may.
     #[error("a roster holds at most {0} ids, removed ones included")]
     Full(usize),
 }
@@ -91,22 +91,22 @@ impl Contact {
 
 /// The hash of who belongs: equal versions mean equal adds, removes and marks of leaving. Contacts do not count.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct RosterVersion(pub [u8; 16]);
+pub struct MembershipVersion(pub [u8; 16]);
 
-impl RosterVersion {
+impl MembershipVersion {
     /// Half of it: what a context token carries.
     pub fn short(self) -> u64 {
         (u128::from_be_bytes(self.0) >> 64) as u64
     }
 }
 
-impl fmt::Display for RosterVersion {
+impl fmt::Display for MembershipVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
 
-impl fmt::Debug for RosterVersion {
+impl fmt::Debug for MembershipVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RosterVersion({self})")
     }
@@ -114,24 +114,24 @@ impl fmt::Debug for RosterVersion {
 
 /// What a merge changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RosterChange {
+pub struct MembershipChange {
     /// An add, a removal, or a member that is leaving now: the version is another.
     pub members: bool,
     /// A contact: the contacts' version is another.
     pub contacts: bool,
 }
 
-impl RosterChange {
+impl MembershipChange {
     /// Whether anything changed and must be put on disk.
     pub fn any(self) -> bool {
         self.members || self.contacts
     }
 }
 
-/// The replicated set of members. Always within its bounds, decoded ones too: see [`Roster::check`].
+/// The replicated set of members. Always within its bounds, decoded ones too: see [`Membership::check`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RosterForm")]
-pub struct Roster {
+#[serde(try_from = "MembershipForm")]
+pub struct Membership {
     adds: BTreeMap<NodeId, Add>,
     removes: BTreeMap<NodeId, Removal>,
     contacts: BTreeMap<NodeId, Contact>,
@@ -139,85 +139,85 @@ pub struct Roster {
     leaving: BTreeMap<NodeId, Hlc>,
 }
 
-impl Roster {
-    /// The roster of a node that founds, which is reached there: itself alone, its own introducer, added when that was stamped.
+impl Membership {
+    /// The membership of a node that founds, which is reached there: itself alone, its own introducer, added when that was stamped.
     ///
     /// # Errors
-    /// Those of [`Roster::add`] and [`Roster::set_contact`].
-    pub fn found(id: NodeId, name: &str, contact: Contact) -> Result<Self, RosterError> {
-        let mut roster = Self::default();
-        roster.add(id, Add { at: contact.stamp, introducer: id, name: name.to_owned() })?;
-        roster.set_contact(id, contact)?;
-        Ok(roster)
+    /// Those of [`Membership::add`] and [`Membership::set_contact`].
+    pub fn found(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
+        let mut membership = Self::default();
+        membership.add(id, Add { at: contact.stamp, introducer: id, name: name.to_owned() })?;
+        membership.set_contact(id, contact)?;
+        Ok(membership)
     }
 
     /// Adds a member. Adding an id again keeps the earlier add.
     ///
     /// # Errors
-    /// A bad name, a removed id, a roster that holds [`IDS_MAX`] ids; the roster is unchanged.
-    pub fn add(&mut self, id: NodeId, add: Add) -> Result<RosterChange, RosterError> {
+    /// A bad name, a removed id, a membership that holds [`IDS_MAX`] ids; the membership is unchanged.
+    pub fn add(&mut self, id: NodeId, add: Add) -> Result<MembershipChange, MembershipError> {
         check_name(&add.name)?;
         if self.removes.contains_key(&id) || id == FORGOTTEN {
-            return Err(RosterError::Removed(id));
+            return Err(MembershipError::Removed(id));
         }
         if self.adds.len() >= IDS_MAX && !self.adds.contains_key(&id) {
-            return Err(RosterError::Full(IDS_MAX));
+            return Err(MembershipError::Full(IDS_MAX));
         }
-        Ok(RosterChange { members: join_add(&mut self.adds, id, &add), contacts: false })
+        Ok(MembershipChange { members: join_add(&mut self.adds, id, &add), contacts: false })
     }
 
     /// Removes a member for ever, and forgets its contact. Removing it again keeps the earlier removal.
     ///
     /// # Errors
-    /// [`RosterError::Unknown`] for an id that was never added; the roster is unchanged.
-    pub fn remove(&mut self, id: NodeId, removal: Removal) -> Result<RosterChange, RosterError> {
+    /// [`MembershipError::Unknown`] for an id that was never added; the membership is unchanged.
+    pub fn remove(&mut self, id: NodeId, removal: Removal) -> Result<MembershipChange, MembershipError> {
         if !self.adds.contains_key(&id) {
-            return Err(RosterError::Unknown(id));
+            return Err(MembershipError::Unknown(id));
         }
         let members = join_removal(&mut self.removes, id, removal);
         let contacts = self.contacts.remove(&id).is_some();
         self.leaving.remove(&id);
-        Ok(RosterChange { members, contacts })
+        Ok(MembershipChange { members, contacts })
     }
 
     /// Notes that a member is leaving, since this time of its own clock. Noting it again keeps the earlier time.
     ///
     /// # Errors
-    /// [`RosterError::Unknown`] for an id that is no member; the roster is unchanged.
-    pub fn leave(&mut self, id: NodeId, since: Hlc) -> Result<RosterChange, RosterError> {
+    /// [`MembershipError::Unknown`] for an id that is no member; the membership is unchanged.
+    pub fn leave(&mut self, id: NodeId, since: Hlc) -> Result<MembershipChange, MembershipError> {
         if !self.contains(id) {
-            return Err(RosterError::Unknown(id));
+            return Err(MembershipError::Unknown(id));
         }
-        Ok(RosterChange { members: join_leaving(&mut self.leaving, id, since), contacts: false })
+        Ok(MembershipChange { members: join_leaving(&mut self.leaving, id, since), contacts: false })
     }
 
     /// Sets where a member is reached, if the stamp is greater than the known one's.
     ///
     /// # Errors
-    /// A bad address, or an id that is no member; the roster is unchanged.
-    pub fn set_contact(&mut self, id: NodeId, contact: Contact) -> Result<RosterChange, RosterError> {
+    /// A bad address, or an id that is no member; the membership is unchanged.
+    pub fn set_contact(&mut self, id: NodeId, contact: Contact) -> Result<MembershipChange, MembershipError> {
         check_address(&contact.gossip)?;
         check_http(&contact.http)?;
         if !self.contains(id) {
-            return Err(RosterError::Unknown(id));
+            return Err(MembershipError::Unknown(id));
         }
-        Ok(RosterChange { members: false, contacts: join_contact(&mut self.contacts, id, &contact) })
+        Ok(MembershipChange { members: false, contacts: join_contact(&mut self.contacts, id, &contact) })
     }
 
-    /// Takes in all that another roster knows: the join of both.
+    /// Takes in all that another membership knows: the join of both.
     ///
     /// # Errors
-    /// [`RosterError::Full`] when both together hold more than [`IDS_HARD_MAX`] ids; this roster is
+    /// [`MembershipError::Full`] when both together hold more than [`IDS_HARD_MAX`] ids; this membership is
     /// unchanged.
-    pub fn merge(&mut self, other: &Self) -> Result<RosterChange, RosterError> {
+    pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
         self.merge_at(FORGOTTEN, other)
     }
 
     /// The same at node `me`, which goes on knowing that it was removed, when that is forgotten elsewhere.
     ///
     /// # Errors
-    /// Those of [`Roster::merge`].
-    pub fn merge_at(&mut self, me: NodeId, other: &Self) -> Result<RosterChange, RosterError> {
+    /// Those of [`Membership::merge`].
+    pub fn merge_at(&mut self, me: NodeId, other: &Self) -> Result<MembershipChange, MembershipError> {
         if self.forgotten().max(other.forgotten()) == Hlc::ZERO {
             return self.join(other);
         }
@@ -227,18 +227,18 @@ impl Roster {
         let joined = merged.join(&theirs)?;
         merged.shed(me);
         *self = merged;
-        Ok(RosterChange {
+        Ok(MembershipChange {
             members: heard.members || joined.members,
             contacts: heard.contacts || joined.contacts,
         })
     }
 
-    fn join(&mut self, other: &Self) -> Result<RosterChange, RosterError> {
+    fn join(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
         let new = other.adds.keys().filter(|id| !self.adds.contains_key(id)).count();
         if self.adds.len() + new > IDS_HARD_MAX {
-            return Err(RosterError::Full(IDS_HARD_MAX));
+            return Err(MembershipError::Full(IDS_HARD_MAX));
         }
-        let mut change = RosterChange::default();
+        let mut change = MembershipChange::default();
         for (id, add) in &other.adds {
             change.members |= join_add(&mut self.adds, *id, add);
         }
@@ -281,7 +281,7 @@ impl Roster {
         self.adds.len()
     }
 
-    /// Whether nobody belongs: the roster of a node that has not joined yet.
+    /// Whether nobody belongs: the membership of a node that has not joined yet.
     pub fn is_empty(&self) -> bool {
         self.members().next().is_none()
     }
@@ -365,18 +365,18 @@ impl Roster {
     }
 
     /// The version: a hash of all adds and removes, and of who is leaving.
-    pub fn version(&self) -> RosterVersion {
+    pub fn version(&self) -> MembershipVersion {
         members_version(&self.adds, &self.removes, &self.leaving)
     }
 
     /// The same, with the stamps of all members' contacts: each incarnation of a member stamps its own anew. Equal ones mean
     /// that the same members are known in the same incarnations.
-    pub fn incarnations_version(&self) -> RosterVersion {
+    pub fn incarnations_version(&self) -> MembershipVersion {
         incarnations_version(self.version(), &self.contacts)
     }
 
     /// A hash of all contacts, so that peers can tell whether one knows newer addresses.
-    pub fn contacts_version(&self) -> RosterVersion {
+    pub fn contacts_version(&self) -> MembershipVersion {
         contacts_version(&self.contacts)
     }
 }
@@ -435,11 +435,11 @@ fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &
 // Forgetting who was removed, so that a cluster whose machines are replaced for ever is let in for ever.
 //
 // An addition carries its time. Where every member knows all additions up to a time, an id that was added by then and is in
-// nobody's roster was removed: that one time stands for all of them. It stands in the roster as one more removed id, which is
+// nobody's membership was removed: that one time stands for all of them. It stands in the membership as one more removed id, which is
 // nobody's, so that its form is what it was. Who knows that time takes nothing up that was added by then and is not there, and
 // who hears of it for the first time removes what the other one does not have (H49).
 //
-// So only a whole roster may say it: a part names few ids, and would remove all others.
+// So only a whole membership may say it: a part names few ids, and would remove all others.
 
 /// The id that stands for all that are forgotten. No node has it.
 pub const FORGOTTEN: NodeId = NodeId(u64::MAX);
@@ -447,13 +447,13 @@ pub const FORGOTTEN: NodeId = NodeId(u64::MAX);
 /// What people see of whoever removed them.
 const BY: &str = "others";
 
-impl Roster {
+impl Membership {
     /// Up to when additions are forgotten whose members were removed; [`Hlc::ZERO`] where none are.
     pub fn forgotten(&self) -> Hlc {
         self.adds.get(&FORGOTTEN).map_or(Hlc::ZERO, |add| add.at)
     }
 
-    /// Whether an addition is of an id that this roster has forgotten.
+    /// Whether an addition is of an id that this membership has forgotten.
     pub fn has_forgotten(&self, id: NodeId, add: &Add) -> bool {
         let upto = self.forgotten();
         upto > Hlc::ZERO && add.at <= upto && self.adds.get(&id).is_none_or(|own| own.at > upto)
@@ -468,8 +468,8 @@ impl Roster {
         })
     }
 
-    /// What to tell a node that may have been removed and told `theirs`: this roster, which names it even if it has forgotten it.
-    /// So that one ends with the same roster as it is told, and a program that knows nothing of forgetting hears of its removal.
+    /// What to tell a node that may have been removed and told `theirs`: this membership, which names it even if it has forgotten it.
+    /// So that one ends with the same membership as it is told, and a program that knows nothing of forgetting hears of its removal.
     pub fn told_to(&self, id: NodeId, theirs: &Self) -> Self {
         let mut told = self.clone();
         if let Some(add) = theirs.adds.get(&id).filter(|add| self.has_forgotten(id, add)) {
@@ -511,13 +511,13 @@ impl Roster {
         }
     }
 
-    /// Removes whom another roster has forgotten.
-    fn hear_forgotten(&mut self, other: &Self) -> RosterChange {
+    /// Removes whom another membership has forgotten.
+    fn hear_forgotten(&mut self, other: &Self) -> MembershipChange {
         let at = other.forgotten();
         let rises = at > self.forgotten();
         let gone: Vec<NodeId> =
             self.adds.iter().filter(|(id, add)| other.has_forgotten(**id, add)).map(|(id, _)| *id).collect();
-        let mut change = RosterChange { members: rises, contacts: false };
+        let mut change = MembershipChange { members: rises, contacts: false };
         for id in gone {
             let removed = self.remove(id, Removal { at, by: FORGOTTEN }).unwrap_or_default();
             change.members |= removed.members;
@@ -527,7 +527,7 @@ impl Roster {
         change
     }
 
-    /// What another roster says of ids that this one has not forgotten.
+    /// What another membership says of ids that this one has not forgotten.
     fn not_forgotten_of(&self, other: &Self) -> Self {
         let mut theirs = other.clone();
         for (id, add) in &other.adds {
@@ -542,7 +542,7 @@ impl Roster {
     }
 }
 
-// What a roster from outside must look like, and the bytes its versions are hashed over.
+// What a membership from outside must look like, and the bytes its versions are hashed over.
 
 /// The longest name of a node, bytes.
 pub const NAME_BYTES_MAX: usize = 63;
@@ -550,53 +550,53 @@ pub const NAME_BYTES_MAX: usize = 63;
 /// The longest address, `host:port`, bytes.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-/// A roster as it was decoded, not looked at yet.
+/// A membership as it was decoded, not looked at yet.
 #[derive(Deserialize)]
-pub(crate) struct RosterForm {
+pub(crate) struct MembershipForm {
     adds: BTreeMap<NodeId, Add>,
     removes: BTreeMap<NodeId, Removal>,
     contacts: BTreeMap<NodeId, Contact>,
     leaving: BTreeMap<NodeId, Hlc>,
 }
 
-impl TryFrom<RosterForm> for Roster {
-    type Error = RosterError;
+impl TryFrom<MembershipForm> for Membership {
+    type Error = MembershipError;
 
-    fn try_from(form: RosterForm) -> Result<Self, RosterError> {
-        let RosterForm { adds, removes, contacts, leaving } = form;
-        let roster = Self { adds, removes, contacts, leaving };
-        roster.check()?;
-        Ok(roster)
+    fn try_from(form: MembershipForm) -> Result<Self, MembershipError> {
+        let MembershipForm { adds, removes, contacts, leaving } = form;
+        let membership = Self { adds, removes, contacts, leaving };
+        membership.check()?;
+        Ok(membership)
     }
 }
 
-impl Roster {
-    /// Whether this roster keeps the rules that every roster made here keeps: bounds, names, addresses,
+impl Membership {
+    /// Whether this membership keeps the rules that every membership made here keeps: bounds, names, addresses,
     /// no removal, contact or leaving of an id that was never added, no contact or leaving of a removed one. Decoding
-    /// calls it, so a roster that exists has passed.
+    /// calls it, so a membership that exists has passed.
     ///
     /// # Errors
     /// The first rule that is broken.
-    pub fn check(&self) -> Result<(), RosterError> {
+    pub fn check(&self) -> Result<(), MembershipError> {
         if self.adds.len() > IDS_HARD_MAX {
-            return Err(RosterError::Full(IDS_HARD_MAX));
+            return Err(MembershipError::Full(IDS_HARD_MAX));
         }
         self.adds.values().try_for_each(|add| check_name(&add.name))?;
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
-            return Err(RosterError::Unknown(*id));
+            return Err(MembershipError::Unknown(*id));
         }
         if self.contains(FORGOTTEN) {
-            return Err(RosterError::Removed(FORGOTTEN));
+            return Err(MembershipError::Removed(FORGOTTEN));
         }
         for (id, contact) in &self.contacts {
             check_address(&contact.gossip)?;
             check_http(&contact.http)?;
             if !self.contains(*id) {
-                return Err(RosterError::Unknown(*id));
+                return Err(MembershipError::Unknown(*id));
             }
         }
         match self.leaving.keys().find(|id| !self.contains(**id)) {
-            Some(id) => Err(RosterError::Unknown(*id)),
+            Some(id) => Err(MembershipError::Unknown(*id)),
             None => Ok(()),
         }
     }
@@ -605,31 +605,31 @@ impl Roster {
 /// Checks a node's name: 1 to [`NAME_BYTES_MAX`] bytes of `a-z A-Z 0-9 - _ .`.
 ///
 /// # Errors
-/// [`RosterError::Name`], with at most its first 64 characters.
-pub fn check_name(name: &str) -> Result<(), RosterError> {
+/// [`MembershipError::Name`], with at most its first 64 characters.
+pub fn check_name(name: &str) -> Result<(), MembershipError> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) {
         return Ok(());
     }
-    Err(RosterError::Name(start_of(name)))
+    Err(MembershipError::Name(start_of(name)))
 }
 
 /// Checks an address: `host:port`, at most [`ADDRESS_BYTES_MAX`] bytes of printable ASCII, a host without
 /// `/ @ # ?`, one with colons in brackets, a port of 1 to 65535.
 ///
 /// # Errors
-/// [`RosterError::Address`], with at most its first 64 characters.
-pub fn check_address(address: &str) -> Result<(), RosterError> {
+/// [`MembershipError::Address`], with at most its first 64 characters.
+pub fn check_address(address: &str) -> Result<(), MembershipError> {
     let good = address.len() <= ADDRESS_BYTES_MAX
         && address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
-    if good { Ok(()) } else { Err(RosterError::Address(start_of(address))) }
+    if good { Ok(()) } else { Err(MembershipError::Address(start_of(address))) }
 }
 
 /// Checks where clients reach a node: an address, behind `https://` where it serves that.
 ///
 /// # Errors
 /// As [`check_address`].
-pub fn check_http(address: &str) -> Result<(), RosterError> {
+pub fn check_http(address: &str) -> Result<(), MembershipError> {
     check_address(address.strip_prefix("https://").unwrap_or(address))
 }
 
@@ -661,7 +661,7 @@ fn members_version(
     adds: &BTreeMap<NodeId, Add>,
     removes: &BTreeMap<NodeId, Removal>,
     leaving: &BTreeMap<NodeId, Hlc>,
-) -> RosterVersion {
+) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster members 2");
     count(&mut hasher, adds.len());
     for (id, add) in adds {
@@ -684,7 +684,10 @@ fn members_version(
     finish(&hasher)
 }
 
-fn incarnations_version(members: RosterVersion, contacts: &BTreeMap<NodeId, Contact>) -> RosterVersion {
+fn incarnations_version(
+    members: MembershipVersion,
+    contacts: &BTreeMap<NodeId, Contact>,
+) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster lives 1");
     hasher.update(&members.0);
     for (id, contact) in contacts {
@@ -694,7 +697,7 @@ fn incarnations_version(members: RosterVersion, contacts: &BTreeMap<NodeId, Cont
     finish(&hasher)
 }
 
-fn contacts_version(contacts: &BTreeMap<NodeId, Contact>) -> RosterVersion {
+fn contacts_version(contacts: &BTreeMap<NodeId, Contact>) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster contacts 1");
     count(&mut hasher, contacts.len());
     for (id, contact) in contacts {
@@ -706,10 +709,10 @@ fn contacts_version(contacts: &BTreeMap<NodeId, Contact>) -> RosterVersion {
     finish(&hasher)
 }
 
-fn finish(hasher: &Hasher) -> RosterVersion {
+fn finish(hasher: &Hasher) -> MembershipVersion {
     let mut version = [0; 16];
     hasher.finalize_xof().fill(&mut version);
-    RosterVersion(version)
+    MembershipVersion(version)
 }
 
 fn number(hasher: &mut Hasher, n: u64) {
@@ -729,10 +732,10 @@ fn text(hasher: &mut Hasher, text: &str) {
     hasher.update(text.as_bytes());
 }
 
-// Parts of a roster: all that is known of some ids, which is a roster itself.
+// Parts of a membership: all that is known of some ids, which is a membership itself.
 
-impl Roster {
-    /// All that is known of these ids. What is forgotten is for whole rosters to say.
+impl Membership {
+    /// All that is known of these ids. What is forgotten is for whole memberships to say.
     pub fn of(&self, ids: &BTreeSet<NodeId>) -> Self {
         fn part<T: Clone>(all: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
             let ids = ids.iter().filter(|id| **id != FORGOTTEN);
@@ -746,7 +749,7 @@ impl Roster {
         }
     }
 
-    /// The ids of which something else is known than in a roster that this one came from by merges and changes.
+    /// The ids of which something else is known than in a membership that this one came from by merges and changes.
     pub fn differing(&self, before: &Self) -> BTreeSet<NodeId> {
         let mut ids = others(&self.adds, &before.adds);
         ids.append(&mut others(&self.removes, &before.removes));
@@ -756,10 +759,10 @@ impl Roster {
     }
 
     /// What a merge of this other one would change.
-    pub fn lacks_of(&self, other: &Self) -> RosterChange {
+    pub fn lacks_of(&self, other: &Self) -> MembershipChange {
         if self.forgotten().max(other.forgotten()) > Hlc::ZERO {
             // One that cannot be merged says why when that is tried.
-            return self.clone().merge(other).unwrap_or(RosterChange { members: true, contacts: false });
+            return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
         }
         let stays = |id: &NodeId| !self.removes.contains_key(id);
         let earlier = |known: Option<bool>| known.unwrap_or(true);
@@ -774,7 +777,7 @@ impl Roster {
             .contacts
             .iter()
             .any(|(id, contact)| stays(id) && earlier(self.contacts.get(id).map(|known| known < contact)));
-        RosterChange { members: adds || removes || leaving, contacts }
+        MembershipChange { members: adds || removes || leaving, contacts }
     }
 }
 
