@@ -1,25 +1,28 @@
-//! Batches that wait in memory until a thread has written them to the engine. Whoever merges thousands of entries goes on meanwhile.
+//! Batches that wait in memory until the engine has them. So nobody holds the store's lock while the engine writes.
 //!
-//! A small batch goes straight to the engine if nothing waits and the disk keeps up: waking a thread would take longer.
+//! A large batch is a *run*, which a thread writes while whoever merges goes on. Small ones, such as clients' writes, are *gathered*
+//! first: to wake a thread for each would take longer than to write it. They become one run once they are many, or with the next flush,
+//! which writes that run itself.
 //!
 //! Reads look at the waiting batches first, then at the engine. A batch leaves the buffer only once the engine has it, so no read
 //! misses it.
 
 use std::collections::VecDeque;
-use std::ops::{Bound, ControlFlow};
+use std::ops::{Bound, ControlFlow, RangeBounds};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
+use crate::checksum;
 use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, range_is_empty};
 use crate::guard::guarded;
 
-/// A batch of fewer writes, with fewer bytes of values, waits only if others do, or if the disk has not kept up.
-const WAITS_FROM: usize = 64;
-const WAITS_FROM_BYTES: usize = 64 << 10;
-/// Once so many batches wait, or writes, or bytes of values, no more are taken until half of them are left: else whoever merges would
+/// So many writes, or bytes of values, are a run.
+const RUN_FROM: usize = 64;
+const RUN_FROM_BYTES: usize = 64 << 10;
+/// Once so many runs wait, or writes, or bytes of values, no more are taken until half of them are left: else whoever merges would
 /// take each place that is free before anybody else does. A flush waits for all that came before it: for some milliseconds, and for the
 /// disk if that is slower.
 const RUNS_MAX: usize = 64;
@@ -30,29 +33,33 @@ const BYTES_MAX: usize = 4 << 20;
 /// engine has failed.
 pub(crate) struct WriteBuffer<E: Engine + 'static> {
     shared: Arc<Shared<E>>,
-    /// Held until a batch is queued or written, so that none overtakes another.
-    applying: Mutex<()>,
     thread: Option<JoinHandle<()>>,
 }
 
 struct Shared<E> {
     engine: E,
     waiting: Mutex<Waiting>,
-    /// Whether any run waits. If none does, reads take no lock.
+    /// Whether anything waits. If nothing does, reads take no lock.
     any: AtomicBool,
-    /// Rung when `waiting` has changed.
-    bell: Condvar,
+    /// There was too much, and half of that is not written yet. Never once the engine has failed. It changes under the lock of `waiting`.
+    full: AtomicBool,
+    /// Rung for the thread: there is a run, or it is to end.
+    work: Condvar,
+    /// Rung when the engine has taken a run, or has failed.
+    written: Condvar,
 }
 
 #[derive(Default)]
 struct Waiting {
-    /// Oldest first. The first is being written.
+    /// Oldest first.
     runs: VecDeque<Arc<Run>>,
-    /// There was too much, and half of that is not written yet.
-    full: bool,
+    /// Somebody writes the first.
+    writing: bool,
+    /// Newer than all runs.
+    gathered: Gathered,
     /// How many runs there have been.
     come: u64,
-    /// Why the engine takes no more writes. The runs stay here, where reads find them.
+    /// Why the engine takes no more writes. What waits stays here, where reads find it.
     failed: Option<EngineError>,
     ending: bool,
 }
@@ -68,17 +75,26 @@ impl<E: Engine + 'static> WriteBuffer<E> {
 
     /// Without its thread.
     fn new(engine: E) -> WriteBuffer<E> {
-        let waiting = Mutex::default();
-        let shared = Arc::new(Shared { engine, waiting, any: AtomicBool::new(false), bell: Condvar::new() });
-        WriteBuffer { shared, applying: Mutex::default(), thread: None }
+        let shared = Arc::new(Shared {
+            engine,
+            waiting: Mutex::default(),
+            any: AtomicBool::new(false),
+            full: AtomicBool::new(false),
+            work: Condvar::new(),
+            written: Condvar::new(),
+        });
+        WriteBuffer { shared, thread: None }
     }
 }
 
 impl<E: Engine + 'static> Drop for WriteBuffer<E> {
     /// Ends the thread, so that the engine closes with this buffer, and others may then open its folder.
     fn drop(&mut self) {
-        self.shared.lock().ending = true;
-        self.shared.bell.notify_all();
+        let mut waiting = self.shared.lock();
+        waiting.end_gathering();
+        waiting.ending = true;
+        drop(waiting);
+        self.shared.work.notify_one();
         let _panicked = self.thread.take().map(JoinHandle::join);
     }
 }
@@ -87,13 +103,14 @@ impl Waiting {
     fn push(&mut self, run: Run) {
         self.runs.push_back(Arc::new(run));
         self.come += 1;
-        self.full = self.full || self.has_a_part(1);
     }
 
-    /// The first run is written.
-    fn pop(&mut self) {
-        self.runs.pop_front();
-        self.full = self.full && self.has_a_part(2);
+    /// Makes a run of what was gathered, if anything was.
+    fn end_gathering(&mut self) {
+        if !self.gathered.batches.is_empty() {
+            let batch = self.gathered.take();
+            self.push(Run::new(batch));
+        }
     }
 
     /// Whether at least such a part waits of what may: the whole, or a half.
@@ -108,10 +125,6 @@ impl Waiting {
         self.come - self.runs.len() as u64
     }
 
-    fn is_full(&self) -> bool {
-        self.full && self.failed.is_none()
-    }
-
     fn refuse_if_failed(&self) -> Result<(), EngineError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -123,28 +136,51 @@ impl<E: Engine> Shared<E> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wait_while(&self, waits: impl FnMut(&mut Waiting) -> bool) -> MutexGuard<'_, Waiting> {
-        self.bell.wait_while(self.lock(), waits).unwrap_or_else(PoisonError::into_inner)
+    /// The lock, once there is room for more.
+    fn lock_with_room(&self) -> MutexGuard<'_, Waiting> {
+        let full = |_: &mut Waiting| self.full.load(Ordering::Relaxed);
+        self.written.wait_while(self.lock(), full).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self) {
         loop {
-            drop(self.wait_while(|waiting| waiting.runs.is_empty() && !waiting.ending));
-            if !self.write_first() {
+            let idle = |waiting: &mut Waiting| waiting.runs.is_empty() && !waiting.ending;
+            let waiting = self.work.wait_while(self.lock(), idle).unwrap_or_else(PoisonError::into_inner);
+            let (upto, ending) = (waiting.come, waiting.ending);
+            drop(waiting);
+            if self.write_upto(upto).is_err() || ending {
                 return;
             }
         }
     }
 
-    /// Has the engine take the oldest run. Says whether it did.
-    fn write_first(&self) -> bool {
-        let Some(run) = self.lock().runs.front().cloned() else { return false };
+    /// Returns once the engine has the first so many runs. It writes those that nobody else does.
+    fn write_upto(&self, runs: u64) -> Result<(), EngineError> {
+        while self.write_first(runs)? {}
+        Ok(())
+    }
+
+    /// Has the engine take the oldest run, if that is among the first so many. Says whether it was.
+    fn write_first(&self, runs: u64) -> Result<bool, EngineError> {
+        let is_taken = |waiting: &mut Waiting| waiting.writing && waiting.gone() < runs;
+        let mut waiting =
+            self.written.wait_while(self.lock(), is_taken).unwrap_or_else(PoisonError::into_inner);
+        waiting.refuse_if_failed()?;
+        let Some(run) = waiting.runs.front().filter(|_| waiting.gone() < runs).cloned() else {
+            return Ok(false);
+        };
+        waiting.writing = true;
+        drop(waiting);
         let written = guarded("write", || self.engine.apply(&run.batch));
         let mut waiting = self.lock();
+        waiting.writing = false;
         match &written {
             Ok(()) => {
-                waiting.pop();
-                self.any.store(!waiting.runs.is_empty(), Ordering::Release);
+                waiting.runs.pop_front();
+                self.any.store(
+                    !waiting.runs.is_empty() || !waiting.gathered.batches.is_empty(),
+                    Ordering::Release,
+                );
             }
             Err(error) => {
                 // The next write or flush says so, too, but there may be none.
@@ -152,9 +188,10 @@ impl<E: Engine> Shared<E> {
                 waiting.failed = Some(error.clone());
             }
         }
+        self.full.fetch_and(written.is_ok() && waiting.has_a_part(2), Ordering::Relaxed);
         drop(waiting);
-        self.bell.notify_all();
-        written.is_ok()
+        self.written.notify_all();
+        written.map(|()| true)
     }
 
     /// What the newest waiting write to a key leaves there, if one waits.
@@ -162,15 +199,19 @@ impl<E: Engine> Shared<E> {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
-        self.lock().runs.iter().rev().find_map(|run| run.get(space, key)).map(Option::<&Bytes>::cloned)
+        let waiting = self.lock();
+        let in_runs = || waiting.runs.iter().rev().find_map(|run| run.get(space, key));
+        waiting.gathered.get(space, key).or_else(in_runs).map(Option::<&Bytes>::cloned)
     }
 
-    /// The waiting runs, newest first. All other writes are in the engine.
-    fn runs(&self) -> Vec<Arc<Run>> {
+    /// What waits for these keys, as runs, newest first. All other writes to them are in the engine.
+    fn runs(&self, space: Space, range: Range<'_>) -> Vec<Arc<Run>> {
         if !self.any.load(Ordering::Acquire) {
             return Vec::new();
         }
-        self.lock().runs.iter().rev().cloned().collect()
+        let waiting = self.lock();
+        let gathered = Some(waiting.gathered.between(space, range)).filter(|batch| !batch.is_empty());
+        gathered.map(Run::new).map(Arc::new).into_iter().chain(waiting.runs.iter().rev().cloned()).collect()
     }
 
     /// Visits what the engine does in this `scan` of it, and what waits in its place.
@@ -180,7 +221,7 @@ impl<E: Engine> Shared<E> {
         visit: Visit<'_>,
         scan: impl FnOnce(Visit<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let runs = self.runs();
+        let runs = self.runs(space, range);
         if runs.is_empty() || range_is_empty(range.0, range.1) {
             return scan(visit);
         }
@@ -236,41 +277,42 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        let _one_after_the_other = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
-        let waiting = self.shared.wait_while(|waiting| waiting.is_full());
+        let bytes = bytes(batch);
+        let run = is_a_run(batch.writes().len(), bytes).then(|| Run::new(batch.clone()));
+        let mut waiting = self.shared.lock_with_room();
         waiting.refuse_if_failed()?;
-        let none_waits = waiting.runs.is_empty();
-        drop(waiting);
         if batch.is_empty() {
             return Ok(());
         }
-        let few = batch.writes().len() < WAITS_FROM && bytes(batch) < WAITS_FROM_BYTES;
-        if none_waits && few && self.shared.engine.keeps_up() {
-            return self.shared.engine.apply(batch);
-        }
-        let run = Run::new(batch.clone());
-        let mut waiting = self.shared.lock();
-        waiting.push(run);
         self.shared.any.store(true, Ordering::Release);
+        if run.is_none() && !waiting.gathered.add(batch, bytes) {
+            return Ok(());
+        }
+        waiting.end_gathering();
+        run.into_iter().for_each(|run| waiting.push(run));
+        self.shared.full.store(waiting.has_a_part(1), Ordering::Relaxed);
         drop(waiting);
-        self.shared.bell.notify_all();
+        self.shared.work.notify_one();
         Ok(())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let upto = self.shared.lock().come;
-        let waiting = self.shared.wait_while(|waiting| waiting.gone() < upto && waiting.failed.is_none());
-        waiting.refuse_if_failed()?;
+        let mut waiting = self.shared.lock();
+        waiting.end_gathering();
+        let upto = waiting.come;
         drop(waiting);
+        self.shared.write_upto(upto)?;
         self.shared.engine.flush()
     }
 
     fn keeps_up(&self) -> bool {
-        !self.shared.lock().is_full() && self.shared.engine.keeps_up()
+        !self.shared.full.load(Ordering::Relaxed) && self.shared.engine.keeps_up()
     }
 
     fn catch_up(&self) {
-        drop(self.shared.wait_while(|waiting| waiting.is_full()));
+        if self.shared.full.load(Ordering::Relaxed) {
+            drop(self.shared.lock_with_room());
+        }
         self.shared.engine.catch_up();
     }
 
@@ -284,6 +326,61 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
 
     fn readers_max(&self) -> usize {
         self.shared.engine.readers_max()
+    }
+}
+
+fn is_a_run(writes: usize, bytes: usize) -> bool {
+    writes >= RUN_FROM || bytes >= RUN_FROM_BYTES
+}
+
+/// Small batches, oldest first, that are not yet enough for a run.
+#[derive(Default)]
+struct Gathered {
+    batches: Vec<Batch>,
+    /// The [`start`] of each write's key. Most reads are of other keys, and follow no pointer to learn that.
+    starts: Vec<u64>,
+    bytes: usize,
+}
+
+/// The first bytes of a key: of a record, its token.
+fn start(key: &[u8]) -> u64 {
+    key.first_chunk().map_or(0, |start| u64::from_ne_bytes(*start))
+}
+
+impl Gathered {
+    /// Adds a batch whose values have so many bytes. Says whether it is enough now.
+    fn add(&mut self, batch: &Batch, bytes: usize) -> bool {
+        self.starts.extend(batch.writes().iter().map(|write| start(write.parts().1)));
+        self.batches.push(batch.clone());
+        self.bytes += bytes;
+        is_a_run(self.starts.len(), self.bytes)
+    }
+
+    /// All of it, as one batch.
+    fn take(&mut self) -> Batch {
+        self.starts.clear();
+        self.bytes = 0;
+        checksum::join(self.batches.drain(..))
+    }
+
+    fn writes(&self) -> impl DoubleEndedIterator<Item = &Write> {
+        self.batches.iter().flat_map(Batch::writes)
+    }
+
+    fn get(&self, space: Space, key: &[u8]) -> Option<Value<'_>> {
+        if !self.starts.contains(&start(key)) {
+            return None;
+        }
+        let mut newest_first = self.writes().rev().map(Write::parts);
+        newest_first.find(|(at, own, _)| (*at, *own) == (space, key)).map(|(.., value)| value)
+    }
+
+    /// A copy of the writes to keys between the bounds.
+    fn between(&self, space: Space, range: Range<'_>) -> Batch {
+        let is_there = |write: &&Write| {
+            write.parts().0 == space && RangeBounds::<[u8]>::contains(&range, write.parts().1)
+        };
+        self.writes().filter(is_there).cloned().collect::<Vec<_>>().into()
     }
 }
 
@@ -459,15 +556,14 @@ mod tests {
         #[test]
         fn what_waits_is_read_as_if_it_were_written(
             batches in prop::collection::vec(
-                prop::collection::vec((0..2_usize, key(), prop::option::of(any::<u8>())), 1..WAITS_FROM), 1..6),
-            written in 0..6_usize,
+                prop::collection::vec((0..2_usize, key(), prop::option::of(any::<u8>())), 1..RUN_FROM * 5 / 4), 1..6),
+            written in 0..6_u64,
             ranges in prop::collection::vec((bound(), bound(), 1..20_usize), 8),
         ) {
             let (buffer, plain) = (WriteBuffer::new(MemoryEngine::new()), MemoryEngine::new());
-            for (number, writes) in batches.iter().enumerate() {
+            for writes in &batches {
                 let mut batch = Batch::new();
-                // The first is so long that it waits, and the others behind it.
-                for (space, key, value) in writes.iter().cycle().take(writes.len().max(WAITS_FROM * usize::from(number == 0))) {
+                for (space, key, value) in writes {
                     match value {
                         Some(value) => batch.put(Space::ALL[*space], &key[..], vec![*value]),
                         None => batch.remove(Space::ALL[*space], &key[..]),
@@ -478,7 +574,7 @@ mod tests {
             }
             std::thread::scope(|scope| {
                 // Some are written meanwhile.
-                scope.spawn(|| (0..written).for_each(|_| _ = buffer.shared.write_first()));
+                scope.spawn(|| buffer.shared.write_upto(written).unwrap());
                 for (from, to, limit) in &ranges {
                     let range = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
                     for space in [Space::Entries, Space::Names] {
@@ -491,7 +587,6 @@ mod tests {
                 }
                 Ok(())
             })?;
-            while buffer.shared.write_first() {}
             buffer.flush().unwrap();
             prop_assert!(!buffer.shared.any.load(Ordering::Acquire));
             let all = (Bound::Unbounded, Bound::Unbounded);
@@ -500,19 +595,56 @@ mod tests {
         }
     }
 
+    fn batch(keys: std::ops::Range<usize>) -> Batch {
+        let mut batch = Batch::new();
+        keys.for_each(|key| _ = batch.put(Space::Entries, key.to_be_bytes(), vec![1]));
+        batch
+    }
+
     #[test]
     fn an_engine_that_fails_later_takes_nothing_more_and_loses_nothing_that_was_read() {
-        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
-        buffer.shared.engine.fail_next_apply(0);
-        let mut batch = Batch::new();
-        for number in 0..WAITS_FROM {
-            batch.put(Space::Entries, [number as u8], vec![1]);
+        for writes in [1, RUN_FROM, WRITES_MAX] {
+            let (buffer, batch) = (WriteBuffer::start(MemoryEngine::new()).unwrap(), batch(0..writes));
+            buffer.shared.engine.fail_next_apply(0);
+            buffer.apply(&batch).unwrap();
+            assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
+            assert!(matches!(buffer.apply(&batch), Err(EngineError::Injected(_))));
+            assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
+            assert_eq!(
+                buffer.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().as_deref(),
+                Some(&[1][..])
+            );
+            buffer.catch_up();
         }
-        buffer.apply(&batch).unwrap();
-        assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
-        assert!(matches!(buffer.apply(&batch), Err(EngineError::Injected(_))));
-        assert!(matches!(buffer.flush(), Err(EngineError::Injected(_))));
-        assert_eq!(buffer.get(Space::Entries, &[0]).unwrap().as_deref(), Some(&[1][..]));
-        buffer.catch_up();
+    }
+
+    #[test]
+    fn what_was_gathered_is_written_when_the_buffer_is_dropped() {
+        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        let shared = Arc::clone(&buffer.shared);
+        let held = || shared.engine.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().is_some();
+        buffer.apply(&batch(0..1)).unwrap();
+        assert!(!held());
+        drop(buffer);
+        assert!(held());
+    }
+
+    #[test]
+    fn a_flush_has_every_write_in_front_of_it_whoever_writes_them() {
+        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        std::thread::scope(|scope| {
+            for (writer, writes) in [1, 3, RUN_FROM, WRITES_MAX].into_iter().enumerate() {
+                let buffer = &buffer;
+                scope.spawn(move || {
+                    for first in (writer << 24..).step_by(writes).take(40) {
+                        buffer.apply(&batch(first..first + writes)).unwrap();
+                        buffer.flush().unwrap();
+                        let last = (first + writes - 1).to_be_bytes();
+                        assert!(buffer.shared.engine.get(Space::Entries, &last).unwrap().is_some());
+                    }
+                });
+            }
+        });
+        assert!(buffer.keeps_up());
     }
 }

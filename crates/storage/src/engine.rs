@@ -47,7 +47,7 @@ pub enum Part {
     /// At least the first so many bytes (or all of a shorter value); an engine may give more. Cheap
     /// up to [`FIRST_BYTES_CHEAP`] even where values are large.
     First(usize),
-    /// All of a small value. Of one that the engine keeps apart for its size, exactly the first [`FIRST_BYTES_CHEAP`] bytes.
+    /// All of a value that is small or still in memory. Of one that the engine keeps apart for its size, exactly the first [`FIRST_BYTES_CHEAP`] bytes.
     Small,
 }
 
@@ -127,10 +127,21 @@ impl Batch {
         &self.writes
     }
 
+    /// The same, without a copy unless the batch was cloned.
+    pub(crate) fn into_writes(self) -> Vec<Write> {
+        Arc::unwrap_or_clone(self.writes)
+    }
+
     /// Whether there is nothing to write.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
+    }
+}
+
+impl From<Vec<Write>> for Batch {
+    fn from(writes: Vec<Write>) -> Batch {
+        Batch { writes: Arc::new(writes) }
     }
 }
 

@@ -27,6 +27,7 @@
 //! | `convert` | from one engine to another |
 //! | `memory` | the engine of tests |
 //! | `store` | entries, names, indexes and tree in step |
+//! | `checksum` | noticing records that are gone without a trace |
 //! | `changes` | the log of changed keys |
 //! | `scrub` | when to read what again |
 //! | `quarantine`, `damaged_file` | files for people |
@@ -36,6 +37,7 @@ mod behind;
 mod beside;
 mod buffer;
 mod changes;
+mod checksum;
 mod convert;
 mod damaged_file;
 mod data_dir;

@@ -176,6 +176,8 @@ fn a_value_can_grow_and_shrink(engine: &dyn Engine) {
 fn first_bytes_are_at_least_those_asked_for(engine: &dyn Engine) {
     for size in [0, 10, 16 << 10, 40_000] {
         put(engine, Space::Entries, b"k", &value(size, 1));
+        // A value that still waits in memory is given whole.
+        engine.flush().unwrap();
         let mut small = Vec::new();
         let mut visit = |_: &[u8], value: &[u8]| {
             small = value.to_vec();

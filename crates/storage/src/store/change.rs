@@ -6,8 +6,8 @@ use bytes::Bytes;
 use model::{DigestKey, Entry, Hlc, Key};
 
 use super::Purged;
-use super::checksum::{self, Checksum};
 use super::record::{leaves_at, read, read_entry_key, read_scanned_key};
+use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::store::open::{Fingerprint, for_each_key};
 use crate::store::{self, Counts, Held, Seq, State, Store, StoreError, Waiting};

@@ -5,7 +5,6 @@
 //! | `change` | what a write changes, and how tree, counts, views and indexes move along: the one critical section |
 //! | `merge` | many entries in one critical section |
 //! | `record` | how an entry lies in the engine |
-//! | `checksum` | noticing records that are gone without a trace |
 //! | `damage` | stopping, and taking damaged records out |
 //! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
 //! | `views` | the store as of one instant |
@@ -16,7 +15,6 @@
 
 mod bulk;
 mod change;
-mod checksum;
 mod damage;
 mod list;
 mod merge;
@@ -36,7 +34,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 pub use bulk::{RangeRows, Stored};
 use change::{Section, Tally, Was};
-use checksum::Checksum;
 pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
 pub use merge::MergedBatch;
 use merkle::{FrozenView, RangeDigest, Tree};
@@ -49,6 +46,7 @@ use thiserror::Error;
 pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 
 use crate::changes::{Changes, SharedLog};
+use crate::checksum::Checksum;
 use crate::engine::{Engine, EngineError, Part, Space};
 use crate::store::damage::Stopping;
 pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Loss, SetAside};

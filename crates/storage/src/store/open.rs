@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
-use super::checksum::{self, Checksum};
 use super::{SharedMarks, Tally, Waiting, change, names, record};
+use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, Loss, SetAside, take_out};
 use crate::store::pass::{Look, Pass, scan};

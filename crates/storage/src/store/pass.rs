@@ -10,7 +10,8 @@ use model::{DigestKey, Key};
 
 use super::change::{self, Standing, Times};
 use super::open::{Fingerprint, OpenReport};
-use super::{Purged, Tally, checksum, record};
+use super::{Purged, Tally, record};
+use crate::checksum;
 use crate::engine::{Engine, EngineError, Part, Space};
 
 /// The token space is read in so many slices, by whichever thread is free.
