@@ -3,7 +3,7 @@
 //! A page on the web cannot read what another origin answers, unless its name, once the page is loaded, leads to this node
 //! instead (DNS rebinding): then the two are one origin to the browser. What still tells them apart is the `Host` that is sent.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddrV4};
 
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -44,6 +44,10 @@ pub(crate) fn is_one(parts: &Parts) -> Result<(), Problem> {
 }
 
 fn known(names: &[String], sent: &[u8]) -> Result<(), Problem> {
+    // The most common one, told without an allocation.
+    if str::from_utf8(sent).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
+        return Ok(());
+    }
     let authority = Authority::try_from(sent).ok();
     let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
     let address = host.trim_start_matches('[').trim_end_matches(']');

@@ -250,7 +250,7 @@ pub(crate) fn refuse_partial(sent: &HeaderMap) -> Result<(), Problem> {
 
 /// An entity tag in its quotes.
 pub(crate) fn etag(tag: &str) -> Result<HeaderValue, Problem> {
-    HeaderValue::from_maybe_shared(Bytes::from(format!("\"{tag}\"")))
+    HeaderValue::from_maybe_shared(Bytes::from(["\"", tag, "\""].concat()))
         .map_err(|_| Problem::internal("an entity tag that no header can hold"))
 }
 

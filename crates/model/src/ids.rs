@@ -6,6 +6,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::hex::hex;
+
 /// A text that should be an id and is not: ids are lower-case hexadecimal of a fixed length.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("an id is {expected} hexadecimal digits")]
@@ -62,7 +64,7 @@ pub struct ClusterId(pub [u8; 16]);
 
 impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(f, &self.0)
+        f.write_str(&hex(&self.0))
     }
 }
 
@@ -113,15 +115,13 @@ impl Hash {
 
     /// The first 16 bytes in hexadecimal, 32 digits.
     pub fn head(&self) -> String {
-        let mut text = String::with_capacity(32);
-        push_hex(&mut text, self.0.first_chunk::<16>().map_or(&[], |head| head));
-        text
+        hex(self.0.first_chunk::<16>().map_or(&[], |head| head))
     }
 }
 
 impl fmt::Display for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        hex(f, &self.0)
+        f.write_str(&hex(&self.0))
     }
 }
 
@@ -129,19 +129,6 @@ impl fmt::Debug for Hash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Hash({self})")
     }
-}
-
-fn push_hex(text: &mut String, bytes: &[u8]) {
-    const DIGITS: [char; 16] =
-        ['0', '1', '2', '3', '4', '5', '6', '7', '8', '9', 'a', 'b', 'c', 'd', 'e', 'f'];
-    let digit = |of: u8| DIGITS.get(usize::from(of & 15)).copied().unwrap_or('0');
-    bytes.iter().for_each(|byte| text.extend([digit(byte >> 4), digit(*byte)]));
-}
-
-fn hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
-    let mut text = String::with_capacity(2 * bytes.len());
-    push_hex(&mut text, bytes);
-    f.write_str(&text)
 }
 
 #[cfg(test)]
