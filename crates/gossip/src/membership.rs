@@ -108,7 +108,7 @@ impl fmt::Display for MembershipVersion {
 
 impl fmt::Debug for MembershipVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RosterVersion({self})")
+        write!(f, "MembershipVersion({self})")
     }
 }
 

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow, RangeBounds};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
@@ -39,8 +39,8 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
 struct Shared<E> {
     engine: E,
     waiting: Mutex<Waiting>,
-    /// Whether anything waits. If nothing does, reads take no lock.
-    any: AtomicBool,
+    /// The spaces for which anything waits, each by its [`bit`]. Reads of the others take no lock.
+    spaces: AtomicU8,
     /// There was too much, and half of that is not written yet. Never once the engine has failed. It changes under the lock of `waiting`.
     full: AtomicBool,
     /// Rung for the thread: there is a run, or it is to end.
@@ -78,7 +78,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             engine,
             waiting: Mutex::default(),
-            any: AtomicBool::new(false),
+            spaces: AtomicU8::new(0),
             full: AtomicBool::new(false),
             work: Condvar::new(),
             written: Condvar::new(),
@@ -177,26 +177,36 @@ impl<E: Engine> Shared<E> {
         match &written {
             Ok(()) => {
                 waiting.runs.pop_front();
-                self.any.store(
-                    !waiting.runs.is_empty() || !waiting.gathered.batches.is_empty(),
-                    Ordering::Release,
-                );
+                let spaces = waiting.runs.iter().fold(waiting.gathered.spaces, |all, run| all | run.spaces);
+                self.spaces.store(spaces, Ordering::Release);
+                self.full.fetch_and(waiting.has_a_part(2), Ordering::Relaxed);
+                drop(waiting);
+                self.written.notify_all();
             }
             Err(error) => {
+                self.fail(waiting, error);
                 // The next write or flush says so, too, but there may be none.
                 tracing::error!(%error, "the engine took no more writes");
-                waiting.failed = Some(error.clone());
             }
         }
-        self.full.fetch_and(written.is_ok() && waiting.has_a_part(2), Ordering::Relaxed);
+        written.map(|()| true)
+    }
+
+    /// Nothing more is given to the engine, and nobody waits for it.
+    fn fail(&self, mut waiting: MutexGuard<'_, Waiting>, error: &EngineError) {
+        waiting.failed = Some(error.clone());
+        self.full.store(false, Ordering::Relaxed);
         drop(waiting);
         self.written.notify_all();
-        written.map(|()| true)
+    }
+
+    fn waits_for(&self, space: Space) -> bool {
+        self.spaces.load(Ordering::Acquire) & bit(space) != 0
     }
 
     /// What the newest waiting write to a key leaves there, if one waits.
     fn newest(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        if !self.any.load(Ordering::Acquire) {
+        if !self.waits_for(space) {
             return None;
         }
         let waiting = self.lock();
@@ -206,7 +216,7 @@ impl<E: Engine> Shared<E> {
 
     /// What waits for these keys, as runs, newest first. All other writes to them are in the engine.
     fn runs(&self, space: Space, range: Range<'_>) -> Vec<Arc<Run>> {
-        if !self.any.load(Ordering::Acquire) {
+        if !self.waits_for(space) {
             return Vec::new();
         }
         let waiting = self.lock();
@@ -284,7 +294,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.shared.any.store(true, Ordering::Release);
+        self.shared.spaces.fetch_or(spaces(batch), Ordering::Release);
         if run.is_none() && !waiting.gathered.add(batch, bytes) {
             return Ok(());
         }
@@ -302,7 +312,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let upto = waiting.come;
         drop(waiting);
         self.shared.write_upto(upto)?;
-        self.shared.engine.flush()
+        self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
     fn keeps_up(&self) -> bool {
@@ -339,6 +349,7 @@ struct Gathered {
     batches: Vec<Batch>,
     /// The [`start`] of each write's key. Most reads are of other keys, and follow no pointer to learn that.
     starts: Vec<u64>,
+    spaces: u8,
     bytes: usize,
 }
 
@@ -352,6 +363,7 @@ impl Gathered {
     fn add(&mut self, batch: &Batch, bytes: usize) -> bool {
         self.starts.extend(batch.writes().iter().map(|write| start(write.parts().1)));
         self.batches.push(batch.clone());
+        self.spaces |= spaces(batch);
         self.bytes += bytes;
         is_a_run(self.starts.len(), self.bytes)
     }
@@ -359,7 +371,7 @@ impl Gathered {
     /// All of it, as one batch.
     fn take(&mut self) -> Batch {
         self.starts.clear();
-        self.bytes = 0;
+        (self.spaces, self.bytes) = (0, 0);
         checksum::join(self.batches.drain(..))
     }
 
@@ -389,6 +401,7 @@ struct Run {
     batch: Batch,
     /// For each space, where in the batch the last write to each key is, sorted by key.
     sorted: [Vec<u32>; Space::ALL.len()],
+    spaces: u8,
     bytes: usize,
 }
 
@@ -409,8 +422,8 @@ impl Run {
             places.dedup_by(|a, b| key(a) == key(b));
             places
         });
-        let bytes = bytes(&batch);
-        Run { batch, sorted, bytes }
+        let (spaces, bytes) = (spaces(&batch), bytes(&batch));
+        Run { batch, sorted, spaces, bytes }
     }
 
     fn places(&self, space: Space) -> &[u32] {
@@ -451,6 +464,15 @@ impl Run {
         };
         places.get(start..end).unwrap_or_default()
     }
+}
+
+fn bit(space: Space) -> u8 {
+    1 << space.index()
+}
+
+/// The bits of the spaces that it writes to.
+fn spaces(batch: &Batch) -> u8 {
+    batch.writes().iter().fold(0, |all, write| all | bit(write.parts().0))
 }
 
 /// Of all values.
@@ -520,10 +542,11 @@ impl<'a> Rows<'a> {
 
 #[cfg(test)]
 mod tests {
+    use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::MemoryEngine;
+    use crate::{Marks, MemoryEngine, Store};
 
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
@@ -545,7 +568,9 @@ mod tests {
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
-        prop::collection::vec(0..3_u8, 0..4)
+        // Some have a start of their own.
+        let start = prop_oneof![Just(Vec::new()), (0..2_u8).prop_map(|byte| vec![byte; 7])];
+        (start, prop::collection::vec(0..3_u8, 0..4)).prop_map(|(start, rest)| [start, rest].concat())
     }
 
     fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
@@ -588,7 +613,7 @@ mod tests {
                 Ok(())
             })?;
             buffer.flush().unwrap();
-            prop_assert!(!buffer.shared.any.load(Ordering::Acquire));
+            prop_assert_eq!(buffer.shared.spaces.load(Ordering::Acquire), 0);
             let all = (Bound::Unbounded, Bound::Unbounded);
             let held = &buffer.shared.engine;
             prop_assert_eq!(rows(held, Space::Names, all, 1_000), rows(&plain, Space::Names, all, 1_000));
@@ -615,6 +640,42 @@ mod tests {
                 Some(&[1][..])
             );
             buffer.catch_up();
+        }
+    }
+
+    #[test]
+    fn nothing_is_written_after_a_flush_that_failed() {
+        let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
+        buffer.shared.engine.fail_next_flush();
+        assert!(buffer.flush().is_err());
+        assert!(matches!(buffer.apply(&batch(0..1)), Err(EngineError::Injected(_))));
+    }
+
+    #[test]
+    fn a_crash_within_the_gathered_writes_of_a_store_is_no_gap() {
+        let open = |engine| Store::open(engine, DigestKey([7; 32]), Marks::default(), &mut |_| {}).unwrap();
+        for kept in 0.. {
+            let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_gaps()));
+            let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
+            // Keys are made, replaced and deleted.
+            for number in 1..12 {
+                let dot = Dot { hlc: Hlc::new(number, 0), writer: WriterId(1) };
+                let value = (number % 5 != 0).then(|| Sibling::new(dot, "v".into(), None, Expiry::NEVER));
+                let write = |mut entry: Entry| {
+                    entry.write(&entry.context().clone(), dot, value);
+                    Ok::<_, ()>(Some(entry))
+                };
+                store.update(&Key::new(vec![number as u8 % 4]).unwrap(), write).unwrap();
+            }
+            buffer.shared.lock().end_gathering();
+            buffer.shared.write_upto(u64::MAX).unwrap();
+            let writes = engine.unflushed();
+            engine.crash_keeping(kept);
+            let again = open(Arc::new(engine.durable()));
+            assert_eq!((again.opened().gap, again.failure()), (None, None), "{kept} writes");
+            if kept == writes {
+                return assert_eq!(again.root(), store.root());
+            }
         }
     }
 

@@ -4,7 +4,7 @@
 //!
 //! A crash may cut a batch behind any write. So each batch of records begins with a note of every sum that it can leave: the one before it, and
 //! one after each of its records. If the records add up to none of them at the next opening, something else than a crash has
-//! happened.
+//! happened. Batches that are written together share one note: see [`join`].
 //!
 //! A clean stop removes the note and leaves its own. So a program that does not know this one does not let it go stale.
 

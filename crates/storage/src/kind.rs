@@ -57,8 +57,8 @@ impl EngineKind {
         })
     }
 
-    /// Opens the folder of an engine, as [`SledEngine::open`] and [`FjallEngine::open`] do; and many writes at once wait in
-    /// memory, while the engine takes them on a thread of its own.
+    /// Opens the folder of an engine, as [`SledEngine::open`] and [`FjallEngine::open`] do. Writes wait in memory until a flush, or
+    /// a thread of their own, gives them to the engine.
     ///
     /// # Errors
     /// As those; and [`EngineError::MadeByOther`] where another engine made the folder, which is as it was.

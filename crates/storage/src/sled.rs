@@ -509,7 +509,7 @@ impl Uncounted {
 // others write on.
 //
 // If writes are quicker than the disk, clients' writes wait for it before they take the store's lock, once half of a segment is
-// full ([`crate::Engine::catch_up`]). So reads go on. The buffer's thread may wait, too, but holds no lock that clients need.
+// full ([`crate::Engine::catch_up`]). So reads go on. The buffer's thread and the flusher may wait, too, but not with that lock.
 
 /// A segment, as places in the log are counted.
 const SEGMENT: i64 = SEGMENT_BYTES as i64;

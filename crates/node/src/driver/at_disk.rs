@@ -14,8 +14,8 @@ use tokio::task::block_in_place;
 
 /// So many may be in the store at once; more wait. Each may take a thread, and a runtime has 512 of them beside its own.
 const AT_ONCE_MAX: usize = 256;
-/// On a thread with nothing else to do, so many turns take about as long as two writes. Whoever is in the store for longer may be
-/// waiting for the disk.
+/// On a thread with nothing else to do, so many turns outlast a write that finds all it needs in memory. A request that is in the
+/// store for longer may be waiting for the disk.
 const TURNS_MAX: usize = 24;
 
 /// What may wait for a disk.

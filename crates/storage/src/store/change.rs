@@ -208,7 +208,7 @@ impl<'a> Section<'a> {
 }
 
 impl Store {
-    /// Hands writes to the engine. If that fails, the store stops.
+    /// Hands writes to the engine. If that fails, the store stops. An engine on disk tells of a failure with a later write or flush.
     pub(super) fn apply(&self, batch: &Batch) -> Result<(), StoreError> {
         self.engine.apply(batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
     }
