@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use gossip::core::{Action, Env, Event};
 use gossip::driver::merges::{action_waits, event_waits};
+use gossip::driver::requests::NEWS_EVERY;
 use gossip::driver::store;
 use gossip::meta::Meta;
 use rand::RngExt;
-use storage::{Seq, Store};
+use storage::{FLUSH_AT_LATEST, Seq, Store};
 
 use crate::disk::Record;
 use crate::host::{Death, HostId, Out, State, Waiter};
 use crate::world::{Due, World};
 
-/// Writes that nobody waits for are made durable within this time.
-const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
-/// News is fetched no sooner than this after the last.
-const NEWS_EVERY: Duration = Duration::from_millis(2);
 /// Microseconds until a record is on a disk that is well.
 const RECORD_TAKES: std::ops::Range<u64> = 200..3_000;
 /// Microseconds until a merge ends that runs beside the core.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, Time};
 use gossip::driver::opening::{first_stamp, note_lost, open_store};
-use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, wants_seeds};
+use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
 use gossip::founding::{
     ClusterFacts, Founding, FoundingSettings, FoundingStep, JoinAnswer, JoinRequest, SeedResult,
 };
@@ -511,22 +511,25 @@ impl World {
         let round = Round::new((member.node, member.cluster), std::mem::take(&mut member.answers));
         let Some(status) = &member.status else { return };
         let own = ClusterFacts::of(member.cluster, status.members.len(), &member.store);
-        if round.gives_way_to(own).is_some() {
-            self.trace.say(self.now, || format!("{id} gives its cluster up"));
-            return self.give_way(id);
-        }
-        if on_data && round.refuses(own, &status.members).is_some() {
-            let why = "its data is of another cluster than its seeds";
-            self.crash_of_itself(id, why);
-            if let Some(host) = self.hosts.get_mut(&id) {
-                host.given_up = Some(why.into());
+        match round.verdict(own, &status.members, on_data) {
+            Verdict::GivesWay(_) => {
+                self.trace.say(self.now, || format!("{id} gives its cluster up"));
+                self.give_way(id);
             }
-            return;
+            Verdict::Ends(_) => {
+                let why = "its data is of another cluster than its seeds";
+                self.crash_of_itself(id, why);
+                if let Some(host) = self.hosts.get_mut(&id) {
+                    host.given_up = Some(why.into());
+                }
+            }
+            Verdict::GoesOn => {
+                for membership in round.memberships {
+                    self.tell(id, Event::MembershipHeard { membership });
+                }
+                self.greet_later(id);
+            }
         }
-        for membership in round.memberships {
-            self.tell(id, Event::MembershipHeard { membership });
-        }
-        self.greet_later(id);
     }
 
     /// A cluster of one without keys gives way to the seeds'.

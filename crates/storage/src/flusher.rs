@@ -19,7 +19,7 @@ use crate::store::{Seq, Store, StoreError};
 
 /// Writes that nobody waits for are made durable within this time, about. For a bulk load it counts from its last name: see
 /// [`Store::maintain`].
-const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
+pub const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
 
 /// What is called once a write is durable, or will never be known to be.
 pub type WhenDurable = Box<dyn FnOnce(Result<(), StoreError>) + Send>;

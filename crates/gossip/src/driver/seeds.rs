@@ -48,6 +48,17 @@ pub struct Round {
     has_others: bool,
 }
 
+/// What a member does after a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// It merges [`Round::memberships`].
+    GoesOn,
+    /// Its cluster gives way to this one. If clients may have written meanwhile, it asks again once they cannot.
+    GivesWay(ClusterFacts),
+    /// It ends, since its seeds are of this cluster.
+    Ends(ClusterFacts),
+}
+
 impl Round {
     /// Sorts what this member of this cluster was answered.
     pub fn new((me, own): (NodeId, ClusterId), answers: Vec<(String, SeedResult)>) -> Self {
@@ -69,13 +80,18 @@ impl Round {
         round
     }
 
-    /// The cluster that this one gives way to, if it does. Clients may write meanwhile: to be asked again once they cannot.
-    pub fn gives_way_to(&self, own: ClusterFacts) -> Option<ClusterFacts> {
-        self.strangers.iter().map(|(_, theirs)| *theirs).find(|theirs| should_dissolve(own, *theirs))
+    /// What follows for a member whose cluster has these facts. `started_on_data`: this is its first round, on a record of a former
+    /// incarnation.
+    pub fn verdict(&self, own: ClusterFacts, members: &[MemberStatus], started_on_data: bool) -> Verdict {
+        let mut strangers = self.strangers.iter().map(|(_, theirs)| *theirs);
+        if let Some(theirs) = strangers.find(|theirs| should_dissolve(own, *theirs)) {
+            return Verdict::GivesWay(theirs);
+        }
+        self.refuses(own, members).filter(|_| started_on_data).map_or(Verdict::GoesOn, Verdict::Ends)
     }
 
     /// The cluster of the seeds, where a node that has just started on data must not go on with both.
-    pub fn refuses(&self, own: ClusterFacts, members: &[MemberStatus]) -> Option<ClusterFacts> {
+    fn refuses(&self, own: ClusterFacts, members: &[MemberStatus]) -> Option<ClusterFacts> {
         let is_member = |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
         let has_strayed = |seed: &str, theirs: &ClusterFacts| theirs.members == 1 && is_member(seed);
         let mut strangers = self.strangers.iter().filter(|_| !self.has_others);

@@ -4,13 +4,10 @@
 //! than rumors leave: under load some dozens at a time, and a write that comes alone at once.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use model::Key;
 use tokio::sync::Notify;
 
-/// News is fetched no sooner than this after the last. A round of rumors is no sooner after the last, either.
-pub const FETCHED_EVERY: Duration = Duration::from_millis(2);
 /// Writes that may wait to be told on; more are left to anti-entropy.
 const KEYS_MAX: usize = 16_384;
 /// Keys that are fetched at a time.
@@ -63,6 +60,8 @@ impl News {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn key(number: usize) -> Key {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use gossip::core::{Action, Core, Env, Event, ReplyId, Status};
 use gossip::driver::merges::{action_waits, event_waits};
+use gossip::driver::requests::NEWS_EVERY;
 use gossip::driver::store;
 use gossip::wire::{self, Frame};
 use model::{Entry, Key};
@@ -20,7 +21,6 @@ use transport::{Inbox, Incoming, JoinReply, OutFrame, RefusalCode, SendError, Tr
 use super::files::NodeFiles;
 use super::member::{ActiveMember, NodeState};
 use super::merges::Merges;
-use super::news::FETCHED_EVERY;
 use super::requests::WINDOW;
 use super::traces::Questions;
 use super::unmet::Told;
@@ -91,7 +91,7 @@ impl Protocol {
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => Event::Wake,
                 Some(event) = events.recv() => event,
                 keys = news(&member, news_from) => {
-                    news_from = Instant::now() + FETCHED_EVERY;
+                    news_from = Instant::now() + NEWS_EVERY;
                     Event::Wrote { keys }
                 }
                 () = sleep_until(window_ends) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gossip::core::Event;
-use gossip::driver::seeds::{ASKED_EVERY, Round, wants_seeds};
+use gossip::driver::seeds::{ASKED_EVERY, Round, Verdict, wants_seeds};
 use gossip::founding::{ClusterFacts, JoinRequest, SeedResult};
 use model::ClusterId;
 use tokio::task::JoinSet;
@@ -66,52 +66,50 @@ pub(super) async fn until_dissolved(
 }
 
 /// Takes in what the seeds have answered; whether the node's cluster has given way.
-async fn heard(node: &Node, member: &ActiveMember, round: Round, may_refuse: bool) -> Result<bool, Fatal> {
-    if !round.strangers.is_empty() && met_strangers(node, member, &round, may_refuse).await? {
-        return Ok(true);
-    }
-    for membership in round.memberships {
-        let _ = member.events.try_send(Event::MembershipHeard { membership });
-    }
-    Ok(false)
-}
-
-/// Some seeds are of another cluster; whether the node's has given way to it.
-async fn met_strangers(
+async fn heard(
     node: &Node,
     member: &ActiveMember,
-    round: &Round,
-    may_refuse: bool,
+    round: Round,
+    started_on_data: bool,
 ) -> Result<bool, Fatal> {
-    if give_way(node, member, round).await {
-        return Ok(true);
-    }
-    let own = facts(member);
-    if may_refuse && let Some(theirs) = round.refuses(own, &member.status.borrow().members) {
-        return Err(Fatal::OtherCluster {
+    let ours = member.cluster;
+    match verdict(member, &round, started_on_data).await {
+        Verdict::GivesWay(theirs) => {
+            tracing::warn!(%ours, theirs = %theirs.cluster, "this cluster of one without keys gives way to the seed's");
+            node.node_state.set_starting("giving way to the cluster of the seeds".into());
+            Ok(true)
+        }
+        Verdict::Ends(theirs) => Err(Fatal::OtherCluster {
             path: node.files.path(),
-            ours: own.cluster.to_string(),
+            ours: ours.to_string(),
             theirs: theirs.cluster.to_string(),
-        });
+        }),
+        Verdict::GoesOn => {
+            for (seed, theirs) in &round.strangers {
+                tracing::error!(%seed, %ours, theirs = %theirs.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
+            }
+            for membership in round.memberships {
+                let _ = member.events.try_send(Event::MembershipHeard { membership });
+            }
+            Ok(false)
+        }
     }
-    for (seed, theirs) in &round.strangers {
-        tracing::error!(%seed, ours = %own.cluster, theirs = %theirs.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
-    }
-    Ok(false)
 }
 
-/// Closes the door to clients' writes if this cluster is to give way, and does so if none came through before.
-async fn give_way(node: &Node, member: &ActiveMember, round: &Round) -> bool {
-    if round.gives_way_to(facts(member)).is_none() {
-        return false;
+/// A cluster gives way only if it still must once clients cannot write any more. Then they never can again.
+async fn verdict(member: &ActiveMember, round: &Round, started_on_data: bool) -> Verdict {
+    let now = || {
+        let own = facts(member);
+        round.verdict(own, &member.status.borrow().members, started_on_data)
+    };
+    let first = now();
+    if !matches!(first, Verdict::GivesWay(_)) {
+        return first;
     }
     member.writes.close().await;
-    let own = facts(member);
-    let Some(theirs) = round.gives_way_to(own) else {
+    let second = now();
+    if !matches!(second, Verdict::GivesWay(_)) {
         member.writes.open();
-        return false;
-    };
-    tracing::warn!(ours = %own.cluster, theirs = %theirs.cluster, "this cluster of one without keys gives way to the seed's");
-    node.node_state.set_starting("giving way to the cluster of the seeds".into());
-    true
+    }
+    second
 }
