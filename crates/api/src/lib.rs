@@ -9,6 +9,7 @@
 mod batch;
 mod cluster;
 pub mod format;
+mod kv;
 mod list;
 pub mod operations;
 mod problem;
@@ -24,6 +25,7 @@ pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, Leave, LeaveState, Liveness, MemberView,
     NodeView, PairView, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
+pub use kv::{DeletedKey, Interruption, Sibling, SiblingsView};
 pub use list::{
     DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView, RangeDeleted, RowView,
     Show,

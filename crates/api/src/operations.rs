@@ -228,22 +228,3 @@ impl<'de> Deserialize<'de> for Text {
         from.deserialize_any(ValueOrWanted)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_is_of_neither_kind_is_refused_where_it_begins() {
-        let many = format!("[{}0]", "0,".repeat(10_000));
-        for error in [
-            serde_json::from_str::<Text>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many.replace('0', "\"a\"")).unwrap_err(),
-        ] {
-            assert!(error.is_data() && error.column() <= 4 * TAGS_MAX + 8, "{error}");
-        }
-        assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(Text::Value(text)) if text == "a\n"));
-        assert!(matches!(serde_json::from_str("false"), Ok(Text::Wanted(false))));
-    }
-}

@@ -117,6 +117,11 @@ pub mod value {
 
     use super::*;
 
+    /// Encodes it.
+    pub fn serialize<S: Serializer>(value: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&STANDARD.encode(value))
+    }
+
     /// Decodes it.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
         let value = STANDARD.decode(String::deserialize(from)?);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use api::{Sibling, SiblingsView};
 use bytes::Bytes;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG};
 use hyper::{Method, StatusCode};
@@ -98,29 +99,6 @@ pub struct Siblings {
     pub context: Option<String>,
 }
 
-/// One sibling.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Sibling {
-    /// Its bytes.
-    #[serde(deserialize_with = "api::text::value::deserialize")]
-    pub value: Bytes,
-    /// What its writer said it is.
-    pub content_type: Option<String>,
-    /// Its entity tag, without quotes.
-    pub etag: String,
-    /// The id of its write.
-    pub dot: String,
-    /// When its writer's clock said it was written, RFC 3339.
-    pub time: Option<String>,
-    /// When it expires, RFC 3339; `None`: it does not.
-    pub expires: Option<String>,
-}
-
-#[derive(Deserialize)]
-struct SiblingsForm {
-    siblings: Vec<Sibling>,
-}
-
 impl Client {
     /// Stores a value and returns once the node has it on disk. Replaces all that the node holds.
     ///
@@ -214,7 +192,7 @@ impl Client {
         let call = Call::new(Method::GET, with_parameter(&target(key), "siblings=true"));
         match self.send(options.apply(call)?).await {
             Ok(answer) => {
-                let SiblingsForm { siblings } = answer.json()?;
+                let SiblingsView { siblings, .. } = answer.json()?;
                 Ok(Siblings { siblings, context: answer.context() })
             }
             Err(error) => Ok(Siblings { siblings: Vec::new(), context: absent(error)? }),

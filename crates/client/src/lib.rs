@@ -45,7 +45,8 @@ mod watch;
 pub use api::{
     Brake, Changed, Drills, Governor, Imported, KeyRange, Leave, LeaveState, Listed, Liveness, Problem,
     RangeDeleted, Refused, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
-    RepairTotals, Repairs, ScrubView, Show, TreeEntry, TreePart, TreeRange, WaitingTombstones, WaitsWhy,
+    RepairTotals, Repairs, ScrubView, Show, Sibling, TreeEntry, TreePart, TreeRange, WaitingTombstones,
+    WaitsWhy,
 };
 pub use batch::{Operation, Outcome};
 pub use cluster::{
@@ -54,8 +55,8 @@ pub use cluster::{
 };
 pub use error::{Error, with_causes};
 pub use kv::{
-    BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Sibling, Siblings,
-    Value, Written,
+    BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Siblings, Value,
+    Written,
 };
 pub use list::Page;
 pub use model::{HowMany, Tags};

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use api::{DeletedKey, Interruption};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use hyper::Method;
@@ -13,7 +14,6 @@ use tokio::time::sleep;
 use crate::Listed;
 use crate::endpoint::encoded;
 use crate::http::Response;
-use crate::list::KeyForm;
 use crate::send::{Call, another_may_help, piece};
 use crate::{Client, Error};
 
@@ -70,13 +70,6 @@ pub enum Change {
         /// Why.
         reason: String,
     },
-}
-
-#[derive(Deserialize)]
-struct EndForm {
-    reason: String,
-    #[serde(default)]
-    detail: String,
 }
 
 /// A watch under way.
@@ -220,10 +213,10 @@ impl Watching {
                 let mut listed: Listed = form(&data)?;
                 Change::Put { value: listed.value.take(), listed }
             }
-            "delete" => Change::Delete { key: form::<KeyForm>(&data)?.key },
-            "reset" => Change::Reset { reason: form::<EndForm>(&data)?.reason },
+            "delete" => Change::Delete { key: form::<DeletedKey>(&data)?.key },
+            "reset" => Change::Reset { reason: form::<Interruption>(&data)?.reason },
             "cut" => {
-                let EndForm { reason, detail } = form(&data)?;
+                let Interruption::<String> { reason, detail } = form(&data)?;
                 self.disconnected(if detail.is_empty() { reason } else { detail });
                 return Ok(());
             }

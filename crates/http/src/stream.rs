@@ -8,6 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use api::{DeletedKey, Interruption};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
@@ -222,28 +223,11 @@ pub enum CutReason {
     Overloaded,
 }
 
-#[derive(Serialize)]
-struct DeletedKey {
-    key: String,
-}
-
-#[derive(Serialize)]
-struct Reset {
-    reason: ResetReason,
-    detail: &'static str,
-}
-
-#[derive(Serialize)]
-struct Cut<'a> {
-    reason: CutReason,
-    detail: &'a str,
-}
-
 /// What is under a key now, after a change: `put` with the latest of its siblings, and its value if `values`; `delete`
 /// where there is none.
 pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool) -> Bytes {
     let Some(winner) = siblings.first() else {
-        return event("delete", Some(id), &DeletedKey { key: key.to_percent() });
+        return event("delete", Some(id), &DeletedKey { key: key.clone() });
     };
     let put = row::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
@@ -262,13 +246,13 @@ pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
             "More keys changed at once than this node can tell one by one. List again, then go on here."
         }
     };
-    event("reset", Some(id), &Reset { reason, detail })
+    event("reset", Some(id), &Interruption { reason, detail: detail.to_owned() })
 }
 
 /// The last event of a watch that the node ends. Not all that happened before it may have been told: it has no id, so that
 /// a reader goes on from the one before.
 pub fn cut_event(reason: CutReason, detail: &str) -> Bytes {
-    event("cut", None, &Cut { reason, detail })
+    event("cut", None, &Interruption { reason, detail: detail.to_owned() })
 }
 
 /// How long a browser is to leave a node alone that has turned it away.

@@ -186,7 +186,6 @@ const INSTEAD: &[(&str, &str)] = &[
     (".status", "The HTTP status that a request of its own would have had."),
     (".time", "The writer's timestamp. Clocks order siblings for people, and decide nothing."),
     (".tokens", "All access tokens that are valid."),
-    (".value", "The value in base64."),
     ("AgreementView.converged_at", "As in `GET /v1/cluster`."),
     ("AgreementView.difference_age_ms", "As in `GET /v1/cluster`."),
     (

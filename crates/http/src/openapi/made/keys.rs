@@ -5,7 +5,6 @@ use utoipa::openapi::{HttpMethod, Required};
 
 use super::describe::{At, Described, Sent, bytes, json};
 use super::parameters as take;
-use crate::kv::All;
 use crate::problem::ProblemKind::{self, *};
 
 /// Under which heading these stand.
@@ -88,7 +87,12 @@ fn get() -> Described {
     let text = "Of several siblings it is the latest; `siblings=true` shows all of them, as JSON or, by `Accept`, in parts.";
     let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
     // A program that is made from this takes the first type that it knows, and any type at all none does.
-    let shapes = [bytes("application/octet-stream"), bytes("*/*"), json::<All>(), bytes("multipart/mixed")];
+    let shapes = [
+        bytes("application/octet-stream"),
+        bytes("*/*"),
+        json::<api::SiblingsView>(),
+        bytes("multipart/mixed"),
+    ];
     read("get", "Read a value", text).answers(
         StatusCode::OK,
         "The value, or every sibling.",
