@@ -17,7 +17,7 @@
 //! | [`ranges`] | what a member holds in a range of tokens, for people |
 //! | [`membership`] | who belongs |
 //! | [`founding`] | how a node without a cluster comes to one |
-//! | [`pace`] | how fast repair may go |
+//! | [`governor`] | how fast repair may go |
 //! | [`stability`] | what every member is known to hold, and what may be forgotten |
 //! | [`promise`] | removing a member that is down, by promises |
 //! | [`clock`] | the hybrid logical clock |
@@ -32,11 +32,11 @@ pub mod driver;
 pub mod founding;
 #[cfg(test)]
 mod frozen;
+pub mod governor;
 pub mod import;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
-pub mod pace;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;

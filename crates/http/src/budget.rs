@@ -83,16 +83,16 @@ pub(crate) fn counted(
     let Some(length) = length.filter(|length| *length >= COUNTED_BYTES_MIN) else { return Ok(response) };
     let mut share = memory.share(caller);
     memory.grow(&mut share, length)?;
-    Ok(response.map(|body| Body::new(Outbound { body, share: Arc::new(share) })))
+    Ok(response.map(|body| Body::new(CountedBody { body, share: Arc::new(share) })))
 }
 
 /// A body whose bytes hold a share of the memory for answers.
-struct Outbound {
+struct CountedBody {
     body: Body,
     share: Arc<BudgetShare>,
 }
 
-impl HttpBody for Outbound {
+impl HttpBody for CountedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -21,7 +21,7 @@ use crate::layers::Admitted;
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
 use crate::service::{DeleteRequest, PutRequest, Read, Service, Version};
 use crate::target::{self, Query};
-use crate::terms::{AS_OF, CONTEXT, EXPIRES, ReadTerms, SIBLINGS, WriteTerms, other_version, tags};
+use crate::terms::{AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, tags};
 use crate::ttl::parse_ttl;
 use crate::view::rfc3339;
 use crate::watch::{self, Waiting};
@@ -76,7 +76,7 @@ pub(crate) async fn put<S: Service>(
 ) -> Result<Response, Problem> {
     let sent = request.headers();
     let (ttl, add) = (ttl(query.take("ttl"))?, query.flag("add")?);
-    let terms = WriteTerms::of(&mut query, sent)?;
+    let terms = WriteOptions::of(&mut query, sent)?;
     terms::refuse_partial(sent)?;
     let content_type = terms::content_type(sent)?;
     let context = terms::context(sent)?;
@@ -110,7 +110,7 @@ pub(crate) async fn delete<S: Service>(
     OneKey(key, mut query): OneKey,
     request: Request,
 ) -> Result<Response, Problem> {
-    let terms = WriteTerms::of(&mut query, request.headers())?;
+    let terms = WriteOptions::of(&mut query, request.headers())?;
     let context = terms::context(request.headers())?;
     let deleted = app.service.delete(DeleteRequest { key, context, terms }).await?;
     let mut response = empty(StatusCode::NO_CONTENT);
@@ -126,7 +126,7 @@ pub(crate) async fn get<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let terms = ReadTerms::of(&mut query, &parts.headers)?;
+    let terms = ReadOptions::of(&mut query, &parts.headers)?;
     let (all, wait) = (query.flag("siblings")?, watch::wait_time(query.take("wait"))?);
     match wait {
         None => get_now(&app, key, (all, parts.method == Method::HEAD), terms, &parts.headers).await,
@@ -139,7 +139,7 @@ async fn get_now<S: Service>(
     app: &App<S>,
     key: Key,
     how: (bool, bool),
-    terms: ReadTerms,
+    terms: ReadOptions,
     sent: &HeaderMap,
 ) -> Result<Response, Problem> {
     // Before the value is read: what is known later may be of a later value.
@@ -161,7 +161,7 @@ async fn read<S: Service>(
     app: &App<S>,
     key: Key,
     (all, is_head): (bool, bool),
-    terms: ReadTerms,
+    terms: ReadOptions,
     sent: &HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = tags(sent, &header::IF_MATCH)?;
@@ -191,7 +191,7 @@ async fn get_news<S: Service>(
     app: &App<S>,
     key: Key,
     time: Duration,
-    terms: ReadTerms,
+    terms: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
     let sent = &parts.headers;

@@ -14,8 +14,8 @@ use crate::access::Access;
 use crate::error::ServiceError;
 use crate::history::SampleView;
 use crate::many::{BatchRequest, ListPage, ListRequest, Outcomes};
-use crate::metrics::Page;
-use crate::terms::{ReadTerms, WriteTerms};
+use crate::metrics::Encoder;
+use crate::terms::{ReadOptions, WriteOptions};
 use crate::tokens::TokenRequest;
 use crate::traced::TracedRequest;
 use crate::transfer::{ExportStream, ImportRequest};
@@ -44,7 +44,7 @@ pub trait Service: Send + Sync + 'static {
     fn get(
         &self,
         key: Key,
-        terms: ReadTerms,
+        terms: ReadOptions,
     ) -> impl Future<Output = Result<Option<Read>, ServiceError>> + Send;
 
     /// Deletes what the context covers, or all that is stored, and answers once durable.
@@ -168,7 +168,7 @@ pub trait Service: Send + Sync + 'static {
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 
     /// Writes down what this node measures of itself. Answers also while the node is not ready, and in time where its disk does not.
-    fn measure(&self, page: &mut Page) -> impl Future<Output = ()> + Send;
+    fn measure(&self, page: &mut Encoder) -> impl Future<Output = ()> + Send;
 
     /// Begins a session with a member of this name or id, and answers before it is done. Where one
     /// with it is running already, that one does.
@@ -269,7 +269,7 @@ pub struct PutRequest {
     /// How long the value is to live; of any length, it was only read. `None`: it stays.
     pub ttl: Option<Duration>,
     /// How many members take part, and its conditions.
-    pub terms: WriteTerms,
+    pub terms: WriteOptions,
 }
 
 /// What a PUT did.
@@ -328,7 +328,7 @@ pub struct DeleteRequest {
     /// The context token as sent, not opened yet. `None`: delete all that the coordinator holds.
     pub context: Option<String>,
     /// How many members take part, and its conditions.
-    pub terms: WriteTerms,
+    pub terms: WriteOptions,
 }
 
 /// What a DELETE left behind.

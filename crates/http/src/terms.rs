@@ -24,7 +24,7 @@ pub(crate) const HOW_MANY_MAX: u16 = 1_024;
 
 /// The terms of a PUT or a DELETE.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WriteTerms {
+pub struct WriteOptions {
     /// How many members must have stored it durably before it is answered.
     pub w: HowMany,
     /// How long that may take, 1 ms to [`TIMEOUT_MAX`]; `None`: the service's default.
@@ -37,18 +37,18 @@ pub struct WriteTerms {
 
 /// The terms of a GET or a HEAD.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReadTerms {
+pub struct ReadOptions {
     /// How many members must have said what they hold.
     pub r: HowMany,
-    /// As in [`WriteTerms`].
+    /// As in [`WriteOptions`].
     pub timeout: Option<Duration>,
     /// A context token as sent, not opened yet: what it covers must be known here before this is answered.
     pub context: Option<String>,
-    /// As in [`WriteTerms`].
+    /// As in [`WriteOptions`].
     pub trace: Option<SpanRef>,
 }
 
-impl WriteTerms {
+impl WriteOptions {
     pub(crate) fn of(query: &mut Query, sent: &HeaderMap) -> Result<Self, Problem> {
         refuse_date(sent)?;
         let conditions = Conditions {
@@ -60,7 +60,7 @@ impl WriteTerms {
     }
 }
 
-impl ReadTerms {
+impl ReadOptions {
     pub(crate) fn of(query: &mut Query, sent: &HeaderMap) -> Result<Self, Problem> {
         let context = context(sent)?;
         let trace = traced(sent);

@@ -16,9 +16,9 @@ use rand::rngs::StdRng;
 use storage::{MemoryEngine, Seq, Store};
 
 use crate::client::Copies;
+use crate::clock::{NodeClock, WallClock};
 use crate::disk::{Disk, Kept, Record};
 use crate::network::LinkId;
-use crate::wall::{NodeClock, Wall};
 
 /// A machine, by its number from 1 on.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -63,7 +63,7 @@ pub(crate) struct Host {
     pub(crate) address: String,
     pub(crate) moves: u32,
     pub(crate) disk: Disk,
-    pub(crate) wall: Wall,
+    pub(crate) wall: WallClock,
     pub(crate) state: State,
     /// Goes up with each start of a process and each incarnation: what was meant for an earlier one finds nobody.
     pub(crate) run: u64,
@@ -223,7 +223,7 @@ impl Host {
 }
 
 impl Member {
-    pub(crate) fn now(&self, now: Duration, wall: &Wall) -> Now {
+    pub(crate) fn now(&self, now: Duration, wall: &WallClock) -> Now {
         Now { mono: now.saturating_sub(self.since), wall_ms: wall.ms(now) }
     }
 

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `world` | machines, one heap of what happens when, and randomness from the seed |
 //! | `trace` | what happened, as a hash and in words |
-//! | `host`, `disk`, `wall` | a machine: what runs on it, what it keeps, what it takes for the time |
+//! | `host`, `disk`, `clock` | a machine: what runs on it, what it keeps, what it takes for the time |
 //! | `lifecycle`, `driver` | what the program does around the core: starts and ends, finding a cluster, doing what the core says |
 //! | `network` | connections and datagrams |
 //! | `client`, `reading`, `ledger` | writes, reads, and what became of each |
@@ -31,6 +31,7 @@
 
 pub mod checks;
 pub mod client;
+mod clock;
 mod disk;
 mod driver;
 pub mod experiments;
@@ -44,7 +45,6 @@ mod reading;
 pub mod run;
 pub mod scenarios;
 mod trace;
-mod wall;
 mod world;
 
 pub use disk::Kept;

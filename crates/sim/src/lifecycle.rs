@@ -19,9 +19,9 @@ use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
 use rand::RngExt;
 use storage::{Loss, MemoryEngine, Store};
 
+use crate::clock::NodeClock;
 use crate::disk::Kept;
 use crate::host::{Bootstrap, Flusher, Host, HostId, Member, Seen, State};
-use crate::wall::NodeClock;
 use crate::world::{Due, World, contact, http_address};
 
 impl World {
@@ -46,7 +46,7 @@ impl World {
                 meta.stability.founded_now = formed;
                 self.be_member(id, meta, true);
             }
-            None => self.begin_to_look(id),
+            None => self.begin_bootstrap(id),
         }
     }
 
@@ -304,7 +304,7 @@ enum Why {
 
 impl World {
     /// Begins to look for a cluster.
-    pub(crate) fn begin_to_look(&mut self, id: HostId) {
+    pub(crate) fn begin_bootstrap(&mut self, id: HostId) {
         let now = self.now;
         let random_id = self.config.rules.hold(Rule::H16);
         let Some(request) = self.request(id, None) else { return };
@@ -487,14 +487,14 @@ impl World {
         let on_data = first && member.started_on_data;
         let asks = member.status.as_ref().is_some_and(|status| on_data || wants_seeds(status));
         let request = self.request(id, Some(cluster)).filter(|_| asks && !seeds.is_empty());
-        let Some(request) = request else { return self.greet_later(id) };
+        let Some(request) = request else { return self.check_seeds_later(id) };
         let request = Bytes::from(request.encode());
         for seed in seeds {
             self.ask(id, &seed, request.clone(), Why::SeedCheck { seed: seed.clone(), on_data });
         }
     }
 
-    fn greet_later(&mut self, id: HostId) {
+    fn check_seeds_later(&mut self, id: HostId) {
         let (at, run) = (self.now + ASKED_EVERY, self.run_of(id));
         self.event_queue.push(at, Due::CheckSeeds { host: id, run, first: false });
     }
@@ -527,7 +527,7 @@ impl World {
                 for membership in round.memberships {
                     self.tell(id, Event::MembershipHeard { membership });
                 }
-                self.greet_later(id);
+                self.check_seeds_later(id);
             }
         }
     }
@@ -540,6 +540,6 @@ impl World {
         host.disk.engine = None;
         host.disk.small.borrow_mut().member = None;
         self.drop_links(id, false);
-        self.begin_to_look(id);
+        self.begin_bootstrap(id);
     }
 }

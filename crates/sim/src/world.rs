@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 
 use crate::checks::Violation;
 use crate::client::{Op, Question};
+use crate::clock::WallClock;
 use crate::disk::Disk;
 use crate::fault::Fault;
 use crate::host::{Host, HostId, HostSettings, State};
@@ -25,7 +26,6 @@ use crate::ledger::{Ledger, Written};
 use crate::lifecycle::Ask;
 use crate::network::{Link, LinkId, Network, NetworkConfig, Side};
 use crate::trace::Trace;
-use crate::wall::Wall;
 
 /// What holds for a whole run.
 #[derive(Clone, Debug, Default)]
@@ -192,7 +192,7 @@ impl World {
             address,
             moves: 0,
             disk: Disk::default(),
-            wall: Wall::default(),
+            wall: WallClock::default(),
             state: State::Down,
             run: 0,
             paused_until: Duration::ZERO,

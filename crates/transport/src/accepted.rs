@@ -23,7 +23,7 @@ use super::counters::{Bad, add, add_many};
 use super::hello::{Answer, Asks, First, Hello, PRELUDE_BYTES, Purpose, Welcome};
 use super::incoming::{DriverGone, Incoming, JoinReply, Loss, Way};
 use super::questions;
-use super::shared::{Present, Shared};
+use super::shared::{Incarnation, Shared};
 use super::stream::{Patient, classify, codec, write_beat, write_frames};
 use crate::datagrams::plain;
 use crate::hello::{Refusal, RefusalCode};
@@ -69,7 +69,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, remote: Socket
 /// A peer that was welcomed and will ask questions.
 struct Asker {
     peer: NodeId,
-    present: Arc<Present>,
+    present: Arc<Incarnation>,
     answerer: Answerer,
     place: Place,
 }
@@ -242,7 +242,7 @@ impl Accepted {
     }
 
     /// Takes the peer's frames until the connection ends.
-    async fn take_frames(&mut self, present: &Present, hello: Hello, wire: u16) {
+    async fn take_frames(&mut self, present: &Incarnation, hello: Hello, wire: u16) {
         let shared = Arc::clone(&self.shared);
         let closer = Closer::new(&present.ends);
         let (link, before) = shared.links.take_place(&hello, self.remote, closer);
@@ -266,7 +266,7 @@ impl Accepted {
     async fn linked(
         &mut self,
         link: &Link,
-        present: &Present,
+        present: &Incarnation,
         hello: Hello,
         wire: u16,
     ) -> Result<(), DriverGone> {
@@ -335,7 +335,7 @@ impl Accepted {
 }
 
 /// Why the caller is not taken, if it is not.
-fn objection(present: &Present, hello: &Hello) -> Option<(RefusalCode, Option<Bad>, String)> {
+fn objection(present: &Incarnation, hello: &Hello) -> Option<(RefusalCode, Option<Bad>, String)> {
     let me = &present.identity;
     if hello.cluster != me.cluster {
         let reason =

@@ -73,7 +73,7 @@ use model::NodeId;
 use peer::Peer;
 pub use peer::SendError;
 pub use questions::Heard;
-use shared::{Present, Shared, lock};
+use shared::{Incarnation, Shared, lock};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -140,7 +140,7 @@ impl Transport {
             _ => self.shared.stop.child_token(),
         };
         let same = before.as_ref().is_some_and(|present| present.identity.is_same_incarnation(&identity));
-        self.shared.present.send_replace(Some(Arc::new(Present { identity, ends })));
+        self.shared.present.send_replace(Some(Arc::new(Incarnation { identity, ends })));
         if let Some(present) = before
             && !same
         {

@@ -18,7 +18,7 @@ use super::dial::{DialError, Dialed, dial};
 use super::hello::Purpose;
 use super::incoming::{DriverGone, Incoming, Loss, Way};
 use super::questions::Asking;
-use super::shared::{Present, Shared, lock};
+use super::shared::{Incarnation, Shared, lock};
 use super::writer;
 use crate::hello::{Hello, RefusalCode};
 use crate::writer::Closer;
@@ -230,7 +230,7 @@ async fn keep_connected(peer: &Peer, shared: &Shared) -> Result<(), DriverGone> 
 }
 
 /// Waits until there is something to connect for; `None` when there never will be again.
-async fn next_attempt(peer: &Peer, shared: &Shared) -> Option<Arc<Present>> {
+async fn next_attempt(peer: &Peer, shared: &Shared) -> Option<Arc<Incarnation>> {
     let mut present = shared.present.subscribe();
     loop {
         let me = present.borrow_and_update().clone();
@@ -296,7 +296,12 @@ async fn failed(
 }
 
 /// Sends on a connection until it ends, and tells the driver of both.
-async fn serve(peer: &Peer, shared: &Shared, present: &Present, dialed: Dialed) -> Result<(), DriverGone> {
+async fn serve(
+    peer: &Peer,
+    shared: &Shared,
+    present: &Incarnation,
+    dialed: Dialed,
+) -> Result<(), DriverGone> {
     let incarnation = dialed.welcome.incarnation;
     let closer = Arc::new(Closer::new(&present.ends));
     let generation = {

@@ -30,7 +30,7 @@ use crate::questions::Answerer;
 
 /// This node's identity for as long as connections made under it may live.
 #[derive(Debug)]
-pub(super) struct Present {
+pub(super) struct Incarnation {
     pub identity: Identity,
     /// Cancelled when the node begins another incarnation or changes its cluster.
     pub ends: CancellationToken,
@@ -49,7 +49,7 @@ pub(super) struct Shared {
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     /// Where datagrams go.
     pub names: Mutex<Names>,
-    pub present: watch::Sender<Option<Arc<Present>>>,
+    pub present: watch::Sender<Option<Arc<Incarnation>>>,
     /// What proves members to each other; for good none where there was none at the start.
     keys: watch::Sender<Option<Arc<Keys>>>,
     /// Seals heartbeats, where there are keys.
@@ -134,7 +134,7 @@ impl Shared {
         }
     }
 
-    pub(super) fn present(&self) -> Option<Arc<Present>> {
+    pub(super) fn present(&self) -> Option<Arc<Incarnation>> {
         self.present.borrow().clone()
     }
 

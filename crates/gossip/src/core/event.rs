@@ -6,9 +6,9 @@ use bytes::Bytes;
 use model::{Entry, Hlc, HowMany, Key, NodeId, Seen, SpanRef, WriterId};
 use storage::{Marks, Seq};
 
+use crate::governor::Foreground;
 use crate::membership::Membership;
 use crate::meta::Meta;
-use crate::pace::Foreground;
 use crate::quorum::Unmet;
 use crate::ranges::{Held, RangeWanted};
 use crate::session::SessionId;

@@ -14,7 +14,7 @@
 //! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
 //! | `anti_entropy` | sessions, and what becomes of their ends |
 //! | `forgetting` | summary vectors, the watermark and the horizon, and the requests that wait for them |
-//! | `proving` | whether this node holds what the others count on |
+//! | `validation` | whether this node holds what the others count on |
 //! | `rumors` | spreading and taking news |
 //! | `quorum` | what clients want of several members, and answers to those of others |
 //! | `status` | what people see |
@@ -26,10 +26,10 @@ mod forgetting;
 mod joining;
 mod leaving;
 mod membership;
-mod proving;
 mod quorum;
 mod rumors;
 mod status;
+mod validation;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -51,10 +51,10 @@ pub use crate::core::anti_entropy::RepairTotals;
 pub use crate::core::forgetting::Bounded;
 pub use crate::core::leaving::Known;
 use crate::founding::WireVersions;
+use crate::governor::{Governor, GovernorConfig};
 use crate::liveness::{Liveness, LivenessConfig};
 use crate::membership::{Contact, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
-use crate::pace::{Governor, GovernorConfig};
 use crate::rules::Rules;
 use crate::rumor::Rumors;
 use crate::session::{AbortReason, Schedule, Session, SessionConfig, SessionFrame, SessionId};
@@ -188,7 +188,7 @@ pub struct Core {
     leaving: leaving::Leaving,
     unreplicated: leaving::Unreplicated,
     forgetting: forgetting::Forgetting,
-    words: proving::Words,
+    evidence: validation::SyncEvidence,
     news: membership::News,
     ops: BTreeMap<u64, Op>,
     op_last: u64,
@@ -258,7 +258,7 @@ impl Core {
             leaving: leaving::Leaving::default(),
             unreplicated: leaving::Unreplicated::default(),
             forgetting: forgetting::Forgetting::default(),
-            words: proving::Words::default(),
+            evidence: validation::SyncEvidence::default(),
             news: membership::News::default(),
             ops: BTreeMap::new(),
             op_last: 0,

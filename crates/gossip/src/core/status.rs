@@ -8,9 +8,9 @@ use model::{ClusterId, Hlc, NodeId};
 
 use super::{Core, Known, LeavingStatus};
 use crate::core::anti_entropy::RepairTotals;
+use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion, Removal};
-use crate::pace::GovernorStatus;
 use crate::session::{Report, Session, Tally};
 use crate::stability::{Cause, Evidence, Pair, Waits};
 

@@ -31,7 +31,7 @@
 //! What bounds a session:
 //!
 //! * Names and data on their way have windows, which the receiver opens: 8 frames of names, 512 KiB of data, 4 MiB once data
-//!   comes (`flow`). While clients wait longer than without repair, slices are smaller: see [`crate::pace`].
+//!   comes (`flow`). While clients wait longer than without repair, slices are smaller: see [`crate::governor`].
 //! * More than 125,000 names on a side are cut. Their data counts, nothing is claimed, and the next session begins at once.
 //! * It ends after 15 s without a frame, after 30 s if nothing is repaired, and after 5 minutes in all. What was merged stays.
 //! * A peer whose session failed is left alone for a second, then for twice as long each time, up to 5 minutes.

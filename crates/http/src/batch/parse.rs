@@ -12,7 +12,7 @@ use crate::fields::unmarked;
 use crate::many::Operation;
 use crate::problem::{Problem, ProblemKind, bad_ttl, sentence};
 use crate::service::{DeleteRequest, PutRequest};
-use crate::terms::WriteTerms;
+use crate::terms::WriteOptions;
 use crate::ttl::parse_ttl;
 use crate::{BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
 
@@ -158,7 +158,7 @@ fn is_word(value: &str) -> bool {
 fn terms(
     (if_match, if_none_match): (Option<TagsForm>, Option<TagsForm>),
     wrong: &impl Fn(String) -> Problem,
-) -> Result<WriteTerms, Problem> {
+) -> Result<WriteOptions, Problem> {
     let tags = |form: Option<TagsForm>, name: &str| {
         let tags = form.map(|form| form.tags().ok_or_else(|| wrong(not_tags(name))));
         tags.transpose()
@@ -167,7 +167,7 @@ fn terms(
         if_match: tags(if_match, "if_match")?,
         if_none_match: tags(if_none_match, "if_none_match")?,
     };
-    Ok(WriteTerms { conditions, ..WriteTerms::default() })
+    Ok(WriteOptions { conditions, ..WriteOptions::default() })
 }
 
 fn not_tags(name: &str) -> String {

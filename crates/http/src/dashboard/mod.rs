@@ -51,7 +51,7 @@ use crate::problem::{Problem, ProblemKind};
 use crate::routes::no_route;
 use crate::service::Service;
 use crate::target::{self, Query};
-use crate::terms::ReadTerms;
+use crate::terms::ReadOptions;
 use crate::tree;
 use crate::view::{ClusterView, NodeView, WaitsFor};
 use api::{KeyRange, Show};
@@ -184,7 +184,7 @@ async fn key<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Made {
     let named = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
     let key: Key = target::key(named)?;
     access.key(Permission::Read, &key)?;
-    let read = app.service.get(key.clone(), ReadTerms::default()).await?;
+    let read = app.service.get(key.clone(), ReadOptions::default()).await?;
     Ok((format::key(&key), keys::key(&key, read.as_ref(), now_ms())))
 }
 

@@ -42,7 +42,7 @@ pub(crate) async fn metrics<S: Service>(
     State(app): State<Arc<App<S>>>,
 ) -> Result<Response, Problem> {
     let (cluster, repairs) = (app.service.cluster().await, app.service.repairs().await);
-    let mut page = Page::default();
+    let mut page = Encoder::default();
     state::show(&mut page, &cluster, &repairs);
     app.metrics.show(&mut page);
     let (taken, places) = app.places();
@@ -132,7 +132,7 @@ impl RequestMetrics {
         }
     }
 
-    fn show(&self, page: &mut Page) {
+    fn show(&self, page: &mut Encoder) {
         let kinds = || Kind::LABELS.iter().copied().zip(&self.kinds);
         let by_status = kinds().flat_map(|(kind, of)| {
             STATUSES.iter().zip(&of.ended).map(move |(status, count)| ([kind, *status], read(count)))
@@ -179,9 +179,9 @@ impl Drop for Measured<'_> {
 
 /// A page of metrics that is being written.
 #[derive(Debug, Default)]
-pub struct Page(String);
+pub struct Encoder(String);
 
-impl Page {
+impl Encoder {
     /// The whole text.
     pub fn text(self) -> String {
         self.0
@@ -360,7 +360,7 @@ mod tests {
 
     #[test]
     fn labels_may_hold_anything() {
-        let mut page = Page::default();
+        let mut page = Encoder::default();
         page.each(&MEMBER_UP, [(["a\"b\\c\nd"], true), (["é"], false)]);
         let text = page.text();
         let series: Vec<&str> = text.lines().skip(2).collect();
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn counts_are_exact_and_what_is_not_known_has_no_series() {
-        let mut page = Page::default();
+        let mut page = Encoder::default();
         page.one(&KEYS, u64::MAX);
         page.known(&LAG, None::<f64>);
         let text = page.text();
@@ -386,7 +386,7 @@ mod tests {
         for millis in [0, 1, 40, 90_000] {
             times.took(Duration::from_millis(millis));
         }
-        let mut page = Page::default();
+        let mut page = Encoder::default();
         page.times(&FLUSH_DURATION, [([], &times)]);
         let text = page.text();
         for line in [

@@ -2,7 +2,7 @@
 
 use api::{Brake, Governor, Liveness, Repairs, WarningType};
 
-use super::Page;
+use super::Encoder;
 use super::table::*;
 use crate::agreement::{agrees_until, lasts_ms, may_differ};
 use crate::view::{ClusterView, DamageView, MemberView, Moment};
@@ -13,7 +13,7 @@ const NAMED_MAX: usize = 50;
 
 const OUTCOMES: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
-pub(super) fn show(page: &mut Page, cluster: &ClusterView, repairs: &Repairs) {
+pub(super) fn show(page: &mut Encoder, cluster: &ClusterView, repairs: &Repairs) {
     agreement(page, cluster, repairs.now_ms);
     node(page, cluster);
     members(page, cluster, repairs.now_ms);
@@ -23,7 +23,7 @@ pub(super) fn show(page: &mut Page, cluster: &ClusterView, repairs: &Repairs) {
     forgetting(page, cluster, repairs.now_ms);
 }
 
-fn agreement(page: &mut Page, cluster: &ClusterView, now_ms: u64) {
+fn agreement(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
     let age = cluster.cluster.map(|_| difference_ms(cluster, now_ms));
     page.known(&CONVERGED, age.map(|age| age.is_none()));
     page.known(&CONVERGED_TIME, cluster.converged_at.map(|at| seconds(at.0)));
@@ -59,7 +59,7 @@ fn named(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
     others(cluster).filter(is_wrong).take(NAMED_MAX).collect()
 }
 
-fn node(page: &mut Page, cluster: &ClusterView) {
+fn node(page: &mut Encoder, cluster: &ClusterView) {
     page.one(&SERVING, cluster.node.ready == Some(true));
     let warns = |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
     page.each(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], warns(kind))));
@@ -70,7 +70,7 @@ fn node(page: &mut Page, cluster: &ClusterView) {
     page.one(&TREE_BYTES, cluster.tree_bytes);
 }
 
-fn members(page: &mut Page, cluster: &ClusterView, now_ms: u64) {
+fn members(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
     page.each(&MEMBERS, by_state(cluster));
     let named = named(cluster, now_ms);
     page.each(&MEMBER_UP, named.iter().map(|member| ([&member.name], answers(member))));
@@ -98,7 +98,7 @@ fn by_state(cluster: &ClusterView) -> [([&'static str; 1], usize); 5] {
     ]
 }
 
-fn damage(page: &mut Page, cluster: &ClusterView) {
+fn damage(page: &mut Encoder, cluster: &ClusterView) {
     let scrub = cluster.scrub.as_ref();
     page.known(&UNVERIFIED_AGE, scrub.and_then(|scrub| scrub.oldest_unverified_age_ms).map(seconds));
     page.known(&SCRUB_ENTRIES, scrub.map(|scrub| scrub.entries));
@@ -112,7 +112,7 @@ fn damage(page: &mut Page, cluster: &ClusterView) {
     page.one(&UNHEALED, damage.is_some_and(|damage| !damage.healed));
 }
 
-fn sessions(page: &mut Page, repairs: &Repairs) {
+fn sessions(page: &mut Encoder, repairs: &Repairs) {
     let running = || repairs.repairs.iter().filter(|session| session.outcome.is_none());
     page.one(&REPAIR_RUNNING, running().count());
     page.known(&REPAIR_REMAINING, running().filter_map(|session| session.remaining_ms).max().map(seconds));
@@ -128,7 +128,7 @@ fn sessions(page: &mut Page, repairs: &Repairs) {
     page.one(&REPAIR_BYTES_RECEIVED, totals.bytes_received);
 }
 
-fn governor(page: &mut Page, repairs: &Repairs) {
+fn governor(page: &mut Encoder, repairs: &Repairs) {
     let governor = repairs.governor.as_ref();
     page.known(&REPAIR_RATE, governor.map(|governor| governor.rate_bytes_per_second));
     page.known(&REPAIR_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
@@ -143,7 +143,7 @@ fn governor(page: &mut Page, repairs: &Repairs) {
     page.each(&REPAIR_BRAKE, governor.into_iter().flat_map(holds));
 }
 
-fn forgetting(page: &mut Page, cluster: &ClusterView, now_ms: u64) {
+fn forgetting(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
     let forgetting = &cluster.forgetting;
     page.one(&FORGETS, forgetting.on);
     page.known(&LAG, forgetting.watermark_lag_ms.map(seconds));
@@ -175,7 +175,7 @@ mod tests {
     use crate::dashboard::tests::{NOW, member, repairs, view};
 
     fn served(cluster: &ClusterView) -> Vec<String> {
-        let mut page = Page::default();
+        let mut page = Encoder::default();
         show(&mut page, cluster, &repairs(None));
         page.text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http_api::{ReadTerms, ServiceError, WriteTerms};
+use http_api::{ReadOptions, ServiceError, WriteOptions};
 use model::{HowMany, Tags};
 
 use crate::support::{Api, Failure};
@@ -11,8 +11,8 @@ use crate::support::{Api, Failure};
 async fn the_terms_reach_the_service_as_they_were_given() {
     let api = Api::new();
     api.put("/v1/kv/k", "v").await;
-    assert_eq!(api.fake.state.lock().unwrap().written, WriteTerms::default());
-    let terms = |w, timeout| WriteTerms { w, timeout, ..WriteTerms::default() };
+    assert_eq!(api.fake.state.lock().unwrap().written, WriteOptions::default());
+    let terms = |w, timeout| WriteOptions { w, timeout, ..WriteOptions::default() };
     for (query, expected) in [
         ("w=1", terms(HowMany::default(), None)),
         ("w=quorum", terms(HowMany::Quorum, None)),
@@ -30,7 +30,7 @@ async fn the_terms_reach_the_service_as_they_were_given() {
     let headers = [("mangrove-context", "any")];
     api.call("HEAD", "/v1/kv/k?r=quorum&timeout=20s", &headers, "").await;
     let (r, timeout) = (HowMany::Quorum, Some(Duration::from_secs(20)));
-    let expected = ReadTerms { r, timeout, context: Some("any".into()), trace: None };
+    let expected = ReadOptions { r, timeout, context: Some("any".into()), trace: None };
     assert_eq!(api.fake.state.lock().unwrap().read, expected);
 }
 

@@ -1,6 +1,6 @@
 //! `mangrove dev`: a whole cluster on this machine, for a first look.
 
-mod words;
+mod messages;
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -90,7 +90,7 @@ pub(crate) async fn run(arguments: Dev) -> Result<(), CliError> {
     }
     let plans = nodes(arguments.nodes, arguments.http_base, &folder.path, &settings)?;
     let mut cluster = Cluster::start(program, plans, signals)?;
-    show(&words::started(Screen::stdout(), &cluster.program, &folder.path, &cluster.shown()));
+    show(&messages::started(Screen::stdout(), &cluster.program, &folder.path, &cluster.shown()));
     let outcome = cluster.watch().await;
     let stopped = cluster.stop().await;
     outcome.and(stopped)
@@ -136,7 +136,7 @@ impl Cluster {
                 ready = &mut readiness, if !all_ready => {
                     all_ready = ready;
                     if ready {
-                        show(&words::ready(Screen::stdout(), &self.program, &self.shown()));
+                        show(&messages::ready(Screen::stdout(), &self.program, &self.shown()));
                     } else {
                         readiness = Box::pin(ready_within_tick(self.addresses()));
                     }
@@ -160,7 +160,7 @@ impl Cluster {
 
     fn tell_end(&self, ended: &Ended) {
         if let Some(node) = self.nodes.get(ended.index) {
-            show(&words::ended(&self.program, &node.plan, &ended.status));
+            show(&messages::ended(&self.program, &node.plan, &ended.status));
         }
     }
 

@@ -11,7 +11,7 @@ use super::error::CliError;
 use super::keys;
 use super::output::{self, Coloured, Screen, bytes_shown, harmless};
 use super::siblings::{SiblingRow, SiblingsView};
-use super::terms::ReadTerms;
+use super::terms::ReadFlags;
 use super::text::Text;
 
 /// Read a value and write it to stdout, byte for byte
@@ -35,7 +35,7 @@ pub(crate) struct Get {
     json: bool,
 
     #[command(flatten)]
-    terms: ReadTerms,
+    terms: ReadFlags,
 
     #[command(flatten)]
     endpoints: Endpoints,

@@ -19,7 +19,7 @@ pub(crate) struct Copies {
 
 /// How many members take part in a write, and its conditions
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct WriteTerms {
+pub(crate) struct WriteFlags {
     #[command(flatten)]
     pub(crate) copies: Copies,
 
@@ -34,7 +34,7 @@ pub(crate) struct WriteTerms {
 
 /// How many members take part in a read
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct ReadTerms {
+pub(crate) struct ReadFlags {
     /// How many members must say what they hold: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     r: HowMany,
@@ -48,9 +48,9 @@ pub(crate) struct ReadTerms {
     context: Option<String>,
 }
 
-impl From<ReadTerms> for client::ReadOptions {
-    fn from(terms: ReadTerms) -> Self {
-        let ReadTerms { r, timeout, context } = terms;
+impl From<ReadFlags> for client::ReadOptions {
+    fn from(terms: ReadFlags) -> Self {
+        let ReadFlags { r, timeout, context } = terms;
         Self { r, timeout, context }
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use api::{Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
 use gossip::core::{Event, RepairTotals, Serving, Status};
+use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
-use gossip::pace::GovernorStatus;
 use gossip::session::{Outcome, Report};
 use http_api::ServiceError;
 

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use gossip::pace::Foreground;
+use gossip::governor::Foreground;
 
 /// Every so often a window ends.
 pub const WINDOW: Duration = Duration::from_millis(250);

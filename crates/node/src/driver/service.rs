@@ -14,10 +14,10 @@ use gossip::coordinator::Refusal;
 use gossip::core::Serving;
 use gossip::driver::requests::{self, Basis, Change, Intent, Unwritten};
 use http_api::{
-    Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Evicted,
-    ExportStream, ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, Page, PairView,
-    PutRequest, Read, ReadTerms, Readiness, SampleView, Service, ServiceError, TokenRequest, TracedRequest,
-    TreePath, Watch, WatchRequest, WriteTerms, Written,
+    Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Encoder,
+    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, PairView,
+    PutRequest, Read, ReadOptions, Readiness, SampleView, Service, ServiceError, TokenRequest, TracedRequest,
+    TreePath, Watch, WatchRequest, WriteOptions, Written,
 };
 use model::{Conditions, Entry, Key, Seen, SpanRef, TraceParent};
 use storage::{StoreError, UpdateError, Updated};
@@ -95,7 +95,7 @@ impl NodeService {
         &self,
         key: &Key,
         token: Option<&str>,
-        terms: &WriteTerms,
+        terms: &WriteOptions,
         change: &Change,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
         let taker = self.taking()?;
@@ -206,7 +206,7 @@ impl Service for NodeService {
         Ok(member.written(&key, created, &entry))
     }
 
-    async fn get(&self, key: Key, terms: ReadTerms) -> Result<Option<Read>, ServiceError> {
+    async fn get(&self, key: Key, terms: ReadOptions) -> Result<Option<Read>, ServiceError> {
         let (member, Basis { watermark, .. }) = self.serves(Intent::Read)?;
         let quorum = member.quorum(terms.r, terms.timeout, terms.trace)?;
         let timed = self.node_state.requests.begin();
@@ -317,7 +317,7 @@ impl Service for NodeService {
         std::future::ready(self.node_state.repairs_view())
     }
 
-    async fn measure(&self, page: &mut Page) {
+    async fn measure(&self, page: &mut Encoder) {
         self.node_state.measure(page).await;
     }
 

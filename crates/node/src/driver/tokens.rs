@@ -11,7 +11,9 @@ use blake3::Hash;
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::driver::requests::Change;
-use http_api::{Access, Moment, NewAccessToken, PutRequest, Rights, ServiceError, TokenRequest, WriteTerms};
+use http_api::{
+    Access, Moment, NewAccessToken, PutRequest, Rights, ServiceError, TokenRequest, WriteOptions,
+};
 use model::{
     Conditions, Hlc, HowMany, Key, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
 };
@@ -118,7 +120,7 @@ impl NodeService {
         let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
         self.room()?;
         let conditions = Conditions { if_none_match: Some(Tags::Any), ..Conditions::default() };
-        let terms = WriteTerms { conditions, ..WriteTerms::default() };
+        let terms = WriteOptions { conditions, ..WriteOptions::default() };
         let (value, content_type) = (record.into(), Some("application/json".to_owned()));
         let request = PutRequest {
             key: key.clone(),
@@ -145,9 +147,9 @@ impl NodeService {
         let missing = || ServiceError::NoSuchToken { name: name.to_owned() };
         let key = key(name).ok_or_else(missing)?;
         let conditions = Conditions { if_match: Some(Tags::Any), ..Conditions::default() };
-        let here = WriteTerms { conditions, ..WriteTerms::default() };
+        let here = WriteOptions { conditions, ..WriteOptions::default() };
         // On most disks where that can be: what is revoked must stay so, whichever node is lost.
-        let terms = WriteTerms { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
+        let terms = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
         let revoked = match self.write(&key, None, &terms, &Change::Delete).await {
             Err(ServiceError::TooFewMembers { .. }) => self.write(&key, None, &here, &Change::Delete).await,
             revoked => revoked,

@@ -265,7 +265,7 @@ fn argument(setting: &'static Setting) -> Arg {
         .value_name(setting.value)
         .help(format!("{}{default}", setting.brief))
         .long_help(format!("{}{takes}{default}", setting.brief))
-        .value_parser(ValueParser::new(Words(setting)))
+        .value_parser(ValueParser::new(EnumValues(setting)))
         // They stand in the value's name already.
         .hide_possible_values(true)
         .action(if setting.is_list() { ArgAction::Append } else { ArgAction::Set });
@@ -286,9 +286,9 @@ fn argument(setting: &'static Setting) -> Arg {
 /// Takes any text, and tells a shell's completion which words the setting takes. Which of them are right is said later,
 /// in the same words as for the environment and the file.
 #[derive(Clone)]
-struct Words(&'static Setting);
+struct EnumValues(&'static Setting);
 
-impl TypedValueParser for Words {
+impl TypedValueParser for EnumValues {
     type Value = String;
 
     fn parse_ref(

@@ -11,9 +11,9 @@ use model::{ClusterId, DigestKey, Hlc, NodeId};
 use rand::RngExt;
 use storage::MemoryEngine;
 
+use crate::clock::WallClock;
 use crate::disk::Record;
 use crate::host::{HostId, HostSettings};
-use crate::wall::Wall;
 use crate::world::{Due, World, address, contact};
 
 /// More nodes than that have no generator for each pair of them.
@@ -65,7 +65,7 @@ impl World {
 
 fn membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
     // Before any of them started.
-    let at = |n: u16| Hlc::new(Wall::default().ms(Duration::ZERO).saturating_sub(1), n);
+    let at = |n: u16| Hlc::new(WallClock::default().ms(Duration::ZERO).saturating_sub(1), n);
     let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {

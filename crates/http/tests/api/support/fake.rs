@@ -18,9 +18,9 @@ use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::{
     Access, AccessToken, ActRefused, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted,
-    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken, Outcomes,
-    Page, PairView, PutRequest, Read, ReadTerms, Readiness, Rights, SampleView, Service, ServiceError,
-    TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteTerms, Written, metric,
+    Encoder, Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken,
+    Outcomes, PairView, PutRequest, Read, ReadOptions, Readiness, Rights, SampleView, Service, ServiceError,
+    TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteOptions, Written, metric,
 };
 use model::{Conditions, Dot, Hlc, HowMany, Key, NodeId, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
@@ -53,8 +53,8 @@ pub struct State {
     clock: u64,
     pub fail: Option<Failure>,
     /// The terms of the last write and the last read.
-    pub written: WriteTerms,
-    pub read: ReadTerms,
+    pub written: WriteOptions,
+    pub read: ReadOptions,
     /// The same of the last batch, and what becomes of its writes, if not what becomes of others.
     pub batch: (HowMany, Option<Duration>),
     pub batch_fails: Option<ServiceError>,
@@ -212,7 +212,7 @@ impl Service for Fake {
         Ok(Written { created: before == 0, siblings, etag, context, expires_ms })
     }
 
-    async fn get(&self, key: Key, terms: ReadTerms) -> Result<Option<Read>, ServiceError> {
+    async fn get(&self, key: Key, terms: ReadOptions) -> Result<Option<Read>, ServiceError> {
         self.enter().await?;
         let mut state = self.state.lock().unwrap();
         state.read = terms;
@@ -354,7 +354,7 @@ impl Service for Fake {
         }
     }
 
-    async fn measure(&self, page: &mut Page) {
+    async fn measure(&self, page: &mut Encoder) {
         page.one(&metric::FLUSH_AGE, 1.5);
     }
 

@@ -2,7 +2,7 @@
 
 use api::{KeyRange, RangeDeleted, Show};
 use http_api::{
-    BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes, ReadTerms,
+    BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes, ReadOptions,
     Service, ServiceError,
 };
 use model::Key;
@@ -86,7 +86,7 @@ impl Fake {
                 Operation::Delete(request) => {
                     self.delete(request).await.map(Outcome::Delete).and_then(written)
                 }
-                Operation::Get(key) => self.get(key, ReadTerms::default()).await.map(|read| {
+                Operation::Get(key) => self.get(key, ReadOptions::default()).await.map(|read| {
                     let Some(read) = read else { return Outcome::Get(Got::default()) };
                     let siblings = read.siblings.len();
                     let context = read.context.filter(|_| siblings < 2);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use http_api::{Histogram, Page, metric};
+use http_api::{Encoder, Histogram, metric};
 use storage::{FlushStep, Store};
 use tokio::sync::Semaphore;
 use transport::{Snapshot, Transport};
@@ -97,7 +97,7 @@ impl Measuring {
 
 impl NodeState {
     /// Writes down all of it, as it is now.
-    pub(super) async fn measure(&self, page: &mut Page) {
+    pub(super) async fn measure(&self, page: &mut Encoder) {
         let (member, measuring) = (self.member(), &self.measuring);
         let member = member.as_ref();
         let (disk, process) = measuring.look().await;
@@ -124,7 +124,7 @@ impl NodeState {
     }
 }
 
-fn wire(page: &mut Page, counted: &Snapshot) {
+fn wire(page: &mut Encoder, counted: &Snapshot) {
     page.one(&metric::PEER_SENT, counted.bytes_out);
     page.one(&metric::PEER_RECEIVED, counted.bytes_in);
     page.one(&metric::PEER_DIAL_FAILURES, counted.dial_failures);
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn whatever_the_transport_refuses_is_told_by_its_reason() {
         let counted = Snapshot { bad_cluster: 3, queue_full: 2, ..Snapshot::default() };
-        let mut page = Page::default();
+        let mut page = Encoder::default();
         wire(&mut page, &counted);
         let text = page.text();
         for series in [

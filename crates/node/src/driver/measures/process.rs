@@ -3,7 +3,7 @@
 use std::fs;
 use std::sync::OnceLock;
 
-use http_api::{Page, metric};
+use http_api::{Encoder, metric};
 
 use crate::driver::limits;
 
@@ -30,7 +30,7 @@ pub struct ProcessMeasured {
 
 impl ProcessMeasured {
     /// Writes its metrics.
-    pub fn show(&self, page: &mut Page) {
+    pub fn show(&self, page: &mut Encoder) {
         page.one(&metric::CPU, self.cpu_seconds);
         page.one(&metric::RESIDENT, self.resident_bytes);
         page.one(&metric::VIRTUAL, self.virtual_bytes);

@@ -238,7 +238,7 @@ const TRAVELS_MS: u64 = 30_000;
 
 /// What the other members have said, as far as it stands.
 #[derive(Debug, Default)]
-pub(super) struct Words {
+pub(super) struct SyncEvidence {
     /// Each one's last in its present incarnation.
     said: BTreeMap<NodeId, Word>,
     /// When those were heard of who have joined or begun an incarnation since this node started.
@@ -255,7 +255,7 @@ impl Core {
         }
         let began = |member: NodeId| {
             let contact = self.meta.membership.contact(member).map_or(0, |contact| contact.stamp.millis());
-            self.words.came.get(&member).copied().unwrap_or(contact)
+            self.evidence.came.get(&member).copied().unwrap_or(contact)
         };
         // Those of former members are kept, too, for whoever may have to search for what only they had.
         let identical = self.meta.identical.iter().map(|(member, at)| (*member, *at));
@@ -273,7 +273,7 @@ impl Core {
         // That it holds all from before anybody belonged every empty disk can say.
         let first = self.meta.membership.member_adds().map(|(_, add)| add.at.millis()).min().unwrap_or(0);
         let word = |member: &NodeId| {
-            let word = match self.words.said.get(member) {
+            let word = match self.evidence.said.get(member) {
                 _ if *member == me => Word { agreed: self.agreed(), holds_ms: own.unwrap_or(0) },
                 said => said.cloned().unwrap_or_default(),
             };
@@ -289,7 +289,7 @@ impl Core {
     /// What a member has published has come. `began`: it has begun an incarnation since it was heard last, which the membership of a
     /// large cluster does not tell.
     pub(super) fn word_came(&mut self, of: NodeId, published: &Published, began: bool, now_ms: u64) {
-        self.words.said.insert(of, heard_as(published, now_ms));
+        self.evidence.said.insert(of, heard_as(published, now_ms));
         if began {
             self.meta.converged_ms = 0;
         }
@@ -305,15 +305,15 @@ impl Core {
             !before.contains(*member) || incarnation(before, *member) < incarnation(membership, *member)
         };
         let come: BTreeSet<NodeId> = self.others().filter(has_come).collect();
-        self.words.said.retain(|member, _| membership.contains(*member) && !come.contains(member));
-        self.words.came.retain(|member, _| membership.contains(*member));
+        self.evidence.said.retain(|member, _| membership.contains(*member) && !come.contains(member));
+        self.evidence.came.retain(|member, _| membership.contains(*member));
         if come.is_empty() {
             return;
         }
-        for word in self.words.said.values_mut() {
+        for word in self.evidence.said.values_mut() {
             word.agreed.retain(|member, _| !come.contains(&member));
         }
-        self.words.came.extend(come.into_iter().map(|member| (member, env.now.wall_ms)));
+        self.evidence.came.extend(come.into_iter().map(|member| (member, env.now.wall_ms)));
         self.meta.converged_ms = 0;
     }
 
@@ -329,8 +329,8 @@ impl Core {
         if self.meta.converged_ms > now_ms {
             self.meta.converged_ms = 0;
         }
-        self.words.came.values_mut().for_each(|at| *at = now_ms.min(*at));
-        for word in self.words.said.values_mut() {
+        self.evidence.came.values_mut().for_each(|at| *at = now_ms.min(*at));
+        for word in self.evidence.said.values_mut() {
             word.agreed.retain(|_, at| at <= now_ms);
             if word.holds_ms > now_ms {
                 word.holds_ms = 0;

@@ -17,14 +17,14 @@ const START_MS: i64 = 1_700_000_000_000;
 
 /// A machine's clock: off by something, too fast or too slow.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Wall {
+pub(crate) struct WallClock {
     ahead_ms: i64,
     drift_ppm: i64,
     /// Since when it drifts so.
     since: Duration,
 }
 
-impl Wall {
+impl WallClock {
     /// What it shows, milliseconds since 1970.
     pub(crate) fn ms(&self, now: Duration) -> u64 {
         let shown = START_MS + whole(now) + self.ahead(now);
