@@ -14,6 +14,8 @@ mod target;
 use std::process::ExitCode;
 
 use load::Kind;
+// For its allocator, which is the program's.
+use mangrove_benches as _;
 use table::Table;
 use target::Target;
 
