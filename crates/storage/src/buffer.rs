@@ -120,6 +120,13 @@ impl Waiting {
         self.runs.len() * of >= RUNS_MAX || writes * of >= WRITES_MAX || bytes * of >= BYTES_MAX
     }
 
+    /// The bits of the spaces for which anything waits.
+    fn spaces(&self) -> u8 {
+        let in_runs = |space: &Space| self.runs.iter().any(|run| !run.places(*space).is_empty());
+        let gathered = spaces(self.gathered.writes());
+        Space::ALL.into_iter().filter(in_runs).fold(gathered, |all, space| all | bit(space))
+    }
+
     /// How many runs the engine has.
     fn gone(&self) -> u64 {
         self.come - self.runs.len() as u64
@@ -177,8 +184,7 @@ impl<E: Engine> Shared<E> {
         match &written {
             Ok(()) => {
                 waiting.runs.pop_front();
-                let spaces = waiting.runs.iter().fold(waiting.gathered.spaces, |all, run| all | run.spaces);
-                self.spaces.store(spaces, Ordering::Release);
+                self.spaces.store(waiting.spaces(), Ordering::Release);
                 self.full.fetch_and(waiting.has_a_part(2), Ordering::Relaxed);
                 drop(waiting);
                 self.written.notify_all();
@@ -294,7 +300,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.shared.spaces.fetch_or(spaces(batch), Ordering::Release);
+        self.shared.spaces.fetch_or(spaces(batch.writes().iter()), Ordering::Release);
         if run.is_none() && !waiting.gathered.add(batch, bytes) {
             return Ok(());
         }
@@ -349,7 +355,6 @@ struct Gathered {
     batches: Vec<Batch>,
     /// The [`start`] of each write's key. Most reads are of other keys, and follow no pointer to learn that.
     starts: Vec<u64>,
-    spaces: u8,
     bytes: usize,
 }
 
@@ -363,7 +368,6 @@ impl Gathered {
     fn add(&mut self, batch: &Batch, bytes: usize) -> bool {
         self.starts.extend(batch.writes().iter().map(|write| start(write.parts().1)));
         self.batches.push(batch.clone());
-        self.spaces |= spaces(batch);
         self.bytes += bytes;
         is_a_run(self.starts.len(), self.bytes)
     }
@@ -371,7 +375,7 @@ impl Gathered {
     /// All of it, as one batch.
     fn take(&mut self) -> Batch {
         self.starts.clear();
-        (self.spaces, self.bytes) = (0, 0);
+        self.bytes = 0;
         checksum::join(self.batches.drain(..))
     }
 
@@ -401,7 +405,6 @@ struct Run {
     batch: Batch,
     /// For each space, where in the batch the last write to each key is, sorted by key.
     sorted: [Vec<u32>; Space::ALL.len()],
-    spaces: u8,
     bytes: usize,
 }
 
@@ -422,8 +425,8 @@ impl Run {
             places.dedup_by(|a, b| key(a) == key(b));
             places
         });
-        let (spaces, bytes) = (spaces(&batch), bytes(&batch));
-        Run { batch, sorted, spaces, bytes }
+        let bytes = bytes(&batch);
+        Run { batch, sorted, bytes }
     }
 
     fn places(&self, space: Space) -> &[u32] {
@@ -470,9 +473,9 @@ fn bit(space: Space) -> u8 {
     1 << space.index()
 }
 
-/// The bits of the spaces that it writes to.
-fn spaces(batch: &Batch) -> u8 {
-    batch.writes().iter().fold(0, |all, write| all | bit(write.parts().0))
+/// The bits of the spaces that these write to.
+fn spaces<'a>(writes: impl Iterator<Item = &'a Write>) -> u8 {
+    writes.fold(0, |all, write| all | bit(write.parts().0))
 }
 
 /// Of all values.
