@@ -38,9 +38,9 @@ pub struct Sibling {
     pub expires: Option<String>,
 }
 
-/// The event `delete`.
+/// A key alone: the event `delete`, and a row of a listing of keys as a client reads it.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct DeletedKey {
+pub struct KeyForm {
     /// The key, percent-encoded in JSON.
     #[serde(with = "text::key")]
     pub key: Key,

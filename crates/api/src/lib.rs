@@ -25,7 +25,7 @@ pub use cluster::{
     AgreementView, ClusterView, DamageView, Evicted, Forgetting, Leave, LeaveState, Liveness, MemberView,
     NodeView, PairView, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
 };
-pub use kv::{DeletedKey, Interruption, Sibling, SiblingsView};
+pub use kv::{Interruption, KeyForm, Sibling, SiblingsView};
 pub use list::{
     DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView, RangeDeleted, RowView,
     Show,

@@ -23,13 +23,6 @@ pub struct Page {
     pub next: Option<Key>,
 }
 
-/// A key alone.
-#[derive(Deserialize)]
-pub(crate) struct KeyForm {
-    #[serde(with = "api::text::key")]
-    pub key: Key,
-}
-
 impl Client {
     /// One page of the keys that begin with `prefix`, from `start` on; `limit` is 1 to 1,000.
     ///

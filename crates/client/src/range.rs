@@ -2,13 +2,12 @@
 
 use std::cmp::Ordering;
 
-use api::{CountView, KeyRange, Listed, PageView, RangeDeleted, Show};
+use api::{CountView, KeyForm, KeyRange, Listed, PageView, RangeDeleted, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
 
 use crate::endpoint::encoded;
-use crate::list::KeyForm;
 use crate::send::Call;
 use crate::{Client, Error};
 

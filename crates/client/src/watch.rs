@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use api::{DeletedKey, Interruption};
+use api::{Interruption, KeyForm};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use hyper::Method;
@@ -213,7 +213,7 @@ impl Watching {
                 let mut listed: Listed = form(&data)?;
                 Change::Put { value: listed.value.take(), listed }
             }
-            "delete" => Change::Delete { key: form::<DeletedKey>(&data)?.key },
+            "delete" => Change::Delete { key: form::<KeyForm>(&data)?.key },
             "reset" => Change::Reset { reason: form::<Interruption>(&data)?.reason },
             "cut" => {
                 let Interruption::<String> { reason, detail } = form(&data)?;

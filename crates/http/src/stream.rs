@@ -8,7 +8,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use api::{DeletedKey, Interruption};
+use api::{Interruption, KeyForm};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, header};
@@ -227,7 +227,7 @@ pub enum CutReason {
 /// where there is none.
 pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool) -> Bytes {
     let Some(winner) = siblings.first() else {
-        return event("delete", Some(id), &DeletedKey { key: key.clone() });
+        return event("delete", Some(id), &KeyForm { key: key.clone() });
     };
     let put = row::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
