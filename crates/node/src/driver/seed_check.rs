@@ -98,6 +98,10 @@ async fn heard(
 
 /// A cluster gives way only if it still must once clients cannot write any more. Then they never can again.
 async fn verdict(member: &ActiveMember, round: &Round, started_on_data: bool) -> Verdict {
+    // The facts take the store's lock, and only count beside those of another cluster.
+    if round.strangers.is_empty() {
+        return Verdict::GoesOn;
+    }
     let now = || {
         let own = facts(member);
         round.verdict(own, &member.status.borrow().members, started_on_data)
