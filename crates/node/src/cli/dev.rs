@@ -245,7 +245,14 @@ const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` emptie
 pub(crate) struct Folder {
     /// Absolute, so that the commands printed work from everywhere.
     pub(crate) path: PathBuf,
-    _marker: File,
+    marker: File,
+}
+
+impl Drop for Folder {
+    /// Closing is not enough: a child that another thread is just starting shares the lock until it runs its program.
+    fn drop(&mut self) {
+        let _ = self.marker.unlock();
+    }
 }
 
 impl Folder {
@@ -265,7 +272,7 @@ impl Folder {
         }
         let file = File::open(&marker).map_err(|error| unusable(&path, &error))?;
         match file.try_lock() {
-            Ok(()) => Ok(Self { path, _marker: file }),
+            Ok(()) => Ok(Self { path, marker: file }),
             Err(TryLockError::WouldBlock) => Err(CliError::Refused(format!(
                 "the folder {} is in use by another mangrove dev: stop that one, or choose another with --dir",
                 path.display()
