@@ -134,11 +134,12 @@ fn a_disk_without_inodes_is_named_as_such_and_once() {
     let api = cluster.api(0);
     let others: Vec<_> = (0..100).map(|number| disk.path().join(number.to_string())).collect();
     // A member writes its record after a start and every ten seconds, by the clock, and ends where it cannot. The clock's
-    // reservation, which it does without, is to fail first, three seconds from now at most.
+    // reservation, which it does without, is to fail first, three seconds from now at most. In the first second of a step the record
+    // may still be on its way.
     sleep(Duration::from_secs(2));
     let in_step = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 10;
     crate::support::until("a step has begun", crate::support::SOON, || match in_step() {
-        0..5 => Ok(()),
+        1..3 => Ok(()),
         second => Err(second.to_string()),
     });
     let made = others.iter().take_while(|path| std::fs::write(path, "").is_ok()).count();
