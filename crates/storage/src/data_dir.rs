@@ -13,7 +13,14 @@ use crate::small_file::{create_dir_durably, sync_dir, told};
 pub struct DataDir {
     path: PathBuf,
     /// The lock goes with the handle, whatever way the process ends.
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    /// Closing is not enough: a child that another thread is just starting shares the lock until it runs its program.
+    fn drop(&mut self) {
+        let _ = self.lock.unlock();
+    }
 }
 
 /// Why a data directory cannot be used. Nothing in it was changed.
@@ -62,7 +69,7 @@ impl DataDir {
             Err(TryLockError::Error(source)) => return Err(refused(source)),
         }
         write_pid(&mut lock).and_then(|()| probe(path)).map_err(refused)?;
-        Ok(DataDir { path: path.into(), _lock: lock })
+        Ok(DataDir { path: path.into(), lock })
     }
 
     /// The directory itself.
@@ -132,6 +139,15 @@ mod tests {
         }
         drop(dir);
         DataDir::lock(&path).unwrap();
+    }
+
+    #[test]
+    fn a_copy_of_the_handle_does_not_keep_the_directory() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = DataDir::lock(home.path()).unwrap();
+        let _as_a_child_has_it = dir.lock.try_clone().unwrap();
+        drop(dir);
+        DataDir::lock(home.path()).unwrap();
     }
 
     #[test]
