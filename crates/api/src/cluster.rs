@@ -161,7 +161,7 @@ pub struct MemberView<Time = String> {
     /// It holds all that any member held until then; as `last_identical`, null where that is not known.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub holds_until: Option<Time>,
-    /// How far timestamps that it sent lay ahead of the answering node's clock when that was last noticed, in
+    /// How far the timestamps of its writes lay ahead of the answering node's clock when that was last noticed, in
     /// milliseconds; 0 when they were never more than 5 s ahead.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]

@@ -204,3 +204,28 @@ fn a_clock_that_is_put_right_takes_nothing_from_the_time_to_come() {
         assert!(proven <= Some(cut), "{proven:?}, cut at {cut}");
     }
 }
+
+#[test]
+fn a_clock_that_is_ahead_is_named_by_who_wrote_and_not_by_who_passed_it_on() {
+    let mut cluster = Cluster::new(3, 14, CoreConfig::default());
+    cluster.run(Duration::from_secs(10));
+    let skew_ms = |cluster: &Cluster, of| {
+        status(cluster, 1).members.iter().find(|member| member.id == id(of)).unwrap().skew_ms
+    };
+    // 1 hears of the write from 2, before it has met the incarnation that made it.
+    cluster.cut = [id(1)].into();
+    cluster.stop(id(3));
+    cluster.wrong.insert(id(3), HOUR_MS);
+    cluster.restart(id(3));
+    cluster.put(id(3), &key("k"), "v", None);
+    cluster.run(Duration::from_secs(10));
+    cluster.cut = [id(3)].into();
+    cluster.run(Duration::from_secs(30));
+    assert_eq!(cluster.values(id(1), &key("k")), ["v"]);
+    assert_eq!(skew_ms(&cluster, 2), 0);
+
+    cluster.cut.clear();
+    cluster.run(Duration::from_secs(30));
+    assert!((3_500_000..=3_600_000).contains(&skew_ms(&cluster, 3)), "{}", skew_ms(&cluster, 3));
+    assert_eq!(skew_ms(&cluster, 2), 0);
+}

@@ -9,7 +9,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use storage::Marks;
 
-use super::{Action, Core, Env, Op, ReplyId, anti_entropy, joining, quorum};
+use super::{Action, Core, Env, Op, ReplyId, anti_entropy, joining, quorum, rumors};
 use crate::clock::SKEW_MS_MAX;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion};
@@ -426,7 +426,7 @@ pub struct Bounded {
 
 impl Core {
     /// What grows with what others send, each with its bound: for whoever judges a core from outside.
-    pub fn bounded(&self) -> [Bounded; 11] {
+    pub fn bounded(&self) -> [Bounded; 12] {
         let of = |what, held, most| Bounded { what, held, most };
         // An id that was once added stays: whoever was asked may have been removed since.
         let ids = self.meta.membership.ids();
@@ -437,6 +437,7 @@ impl Core {
             of("members tried at another address", self.tried_elsewhere.len(), joining::TRIED_MAX),
             of("requests to join that wait", self.joining.waiting(), joining::WAITING_MAX),
             of("nodes refused for their name", self.joining.refused(), joining::REFUSED_MAX),
+            of("writers with a skew", self.skews_ms.len(), ids + rumors::SKEWS_SPARE),
             of("keys of rumors", self.rumors.pending(), PENDING_KEYS_MAX),
             of("answers to rumors awaited", self.rumors.awaited(), AWAITED_MAX),
             of("requests that wait for members", self.quorums.running(), REQUESTS_MAX),

@@ -137,7 +137,6 @@ struct Peer {
     left: Option<WriterId>,
     behind: Option<bool>,
     root: Option<merkle::RangeDigest>,
-    skew_ms: u64,
     introduced: bool,
     up: bool,
     /// No session with it was completed since it came or returned.
@@ -159,6 +158,8 @@ pub struct Core {
     rng: StdRng,
     liveness: Liveness,
     peers: BTreeMap<NodeId, Peer>,
+    /// How far the timestamps of each writer lay ahead of this node's clock, where that was too far.
+    skews_ms: BTreeMap<WriterId, u64>,
     live: OnceLock<Arc<[NodeId]>>,
     /// The version of the membership's contacts, once it was needed.
     contacts: OnceLock<MembershipVersion>,
@@ -214,13 +215,12 @@ impl Core {
     /// incarnation; `seed` is its randomness.
     pub fn start(
         config: CoreConfig,
-        meta: Meta,
+        mut meta: Meta,
         contact: Contact,
         seed: u64,
         env: Env<'_>,
     ) -> (Self, Vec<Action>) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut meta = meta;
         // What a program that knows nothing of forgetting has kept.
         meta.membership.forget(meta.membership.forgotten(), meta.node);
         let epoch = contact.stamp.millis();
@@ -237,6 +237,7 @@ impl Core {
             rng,
             liveness,
             peers: BTreeMap::new(),
+            skews_ms: BTreeMap::new(),
             live: OnceLock::new(),
             contacts: OnceLock::new(),
             names: OnceLock::new(),

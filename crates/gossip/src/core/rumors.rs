@@ -1,6 +1,8 @@
 //! Spreading news, and taking it in.
 
-use model::{Entry, Key, NodeId};
+use std::collections::BTreeSet;
+
+use model::{Entry, Key, NodeId, WriterId};
 use storage::Store;
 
 use super::{Action, Core, Env, Op};
@@ -15,6 +17,8 @@ use crate::wire::{Frame, Rumor};
 pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// A rumor is sent when it holds this many bytes, about.
 const RUMOR_BYTES: usize = 256 << 10;
+/// The skew of so many writers is kept that are no known incarnation: a write may come before its writer has called.
+pub(super) const SKEWS_SPARE: usize = 256;
 
 /// What there is to tell of a key.
 enum News {
@@ -159,19 +163,28 @@ impl Core {
         self.out.push_back(Action::Merge { op, entries, concurrent });
     }
 
-    /// The clock learns of a peer's dots; one far ahead does not move it, and is shown by the peer's name. Says
-    /// whether it was.
+    /// The clock learns of an entry's dots. One that is far ahead does not move it, and is noted under its writer: the peer may
+    /// only have passed it on. Says whether it was far ahead.
     fn observe(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
-        let skew = env.time.observe(entry.context().newest(), env.now.wall_ms);
-        if skew.too_far {
-            let peer = self.peers.entry(from).or_default();
-            if peer.skew_ms == 0 {
-                tracing::warn!(peer = %self.meta.membership.shown_name(from), ahead_ms = skew.ahead_ms,
-                    "timestamps far ahead of this node's clock; check both clocks");
-            }
-            peer.skew_ms = skew.ahead_ms.max(1);
+        let newest = entry.context().newest();
+        let skew = env.time.observe(newest, env.now.wall_ms);
+        if !skew.too_far {
+            return false;
         }
-        skew.too_far
+        let Some((writer, _)) = entry.context().greatest().iter().find(|(_, at)| **at == newest) else {
+            return true;
+        };
+        if self.skews_ms.insert(*writer, skew.ahead_ms).is_none() {
+            let member = self.peers.iter().find(|(_, peer)| peer.incarnation == Some(*writer));
+            let name = |id| self.meta.membership.shown_name(id);
+            tracing::warn!(peer = %name(from), writer = %member.map_or(writer.to_string(), |(id, _)| name(*id)),
+                ahead_ms = skew.ahead_ms, "timestamps far ahead of this node's clock; check both clocks");
+        }
+        if self.skews_ms.len() > self.peers.len() + SKEWS_SPARE {
+            let known: BTreeSet<WriterId> = self.peers.values().filter_map(|peer| peer.incarnation).collect();
+            self.skews_ms.retain(|writer, _| known.contains(writer));
+        }
+        true
     }
 
     /// Never, unless a rule is switched off that forbids it.

@@ -384,7 +384,7 @@ impl Core {
             last_identical_ms: self.meta.identical.get(&id).copied(),
             holds_ms,
             session: running.map(|s| SessionStatus { started_ms: s.started().wall_ms, tally: s.tally() }),
-            skew_ms: peer.map_or(0, |p| p.skew_ms),
+            skew_ms: peer.and_then(|p| self.skews_ms.get(&p.incarnation?)).copied().unwrap_or(0),
         }
     }
 }
