@@ -98,7 +98,11 @@ impl Simulate {
     }
 
     fn options(&self) -> PlanOptions {
-        PlanOptions { rules: self.rules(), forgets_deletes: !self.keep_deletes, terms: !self.plain_clients }
+        PlanOptions {
+            rules: self.rules(),
+            forgets_deletes: !self.keep_deletes,
+            request_options: !self.plain_clients,
+        }
     }
 
     /// What else a command that replays this must say.

@@ -105,7 +105,7 @@ fn call_of(content_type: &str, options: BatchOptions) -> Result<Call, Error> {
 }
 
 fn form(operation: &Operation) -> Result<OperationForm, Error> {
-    let (form, terms) = match operation {
+    let (form, options) = match operation {
         Operation::Put { key, value, options } => {
             let form = OperationForm {
                 value: Some(STANDARD.encode(value)),
@@ -130,7 +130,7 @@ fn form(operation: &Operation) -> Result<OperationForm, Error> {
             (form, BatchOptions { w: options.w, timeout: options.timeout })
         }
     };
-    if terms == BatchOptions::default() {
+    if options == BatchOptions::default() {
         return Ok(form);
     }
     let reason = "how many members take part is said for a whole batch, not for one operation".to_owned();

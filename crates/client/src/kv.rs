@@ -109,7 +109,7 @@ impl Client {
         self.put_with(key, value, &PutOptions::default()).await
     }
 
-    /// The same on other terms: see [`PutOptions`].
+    /// The same with options: see [`PutOptions`].
     ///
     /// # Errors
     /// As [`Client::put`]. A [`crate::Problem`] `too-few-copies` says that it is stored, by fewer members than were wanted.
@@ -139,7 +139,7 @@ impl Client {
         self.get_with(key, &ReadOptions::default()).await
     }
 
-    /// The same on other terms: see [`ReadOptions`].
+    /// The same with options: see [`ReadOptions`].
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -184,7 +184,7 @@ impl Client {
         self.get_siblings_with(key, &ReadOptions::default()).await
     }
 
-    /// The same on other terms: see [`ReadOptions`].
+    /// The same with options: see [`ReadOptions`].
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -230,7 +230,7 @@ impl Client {
         self.delete_with(key, &DeleteOptions { context, ..DeleteOptions::default() }).await
     }
 
-    /// The same on other terms: see [`DeleteOptions`].
+    /// The same with options: see [`DeleteOptions`].
     ///
     /// # Errors
     /// As [`Client::put_with`].
@@ -300,7 +300,7 @@ impl Answer {
     }
 }
 
-// On what terms a key is read, written or deleted.
+// The options of a read, a write or a delete.
 
 /// How a PUT is done. Without any of it the value replaces all that the node holds, and is stored by that node alone before
 /// the answer.

@@ -91,7 +91,7 @@ async fn a_value_is_added_and_members_leave_and_are_removed() {
 }
 
 #[tokio::test]
-async fn terms_are_sent_as_they_are_typed() {
+async fn options_are_sent_as_they_are_typed() {
     let node = node().await;
     let client = to(&[node.address]);
     let key = key("../k");

@@ -12,7 +12,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
 
-use super::terms;
+use super::options;
 use crate::access::{Access, Permission};
 use crate::app::{App, json};
 use crate::body::{BodyLimits, Upload};
@@ -20,12 +20,12 @@ use crate::budget::counted;
 use crate::error::ServiceError;
 use crate::layers::Admitted;
 use crate::many::{BatchRequest, Got, Operation, Outcome, Outcomes};
+use crate::options::{CONTEXT, COPIES, SIBLINGS, how_many, timeout};
 use crate::problem::{Problem, ProblemKind, not_found, overloaded};
 use crate::row::{NDJSON, content, is_ndjson};
 use crate::service::{DeleteRequest, PutRequest, Service};
 use crate::stream::add;
 use crate::target::Query;
-use crate::terms::{CONTEXT, COPIES, SIBLINGS, how_many, timeout};
 use crate::view::rfc3339;
 use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
 
@@ -48,7 +48,7 @@ pub(crate) async fn batch<S: Service>(
     access.some_key()?;
     let mut query = Query::parse(request.uri().query(), &["w", "timeout"])?;
     let (w, timeout) = (how_many(&mut query, "w")?, timeout(&mut query)?);
-    let trace = terms::traced(request.headers());
+    let trace = options::traced(request.headers());
     let form = form(request.headers())?;
     let limits = BodyLimits { bytes_max: BATCH_BYTES_MAX, ..app.body_limits };
     let (bytes, _share) = app.read_body(&mut body, &limits).await.map_err(too_large)?;

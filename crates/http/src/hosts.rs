@@ -9,8 +9,8 @@ use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{Version, header};
 
+use crate::options::single;
 use crate::problem::{Problem, ProblemKind};
-use crate::terms::single;
 
 /// The names by which clients may call a node. IP addresses, `localhost` and names that end in `.localhost` always may: no
 /// stranger can have them lead elsewhere.

@@ -12,16 +12,16 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
 
-use super::{multipart, terms};
+use super::{multipart, options};
 use crate::accept::varies;
 use crate::access::{Permission, Required};
 use crate::app::{App, json};
 use crate::body::{Upload, unmeasured};
 use crate::layers::Admitted;
+use crate::options::{AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, tags};
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
 use crate::service::{DeleteRequest, PutRequest, Read, Service, Version};
 use crate::target::{self, Query};
-use crate::terms::{AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, tags};
 use crate::ttl::parse_ttl;
 use crate::view::rfc3339;
 use crate::watch::{self, Waiting};
@@ -76,21 +76,21 @@ pub(crate) async fn put<S: Service>(
 ) -> Result<Response, Problem> {
     let sent = request.headers();
     let (ttl, add) = (ttl(query.take("ttl"))?, query.flag("add")?);
-    let terms = WriteOptions::of(&mut query, sent)?;
-    terms::refuse_partial(sent)?;
-    let content_type = terms::content_type(sent)?;
-    let context = terms::context(sent)?;
+    let options = WriteOptions::of(&mut query, sent)?;
+    options::refuse_partial(sent)?;
+    let content_type = options::content_type(sent)?;
+    let context = options::context(sent)?;
     if add && context.is_some() {
         let detail = "'add' replaces nothing, and a context token says what to replace. Send one of the two.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     let (value, _share) = app.read_value(&mut body).await?;
-    let request = PutRequest { key, value, content_type, context, add, ttl, terms };
+    let request = PutRequest { key, value, content_type, context, add, ttl, options };
     let written = app.service.put(request).await?;
     let status = if written.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut response = empty(status);
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, terms::etag(&written.etag)?);
+    headers.insert(header::ETAG, options::etag(&written.etag)?);
     headers.insert(SIBLINGS, HeaderValue::from(written.siblings));
     put_expires(headers, written.expires_ms);
     put_context(headers, written.context)?;
@@ -110,9 +110,9 @@ pub(crate) async fn delete<S: Service>(
     OneKey(key, mut query): OneKey,
     request: Request,
 ) -> Result<Response, Problem> {
-    let terms = WriteOptions::of(&mut query, request.headers())?;
-    let context = terms::context(request.headers())?;
-    let deleted = app.service.delete(DeleteRequest { key, context, terms }).await?;
+    let options = WriteOptions::of(&mut query, request.headers())?;
+    let context = options::context(request.headers())?;
+    let deleted = app.service.delete(DeleteRequest { key, context, options }).await?;
     let mut response = empty(StatusCode::NO_CONTENT);
     response.headers_mut().insert(SIBLINGS, HeaderValue::from(deleted.siblings));
     put_context(response.headers_mut(), deleted.context)?;
@@ -126,11 +126,11 @@ pub(crate) async fn get<S: Service>(
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let terms = ReadOptions::of(&mut query, &parts.headers)?;
+    let options = ReadOptions::of(&mut query, &parts.headers)?;
     let (all, wait) = (query.flag("siblings")?, watch::wait_time(query.take("wait"))?);
     match wait {
-        None => get_now(&app, key, (all, parts.method == Method::HEAD), terms, &parts.headers).await,
-        Some(time) if !all => get_news(&app, key, time, terms, &parts).await,
+        None => get_now(&app, key, (all, parts.method == Method::HEAD), options, &parts.headers).await,
+        Some(time) if !all => get_news(&app, key, time, options, &parts).await,
         Some(_) => Err(waits_for_all()),
     }
 }
@@ -139,12 +139,12 @@ async fn get_now<S: Service>(
     app: &App<S>,
     key: Key,
     how: (bool, bool),
-    terms: ReadOptions,
+    options: ReadOptions,
     sent: &HeaderMap,
 ) -> Result<Response, Problem> {
     // Before the value is read: what is known later may be of a later value.
-    let as_of = terms::time(app.service.agreed());
-    match (read(app, key, how, terms, sent).await, as_of) {
+    let as_of = options::time(app.service.agreed());
+    match (read(app, key, how, options, sent).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
@@ -161,11 +161,11 @@ async fn read<S: Service>(
     app: &App<S>,
     key: Key,
     (all, is_head): (bool, bool),
-    terms: ReadOptions,
+    options: ReadOptions,
     sent: &HeaderMap,
 ) -> Result<Response, Problem> {
     let wanted = tags(sent, &header::IF_MATCH)?;
-    let Some(read) = app.service.get(key.clone(), terms).await? else {
+    let Some(read) = app.service.get(key.clone(), options).await? else {
         return Err(not_found(&key, "Nothing is stored under"));
     };
     let Some(winner) = read.winner() else {
@@ -191,13 +191,13 @@ async fn get_news<S: Service>(
     app: &App<S>,
     key: Key,
     time: Duration,
-    terms: ReadOptions,
+    options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
     let sent = &parts.headers;
     let mut waiting = Waiting::begin(app, &key, time, sent).await?;
     loop {
-        let answer = get_now(app, key.clone(), (false, false), terms.clone(), sent).await;
+        let answer = get_now(app, key.clone(), (false, false), options.clone(), sent).await;
         if waiting.is_news(&answer) || !waiting.rings().await {
             return answer;
         }
@@ -214,8 +214,8 @@ fn waits_for_all() -> Problem {
 
 /// The value of the greatest dot, or 304 to a client that holds it.
 fn value(winner: &Version, sent: &HeaderMap) -> Result<Response, Problem> {
-    let etag = terms::etag(&winner.etag)?;
-    let mut response = if terms::holds(sent, &etag) {
+    let etag = options::etag(&winner.etag)?;
+    let mut response = if options::holds(sent, &etag) {
         with_status(StatusCode::NOT_MODIFIED, unmeasured())
     } else {
         let mut response = Response::new(Body::from(winner.value.clone()));
@@ -245,7 +245,7 @@ fn deleted(key: &Key, context: Option<String>) -> Result<Response, Problem> {
 }
 
 fn put_expires(headers: &mut HeaderMap, millis: Option<u64>) {
-    if let Some(value) = terms::time(millis) {
+    if let Some(value) = options::time(millis) {
         headers.insert(EXPIRES, value);
     }
 }

@@ -4,11 +4,11 @@ use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 
-use super::terms;
+use super::options;
 use crate::accept;
+use crate::options::EXPIRES;
 use crate::problem::Problem;
 use crate::service::{Read, Version};
-use crate::terms::EXPIRES;
 
 const MULTIPART: &str = "multipart/mixed";
 const JSON: &str = "application/json";
@@ -50,7 +50,7 @@ pub(crate) fn all(read: &Read, boundary: u128) -> Result<Response, Problem> {
 fn head(boundary: &str, sibling: &Version) -> String {
     let kind = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
     let mut head = format!("--{boundary}\r\nContent-Type: {kind}\r\nETag: \"{}\"\r\n", sibling.etag);
-    let expires = terms::time(sibling.expires_ms);
+    let expires = options::time(sibling.expires_ms);
     if let Some(at) = expires.as_ref().and_then(|at| at.to_str().ok()) {
         head.push_str(&format!("{EXPIRES}: {at}\r\n"));
     }

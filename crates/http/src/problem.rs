@@ -14,7 +14,7 @@ use model::Key;
 pub use self::kinds::ProblemKind;
 use crate::access::unauthorized;
 use crate::error::{ActRefused, ServiceError};
-use crate::terms::{COPIES, condition_failed};
+use crate::options::{COPIES, condition_failed};
 
 /// Longest request target that is repeated in a problem's `instance`, in bytes.
 const INSTANCE_BYTES_MAX: usize = 2_048;

@@ -13,10 +13,10 @@ use crate::app::{App, json};
 use crate::kv;
 use crate::layers::Admitted;
 use crate::list::{limit, range};
+use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::{Query, names};
-use crate::terms::CONTEXT;
 
 const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "dry_run", "all"];
 

@@ -15,7 +15,7 @@ use crate::error::ServiceError;
 use crate::history::SampleView;
 use crate::many::{BatchRequest, ListPage, ListRequest, Outcomes};
 use crate::metrics::Encoder;
-use crate::terms::{ReadOptions, WriteOptions};
+use crate::options::{ReadOptions, WriteOptions};
 use crate::tokens::TokenRequest;
 use crate::traced::TracedRequest;
 use crate::transfer::{ExportStream, ImportRequest};
@@ -29,7 +29,7 @@ use crate::watch::{Bell, Watch, WatchRequest};
 /// point (the client went away): a write that was already handed on must then still end in a
 /// consistent state, acknowledged or not.
 pub trait Service: Send + Sync + 'static {
-    /// Stores a value and answers once it is durable on as many members as the terms say.
+    /// Stores a value and answers once it is durable on as many members as the options say.
     ///
     /// # Errors
     /// Any [`ServiceError`]; its documentation says which of them leave the key untouched.
@@ -39,12 +39,12 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
-    /// [`ServiceError::Internal`]; by the terms also [`ServiceError::BadContext`], [`ServiceError::NoSuchNumber`],
+    /// [`ServiceError::Internal`]; by the options also [`ServiceError::BadContext`], [`ServiceError::NoSuchNumber`],
     /// [`ServiceError::TooFewMembers`], [`ServiceError::TooFewAnswers`] and [`ServiceError::NotSeenYet`].
     fn get(
         &self,
         key: Key,
-        terms: ReadOptions,
+        options: ReadOptions,
     ) -> impl Future<Output = Result<Option<Read>, ServiceError>> + Send;
 
     /// Deletes what the context covers, or all that is stored, and answers once durable.
@@ -269,7 +269,7 @@ pub struct PutRequest {
     /// How long the value is to live; of any length, it was only read. `None`: it stays.
     pub ttl: Option<Duration>,
     /// How many members take part, and its conditions.
-    pub terms: WriteOptions,
+    pub options: WriteOptions,
 }
 
 /// What a PUT did.
@@ -328,7 +328,7 @@ pub struct DeleteRequest {
     /// The context token as sent, not opened yet. `None`: delete all that the coordinator holds.
     pub context: Option<String>,
     /// How many members take part, and its conditions.
-    pub terms: WriteOptions,
+    pub options: WriteOptions,
 }
 
 /// What a DELETE left behind.

@@ -6,10 +6,10 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use model::SpanRef;
 
-use super::terms;
+use super::options;
 use crate::metrics::Kind;
+use crate::options::TRACE_PARENT;
 use crate::service::Service;
-use crate::terms::TRACE_PARENT;
 
 /// A traced request that has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl<'a, S: Service> Tracing<'a, S> {
         if kind == Kind::Probe {
             return None;
         }
-        let above = terms::trace_parent(&parts.headers);
+        let above = options::trace_parent(&parts.headers);
         let span = service.span(above)?;
         if let Ok(own) = HeaderValue::from_str(&span.to_string()) {
             parts.headers.insert(TRACE_PARENT, own);

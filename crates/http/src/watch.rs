@@ -19,11 +19,11 @@ use crate::accept::{asks_for, varies};
 use crate::access::Permission;
 use crate::app::App;
 use crate::layers::Admitted;
+use crate::options::single;
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::stream::{CutReason, EventId, turned_away};
 use crate::target::Query;
-use crate::terms::single;
 use crate::ttl::parse_ttl;
 
 /// Longest wait of a GET for another value.

@@ -21,7 +21,7 @@
 //! | `export` | the form of an export: entries on their way to a file, and back |
 //! | `seen` | what a client has seen, and how much of that a node may act on |
 //! | `context_token` | that as a client carries it, bound by a MAC |
-//! | `terms` | how many members are to take part in a read or a write, and its conditions |
+//! | `options` | how many members are to take part in a read or a write, and its conditions |
 //! | `text` | text files as people save them |
 //! | `trace` | where something hangs in a trace |
 //! | `hex` | bytes as people are shown them |
@@ -37,9 +37,9 @@ mod frozen;
 pub mod hex;
 mod ids;
 mod key;
+mod options;
 mod seen;
 pub mod stored;
-mod terms;
 pub mod text;
 mod time;
 mod trace;
@@ -53,8 +53,8 @@ pub use export::{
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
+pub use options::{Conditions, HowMany, HowManyError, Tags, TagsError};
 pub use seen::Seen;
 pub use stored::FormError;
-pub use terms::{Conditions, HowMany, HowManyError, Tags, TagsError};
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{NoTraceParent, SpanRef, TraceParent};

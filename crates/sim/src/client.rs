@@ -34,10 +34,10 @@ pub struct Op {
     pub key: u16,
     /// What.
     pub kind: OpKind,
-    /// Which of the tokens that clients remember it carries, counted from the latest. A read that has no terms leaves it out.
+    /// Which of the tokens that clients remember it carries, counted from the latest. A read that has no options leaves it out.
     pub token: Option<u8>,
     /// What else it says; none: nothing, so that the node that is asked answers by itself.
-    pub terms: Option<Terms>,
+    pub options: Option<Options>,
 }
 
 /// What is asked for.
@@ -79,7 +79,7 @@ pub struct Request<'a> {
     /// What the client has seen of it.
     pub token: Option<&'a Token>,
     /// What else it says.
-    pub terms: Option<Terms>,
+    pub options: Option<Options>,
 }
 
 /// What a client was answered.
@@ -130,7 +130,7 @@ impl World {
         let token = op.token.filter(|_| held > 0).map(|back| held - 1 - usize::from(back) % held);
         let token = token.and_then(|at| self.tokens.get(at).cloned());
         let key = token.as_ref().map_or_else(|| key(op.key), |token| token.key.clone());
-        let request = Request { host: op.host, key: &key, token: token.as_ref(), terms: op.terms };
+        let request = Request { host: op.host, key: &key, token: token.as_ref(), options: op.options };
         let answer = match op.kind {
             OpKind::Put(number) => self.put_on(request, number.to_string().into(), None),
             OpKind::PutFor(number, ttl) => self.put_on(request, number.to_string().into(), Some(ttl)),
@@ -140,7 +140,7 @@ impl World {
                 self.put_on(request, value.into(), None)
             }
             OpKind::Delete => self.delete_on(request),
-            OpKind::Get | OpKind::GetAll if op.terms.is_some() => {
+            OpKind::Get | OpKind::GetAll if op.options.is_some() => {
                 self.get_on(request, op.kind == OpKind::GetAll)
             }
             OpKind::Get => self.get(op.host, &key, false),
@@ -189,10 +189,10 @@ impl World {
         ttl: Option<Duration>,
         token: Option<&Token>,
     ) -> Answer {
-        self.put_on(Request { host, key, token, terms: None }, value, ttl)
+        self.put_on(Request { host, key, token, options: None }, value, ttl)
     }
 
-    /// A write of a value on a client's terms.
+    /// A write of a value with a client's options.
     pub fn put_on(&mut self, request: Request<'_>, value: Bytes, ttl: Option<Duration>) -> Answer {
         let change = Change::Put { value: value.clone(), content_type: None, ttl, add: false };
         let answer = self.write(request, &change);
@@ -204,24 +204,24 @@ impl World {
 
     /// A deletion.
     pub fn delete(&mut self, host: HostId, key: &Key, token: Option<&Token>) -> Answer {
-        self.delete_on(Request { host, key, token, terms: None })
+        self.delete_on(Request { host, key, token, options: None })
     }
 
-    /// A deletion on a client's terms.
+    /// A deletion with a client's options.
     pub fn delete_on(&mut self, request: Request<'_>) -> Answer {
         self.check_knows(request.host, request.key);
         self.write(request, &Change::Delete)
     }
 
     fn write(&mut self, request: Request<'_>, change: &Change) -> Answer {
-        let (Request { host, key, terms, .. }, conditions) = (request, conditions(request));
+        let (Request { host, key, options, .. }, conditions) = (request, conditions(request));
         let is_put = matches!(change, Change::Put { .. });
         let token = request.sent_token();
         self.count.requests += 1;
         if let Some(why) = self.refuses(host, true) {
             return Answer::Refused(why);
         }
-        let members = match self.members_wanted(host, terms) {
+        let members = match self.members_wanted(host, options) {
             Ok(members) => members,
             Err(too_few) => return Answer::Unmet(too_few.to_string()),
         };
@@ -264,8 +264,8 @@ impl World {
         }
         let Updated { seq, changed, entry } = updated;
         let several = members > 1 && !entry.is_blank();
-        let members = terms.map(|terms| terms.members).unwrap_or_default();
-        let (until, losses) = (self.now + timeout(terms), self.ledger.losses);
+        let members = options.map(|options| options.members).unwrap_or_default();
+        let (until, losses) = (self.now + timeout(options), self.ledger.losses);
         let copies = several.then(|| Box::new(Copies { members, until, entry, losses }));
         let waiter = Waiter::Client { write: self.writes_made, dot, key: key.clone(), changed, copies };
         self.await_durable(host, seq, waiter);
@@ -391,7 +391,7 @@ pub(crate) fn gone() -> Answer {
 
 /// What a request says beside its key, its value and its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Terms {
+pub struct Options {
     /// `w` of a write, `r` of a read.
     pub members: HowMany,
     /// How long it waits for them.
@@ -400,7 +400,7 @@ pub struct Terms {
     pub condition: Option<Condition>,
 }
 
-impl Terms {
+impl Options {
     /// So many members, and the time that requests have where they do not say.
     pub fn of(members: HowMany) -> Self {
         Self { members, timeout: Duration::from_secs(5), condition: None }
@@ -450,13 +450,13 @@ pub(crate) enum Question {
 }
 
 /// How long a request waits for other members.
-pub(crate) fn timeout(terms: Option<Terms>) -> Duration {
-    terms.map_or(Duration::ZERO, |terms| terms.timeout)
+pub(crate) fn timeout(options: Option<Options>) -> Duration {
+    options.map_or(Duration::ZERO, |options| options.timeout)
 }
 
 /// What must hold for a write to be done.
 pub(crate) fn conditions(request: Request<'_>) -> Conditions {
-    match request.terms.and_then(|terms| terms.condition) {
+    match request.options.and_then(|options| options.condition) {
         None => Conditions::default(),
         Some(Condition::New) => Conditions { if_match: None, if_none_match: Some(Tags::Any) },
         Some(Condition::Same { .. }) => {
@@ -470,15 +470,19 @@ pub(crate) fn conditions(request: Request<'_>) -> Conditions {
 impl<'a> Request<'a> {
     /// The token that goes with a write.
     pub(crate) fn sent_token(&self) -> Option<&'a Token> {
-        let condition = self.terms.and_then(|terms| terms.condition);
+        let condition = self.options.and_then(|options| options.condition);
         self.token.filter(|_| condition != Some(Condition::Same { with_token: false }))
     }
 }
 
 impl World {
     /// How many members a request wants, as its node counts them; or why as many will not answer.
-    pub(crate) fn members_wanted(&self, host: HostId, terms: Option<Terms>) -> Result<usize, TooFewMembers> {
-        let how_many = terms.map(|terms| terms.members).unwrap_or_default();
+    pub(crate) fn members_wanted(
+        &self,
+        host: HostId,
+        options: Option<Options>,
+    ) -> Result<usize, TooFewMembers> {
+        let how_many = options.map(|options| options.members).unwrap_or_default();
         let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
         status.map_or(Ok(1), |status| members_wanted(status, how_many))
     }

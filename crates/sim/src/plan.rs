@@ -2,7 +2,7 @@
 //! left out without changing anything else.
 
 mod muted;
-mod terms;
+mod options;
 
 use std::time::Duration;
 
@@ -34,12 +34,12 @@ pub struct PlanOptions {
     pub forgets_deletes: bool,
     /// Some clients want several members to take part, name conditions, or read with context tokens. Without it a seed is the run
     /// that it was before there was any of that.
-    pub terms: bool,
+    pub request_options: bool,
 }
 
 impl Default for PlanOptions {
     fn default() -> Self {
-        Self { rules: Rules::default(), forgets_deletes: true, terms: true }
+        Self { rules: Rules::default(), forgets_deletes: true, request_options: true }
     }
 }
 
@@ -75,8 +75,8 @@ impl Plan {
         let setting = Setting { seed, rules: options.rules, network, core, limits, written_tokens };
         let hosts = hosts(count, &mut rng);
         let mut ops = ops(count, end, &mut rng_source.of("clients", (0, 0)));
-        if options.terms {
-            terms::draw(count, end, &mut ops, &mut rng_source.of("terms", (0, 0)));
+        if options.request_options {
+            options::draw(count, end, &mut ops, &mut rng_source.of("terms", (0, 0)));
         }
         let mut bulk = rng_source.of("bulk", (0, 0));
         if bulk.random_ratio(1, 16) {
@@ -174,7 +174,7 @@ fn ops(count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
             key: rng.random_range(0..keys),
             kind,
             token,
-            terms: None,
+            options: None,
         };
         ops.push((at, op));
     }
@@ -195,10 +195,10 @@ fn burst(count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
         key: 0,
         kind: OpKind::GetAll,
         token: None,
-        terms: None,
+        options: None,
     };
     let write = |(number, host): (u64, &HostId)| {
-        let op = Op { host: *host, key: 0, kind: OpKind::Put(number), token: Some(0), terms: None };
+        let op = Op { host: *host, key: 0, kind: OpKind::Put(number), token: Some(0), options: None };
         (begin + Duration::from_micros(1 + number), op)
     };
     let writes = (1_000..1_080).zip(hosts.iter().take(2).cycle()).map(write);
@@ -220,7 +220,7 @@ fn many_keys(count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)>
             _ => (OpKind::Put(10_000 + u64::from(number)), number),
         };
         let host = HostId(only.unwrap_or_else(|| rng.random_range(1..=count)));
-        (at, Op { host, key: MANY_FROM + key, kind, token: None, terms: None })
+        (at, Op { host, key: MANY_FROM + key, kind, token: None, options: None })
     };
     (0..keys).map(&mut one).collect()
 }
@@ -239,7 +239,7 @@ fn long_values(count: u16, end: Duration, bytes_a_ms: u32, rng: &mut StdRng) -> 
             left -= bytes;
             ops.push((
                 at,
-                Op { host, key, kind: OpKind::PutLong(20_000 + number, bytes), token, terms: None },
+                Op { host, key, kind: OpKind::PutLong(20_000 + number, bytes), token, options: None },
             ));
         }
     }
@@ -352,7 +352,7 @@ fn clocks(hosts: u16, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
 fn asking_on(host: HostId, from: Duration, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let one = |number: u64| {
         let kind = if number.is_multiple_of(5) { OpKind::Put(2_000 + number) } else { OpKind::Get };
-        let op = Op { host, key: rng.random_range(0..8), kind, token: None, terms: None };
+        let op = Op { host, key: rng.random_range(0..8), kind, token: None, options: None };
         (from + Duration::from_millis(4 * number), op)
     };
     (0..200).map(one).take_while(|(at, _)| *at < end).collect()

@@ -37,14 +37,14 @@ impl World {
         }
     }
 
-    /// A read on a client's terms: as the program's service does it.
+    /// A read with a client's options: as the program's service does it.
     pub fn get_on(&mut self, request: Request<'_>, all: bool) -> Answer {
-        let Request { host, key, token, terms } = request;
+        let Request { host, key, token, options } = request;
         self.count.requests += 1;
         if let Some(why) = self.refuses(host, false) {
             return Answer::Refused(why);
         }
-        let members = match self.members_wanted(host, terms) {
+        let members = match self.members_wanted(host, options) {
             Ok(members) => members,
             Err(too_few) => return Answer::Unmet(too_few.to_string()),
         };
@@ -68,8 +68,8 @@ impl World {
         let must = self.must_show(host, key, members);
         let asked = Asked { key: key.clone(), all, seen: seen.clone(), must };
         let reply = self.question(Question::Shown(Box::new(asked)));
-        let members = terms.map(|terms| terms.members).unwrap_or_default();
-        let (key, within) = (key.clone(), timeout(terms));
+        let members = options.map(|options| options.members).unwrap_or_default();
+        let (key, within) = (key.clone(), timeout(options));
         self.tell_soon(
             host,
             Event::ReadWanted(Box::new(ReadWanted { reply, key, seen, members, within, trace: None })),

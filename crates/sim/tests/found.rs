@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::HowMany;
-use sim::client::Terms;
+use sim::client::Options;
 use sim::client::{Op, OpKind};
 use sim::fault::Fault;
 use sim::plan::Plan;
@@ -25,7 +25,10 @@ fn host(number: u16, asks: Option<u16>, at: u64) -> (HostId, HostSettings, Durat
 }
 
 fn put(host: u16, key: u16, micros: u64) -> (Duration, Op) {
-    (Duration::from_micros(micros), Op { host: h(host), key, kind: OpKind::Put(1), token: None, terms: None })
+    (
+        Duration::from_micros(micros),
+        Op { host: h(host), key, kind: OpKind::Put(1), token: None, options: None },
+    )
 }
 
 /// Seed 1807 with `--restores`: a backup of a node that was asking to be let in is put back after the node was wiped and
@@ -129,8 +132,8 @@ fn two_that_are_behind_and_have_moved_find_each_other() {
 /// loss came after the write.
 #[test]
 fn a_record_lost_before_its_client_is_answered_was_stored_all_the_same() {
-    let terms = Some(Terms::of(HowMany::All));
-    let write = Op { host: h(3), key: 1, kind: OpKind::Put(1), token: None, terms };
+    let options = Some(Options::of(HowMany::All));
+    let write = Op { host: h(3), key: 1, kind: OpKind::Put(1), token: None, options };
     let plan = Plan {
         setting: Setting { seed: 1, ..Setting::default() },
         hosts: vec![host(1, None, 0), host(2, Some(1), 10), host(3, Some(1), 20)],

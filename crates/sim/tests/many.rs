@@ -22,7 +22,7 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
 fn plan() -> Plan {
     let (mut ops, secs) = (Vec::new(), Duration::from_secs);
     for key in 0..12 {
-        let op = |kind, host: u16| Op { host: HostId(host), key, kind, token: None, terms: None };
+        let op = |kind, host: u16| Op { host: HostId(host), key, kind, token: None, options: None };
         ops.push((secs(20), op(OpKind::Put(1), 1 + key * 5)));
         ops.push((secs(26), op(OpKind::Delete, 60 - key * 5)));
     }

@@ -22,7 +22,7 @@ fn host(number: u16) -> (HostId, HostSettings, Duration) {
 }
 
 fn op(at: Duration, host: u16, key: u16, kind: OpKind) -> (Duration, Op) {
-    (at, Op { host: h(host), key, kind, token: None, terms: None })
+    (at, Op { host: h(host), key, kind, token: None, options: None })
 }
 
 /// Eight keys are written; then the third member is down, and of these some are deleted, some overwritten, some expire, all

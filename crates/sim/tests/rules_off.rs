@@ -40,12 +40,13 @@ const FOUND_BY_SEVERAL: &[(Rule, u64, &str)] =
 fn random_runs_find_rules_that_are_switched_off() {
     let rules: std::collections::BTreeSet<&str> = FOUND_BY.iter().map(|(rule, ..)| rule.name()).collect();
     assert!(rules.len() == FOUND_BY.len() && rules.len() >= 15, "{rules:?}");
-    let with_terms =
-        |terms| move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, terms);
-    let plain = FOUND_BY.iter().map(with_terms(false));
-    for (rule, seed, check, terms) in plain.chain(FOUND_BY_SEVERAL.iter().map(with_terms(true))) {
+    let with_options =
+        |options| move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, options);
+    let plain = FOUND_BY.iter().map(with_options(false));
+    for (rule, seed, check, options) in plain.chain(FOUND_BY_SEVERAL.iter().map(with_options(true))) {
         let found = |rules| {
-            let plan = Plan::random(seed, PlanOptions { rules, terms, ..PlanOptions::default() });
+            let plan =
+                Plan::random(seed, PlanOptions { rules, request_options: options, ..PlanOptions::default() });
             run(&plan, false).violation.map(|violation| violation.check)
         };
         assert_eq!(found(Rules::default()), None, "{rule:?}, seed {seed}, with the rule");

@@ -128,7 +128,7 @@ const FOUND: &[(u64, &str)] = &[
 
 #[test]
 fn seeds_that_have_found_something_find_nothing() {
-    let options = PlanOptions { terms: false, ..PlanOptions::default() };
+    let options = PlanOptions { request_options: false, ..PlanOptions::default() };
     for (seed, what) in FOUND {
         let outcome = run(&Plan::random(*seed, options), false);
         assert_eq!(outcome.violation, None, "seed {seed}: {what}");

@@ -10,9 +10,9 @@ use model::{Conditions, Key};
 use super::{Asked, Form, too_many};
 use crate::fields::unmarked;
 use crate::many::Operation;
+use crate::options::WriteOptions;
 use crate::problem::{Problem, ProblemKind, bad_ttl, sentence};
 use crate::service::{DeleteRequest, PutRequest};
-use crate::terms::WriteOptions;
 use crate::ttl::parse_ttl;
 use crate::{BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
 
@@ -102,8 +102,8 @@ pub(super) fn operation(form: OperationForm, number: usize) -> Result<(Asked, Op
     let operation = match form.op {
         Op::Get => Operation::Get(key),
         Op::Delete => {
-            let terms = terms((form.if_match, form.if_none_match), &wrong)?;
-            Operation::Delete(DeleteRequest { key, context: form.context, terms })
+            let options = options((form.if_match, form.if_none_match), &wrong)?;
+            Operation::Delete(DeleteRequest { key, context: form.context, options })
         }
         Op::Put => {
             let put = put(form, key, number, &wrong)?;
@@ -120,7 +120,7 @@ fn put(
     number: usize,
     wrong: &impl Fn(String) -> Problem,
 ) -> Result<PutRequest, Problem> {
-    let terms = terms((form.if_match, form.if_none_match), wrong)?;
+    let options = options((form.if_match, form.if_none_match), wrong)?;
     let value = match (form.value, form.text) {
         (Some(value), None) => {
             let decoded = STANDARD.decode(value).map(Bytes::from);
@@ -146,7 +146,7 @@ fn put(
             "'add' replaces nothing, and a context token says what to replace; send one".to_owned(),
         ));
     }
-    Ok(PutRequest { key, value, content_type, context: form.context, add, ttl, terms })
+    Ok(PutRequest { key, value, content_type, context: form.context, add, ttl, options })
 }
 
 /// Whether people write so. Base64 of a few bytes may look like that, too: it is taken for what it says it is.
@@ -155,7 +155,7 @@ fn is_word(value: &str) -> bool {
 }
 
 /// The conditions of one write.
-fn terms(
+fn options(
     (if_match, if_none_match): (Option<TagsForm>, Option<TagsForm>),
     wrong: &impl Fn(String) -> Problem,
 ) -> Result<WriteOptions, Problem> {

@@ -14,8 +14,8 @@ use serde_json::Value;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
+use super::options::Copies;
 use super::output;
-use super::terms::Copies;
 
 /// Operations that are sent at a time, at most.
 const LINES_A_REQUEST: usize = 1_000;

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::terms::{Copies, WriteFlags};
+use super::options::{Copies, WriteFlags};
 use super::text::Text;
 use super::{keys, output};
 
@@ -47,7 +47,7 @@ pub(crate) struct Delete {
     json: bool,
 
     #[command(flatten)]
-    terms: WriteFlags,
+    options: WriteFlags,
 
     #[command(flatten)]
     endpoints: Endpoints,
@@ -66,7 +66,7 @@ pub(crate) async fn run(arguments: Delete) -> Result<(), CliError> {
         return many(&remote, prefix, &arguments).await;
     }
     let key = keys::key(arguments.key.as_deref().unwrap_or_default())?;
-    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.terms;
+    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
     let remain = remote.client.delete_with(&key, &options).await.map_err(explained_write)?.siblings;
     if remain > 0 {

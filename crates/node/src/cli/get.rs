@@ -9,9 +9,9 @@ use command::outlet::{Outlet, is_stdout};
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys;
+use super::options::ReadFlags;
 use super::output::{self, Coloured, Screen, bytes_shown, harmless};
 use super::siblings::{SiblingRow, SiblingsView};
-use super::terms::ReadFlags;
 use super::text::Text;
 
 /// Read a value and write it to stdout, byte for byte
@@ -35,7 +35,7 @@ pub(crate) struct Get {
     json: bool,
 
     #[command(flatten)]
-    terms: ReadFlags,
+    options: ReadFlags,
 
     #[command(flatten)]
     endpoints: Endpoints,
@@ -44,10 +44,10 @@ pub(crate) struct Get {
 pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
     let key = keys::key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
-    let terms = arguments.terms.into();
+    let options = arguments.options.into();
     let missing = || CliError::Failed(format!("{key} is not there"));
     if arguments.json || arguments.siblings {
-        let all = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &terms).await?)
+        let all = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &options).await?)
             .ok_or_else(missing)?;
         return if arguments.json {
             output::print_json(&all)
@@ -55,7 +55,7 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
             output::print(text(Screen::stdout(), &all))
         };
     }
-    let got = remote.client.get_with(&key, &terms).await?;
+    let got = remote.client.get_with(&key, &options).await?;
     let client::Value { bytes: value, expires, .. } = got.value.ok_or_else(missing)?;
     match arguments.output.filter(|path| !is_stdout(path)) {
         None => {

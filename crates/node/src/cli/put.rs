@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::import::content_type;
-use super::terms::{Copies, WriteFlags};
+use super::options::{Copies, WriteFlags};
 use super::text::Text;
 use super::{keys, output};
 use crate::settings::VALUE_BYTES_LIMIT;
@@ -48,7 +48,7 @@ pub(crate) struct Put {
     ttl: Option<Duration>,
 
     #[command(flatten)]
-    terms: WriteFlags,
+    options: WriteFlags,
 
     /// Print one JSON document
     #[arg(long)]
@@ -79,7 +79,7 @@ pub(crate) async fn run(arguments: Put) -> Result<(), CliError> {
     let bytes = value.len();
     let content_type = arguments.content_type.or(guessed.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
-    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.terms;
+    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explained_write)?;
     if arguments.json {

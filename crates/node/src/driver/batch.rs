@@ -119,16 +119,16 @@ impl Done {
         let outcome = match operation {
             Operation::Put(request) => {
                 let (key, context) = (request.key.clone(), request.context.clone());
-                let conditions = request.terms.conditions.clone();
+                let conditions = request.options.conditions.clone();
                 let applied = apply(taker, &key, context.as_deref(), &conditions, &put(request)).await;
                 applied.map(|(created, updated)| {
                     let written = taker.0.written(&key, created, &updated.entry);
                     (key, updated, Outcome::Put(written))
                 })
             }
-            Operation::Delete(DeleteRequest { key, context, terms }) => {
+            Operation::Delete(DeleteRequest { key, context, options }) => {
                 let applied =
-                    apply(taker, &key, context.as_deref(), &terms.conditions, &Change::Delete).await;
+                    apply(taker, &key, context.as_deref(), &options.conditions, &Change::Delete).await;
                 applied.map(|(_, updated)| {
                     let deleted = taker.0.deleted(&key, &updated.entry);
                     (key, updated, Outcome::Delete(deleted))

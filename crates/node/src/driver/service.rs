@@ -90,20 +90,20 @@ impl NodeService {
         ServiceError::NotReady { reason: self.node_state.why_not().unwrap_or_else(|| "starting".into()) }
     }
 
-    /// Makes a client's write, if its conditions hold, and makes it durable, here and at as many members as its terms say.
+    /// Makes a client's write, if its conditions hold, and makes it durable, here and at as many members as its options say.
     pub(super) async fn write(
         &self,
         key: &Key,
         token: Option<&str>,
-        terms: &WriteOptions,
+        options: &WriteOptions,
         change: &Change,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
         let taker = self.taking()?;
         let member = &taker.0;
-        let quorum = member.quorum(terms.w, terms.timeout, terms.trace)?;
+        let quorum = member.quorum(options.w, options.timeout, options.trace)?;
         let timed = self.node_state.requests.begin();
         let under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
-        let (created, updated) = apply(&taker, key, token, &terms.conditions, change).await?;
+        let (created, updated) = apply(&taker, key, token, &options.conditions, change).await?;
         // What is sent to others is on this node's disk, whenever its own clients are answered.
         let durable = match quorum.is_one() {
             true => member.durable(updated.seq).await,
@@ -201,16 +201,16 @@ impl Service for NodeService {
     async fn put(&self, request: PutRequest) -> Result<Written, ServiceError> {
         self.room()?;
         let (key, context) = (request.key.clone(), request.context.clone());
-        let terms = request.terms.clone();
-        let (member, created, entry) = self.write(&key, context.as_deref(), &terms, &put(request)).await?;
+        let options = request.options.clone();
+        let (member, created, entry) = self.write(&key, context.as_deref(), &options, &put(request)).await?;
         Ok(member.written(&key, created, &entry))
     }
 
-    async fn get(&self, key: Key, terms: ReadOptions) -> Result<Option<Read>, ServiceError> {
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<Read>, ServiceError> {
         let (member, Basis { watermark, .. }) = self.serves(Intent::Read)?;
-        let quorum = member.quorum(terms.r, terms.timeout, terms.trace)?;
+        let quorum = member.quorum(options.r, options.timeout, options.trace)?;
         let timed = self.node_state.requests.begin();
-        let seen = terms.context.map(|text| member.open_token(&key, &text)).transpose()?;
+        let seen = options.context.map(|text| member.open_token(&key, &text)).transpose()?;
         let held = member.at_disk.run(|| member.store.get(&key)).await;
         let mut held = held.map_err(|error| failed(&error))?;
         let horizon = member.store.marks().horizon;
@@ -231,8 +231,8 @@ impl Service for NodeService {
     }
 
     async fn delete(&self, request: DeleteRequest) -> Result<Deleted, ServiceError> {
-        let DeleteRequest { key, context, terms } = request;
-        let (member, _, entry) = self.write(&key, context.as_deref(), &terms, &Change::Delete).await?;
+        let DeleteRequest { key, context, options } = request;
+        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &Change::Delete).await?;
         Ok(member.deleted(&key, &entry))
     }
 

@@ -120,7 +120,7 @@ impl NodeService {
         let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
         self.room()?;
         let conditions = Conditions { if_none_match: Some(Tags::Any), ..Conditions::default() };
-        let terms = WriteOptions { conditions, ..WriteOptions::default() };
+        let options = WriteOptions { conditions, ..WriteOptions::default() };
         let (value, content_type) = (record.into(), Some("application/json".to_owned()));
         let request = PutRequest {
             key: key.clone(),
@@ -129,9 +129,9 @@ impl NodeService {
             context: None,
             add: false,
             ttl,
-            terms: terms.clone(),
+            options: options.clone(),
         };
-        let stored = self.write(&key, None, &terms, &put(request)).await;
+        let stored = self.write(&key, None, &options, &put(request)).await;
         let (member, _, entry) = stored.map_err(|error| match error {
             ServiceError::ConditionFailed { .. } => exists(),
             error => error,
@@ -149,8 +149,8 @@ impl NodeService {
         let conditions = Conditions { if_match: Some(Tags::Any), ..Conditions::default() };
         let here = WriteOptions { conditions, ..WriteOptions::default() };
         // On most disks where that can be: what is revoked must stay so, whichever node is lost.
-        let terms = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
-        let revoked = match self.write(&key, None, &terms, &Change::Delete).await {
+        let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
+        let revoked = match self.write(&key, None, &options, &Change::Delete).await {
             Err(ServiceError::TooFewMembers { .. }) => self.write(&key, None, &here, &Change::Delete).await,
             revoked => revoked,
         };

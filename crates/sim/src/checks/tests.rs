@@ -8,7 +8,7 @@ use gossip::core::Bounded;
 use gossip::quorum::Unmet;
 use model::{Context, Dot, Entry, Expiry, Hlc, HowMany, Key, Sibling, WriterId};
 
-use crate::client::{Answer, Condition, Request, Terms, conditions, key};
+use crate::client::{Answer, Condition, Options, Request, conditions, key};
 use crate::host::{HostId, Member};
 use crate::ledger::Written;
 use crate::world::{Setting, World};
@@ -172,8 +172,8 @@ fn a_write_on_fewer_disks_than_its_client_was_told_is_noticed() {
 fn what_is_stored_although_it_was_refused_is_noticed() {
     let mut world = world();
     let key = key(1);
-    let terms = Some(Terms::of(HowMany::Members(NonZeroU16::new(3).unwrap())));
-    let request = Request { host: FIRST, key: &key, token: None, terms };
+    let options = Some(Options::of(HowMany::Members(NonZeroU16::new(3).unwrap())));
+    let request = Request { host: FIRST, key: &key, token: None, options };
     let answer = world.put_on(request, "another".into(), None);
     assert!(matches!(answer, Answer::Unmet(_)), "{answer}");
     world.put(FIRST, &key, "a third".into(), None);
@@ -190,8 +190,8 @@ fn a_second_winner_is_noticed() {
         let mut world = world();
         let key = key(u16::from(condition != Condition::New));
         let Answer::Read(_, token) = world.get(FIRST, &key, true) else { panic!("no read") };
-        let terms = Some(Terms { condition: Some(condition), ..Terms::of(HowMany::default()) });
-        let request = Request { host: FIRST, key: &key, token: token.as_ref(), terms };
+        let options = Some(Options { condition: Some(condition), ..Options::of(HowMany::default()) });
+        let request = Request { host: FIRST, key: &key, token: token.as_ref(), options };
         let first = world.put_on(request, "first".into(), None);
         let second = world.put_on(request, "second".into(), None);
         assert!(

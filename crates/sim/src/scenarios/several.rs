@@ -8,7 +8,7 @@ use model::HowMany;
 
 use super::{Scenario, h, secs, without_rumors};
 use crate::checks::Violation;
-use crate::client::{Answer, Request, Terms, Token, key};
+use crate::client::{Answer, Options, Request, Token, key};
 use crate::fault::Fault;
 use crate::host::HostId;
 use crate::world::World;
@@ -48,8 +48,8 @@ fn three() -> HowMany {
     HowMany::Members(NonZeroU16::MIN.saturating_add(2))
 }
 
-fn all() -> Option<Terms> {
-    Some(Terms::of(HowMany::All))
+fn all() -> Option<Options> {
+    Some(Options::of(HowMany::All))
 }
 
 impl World {
@@ -63,9 +63,14 @@ impl World {
         self.stuck("a client still waits after a second")
     }
 
-    fn read_surely(&mut self, host: HostId, token: Option<&Token>, terms: Terms) -> Result<(), Violation> {
+    fn read_surely(
+        &mut self,
+        host: HostId,
+        token: Option<&Token>,
+        options: Options,
+    ) -> Result<(), Violation> {
         let key = key(1);
-        let answer = self.get_on(Request { host, key: &key, token, terms: Some(terms) }, true);
+        let answer = self.get_on(Request { host, key: &key, token, options: Some(options) }, true);
         if let Answer::Refused(why) | Answer::Unmet(why) = answer {
             return self.stuck(&why);
         }
@@ -76,7 +81,7 @@ impl World {
 fn a_write_on_two_disks(world: &mut World) -> Result<(), Violation> {
     world.cluster(2)?;
     let key = key(1);
-    let request = Request { host: h(1), key: &key, token: None, terms: all() };
+    let request = Request { host: h(1), key: &key, token: None, options: all() };
     let answer = world.put_on(request, "value".into(), None);
     let Answer::Written(Some(_)) = answer else { return world.stuck(&answer.to_string()) };
     world.run_for(Duration::from_millis(5))?;
@@ -89,7 +94,7 @@ fn a_read_of_two(world: &mut World) -> Result<(), Violation> {
     if world.holds(h(2), &key(1)) {
         return world.stuck("the other one has it already");
     }
-    world.read_surely(h(2), None, Terms::of(HowMany::All))?;
+    world.read_surely(h(2), None, Options::of(HowMany::All))?;
     if world.holds(h(2), &key(1)) { Ok(()) } else { world.stuck("the read brought nothing") }
 }
 
@@ -100,7 +105,7 @@ fn a_read_after_a_read(world: &mut World) -> Result<(), Violation> {
     if token.is_none() || world.holds(h(2), &key(1)) {
         return world.stuck("there is no token, or the other one has it already");
     }
-    world.read_surely(h(2), token.as_ref(), Terms::of(HowMany::default()))?;
+    world.read_surely(h(2), token.as_ref(), Options::of(HowMany::default()))?;
     if world.holds(h(2), &key(1)) { Ok(()) } else { world.stuck("the read brought nothing") }
 }
 
@@ -110,8 +115,8 @@ fn a_write_that_waits_while_a_member_leaves(world: &mut World) -> Result<(), Vio
     world.run_for(secs(1))?;
     world.inject(&Fault::Cut { group: vec![h(2)], one_way: false, time: secs(10) });
     let key = key(1);
-    let terms = Terms { timeout: secs(30), ..Terms::of(three()) };
-    let request = Request { host: h(1), key: &key, token: None, terms: Some(terms) };
+    let options = Options { timeout: secs(30), ..Options::of(three()) };
+    let request = Request { host: h(1), key: &key, token: None, options: Some(options) };
     let answer = world.put_on(request, "value".into(), None);
     let Answer::Written(Some(_)) = answer else { return world.stuck(&answer.to_string()) };
     world.run_for(secs(1))?;

@@ -54,7 +54,7 @@ fn put(id: &str, summary: &str) -> Described {
     let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES];
     Described::new(id, summary, text)
         .tag(TAG)
-        .takes(take::write_terms())
+        .takes(take::write_options())
         .takes(take::of_a_put())
         .takes(take::conditions())
         .takes([take::context("What was seen, and is replaced."), take::kept_type()])
@@ -72,7 +72,7 @@ fn read(id: &str, summary: &str, text: &str) -> Described {
     Described::new(id, summary, text)
         .tag(TAG)
         .takes([take::key_in_path()])
-        .takes(take::read_terms())
+        .takes(take::read_options())
         .takes(take::of_a_get())
         .takes([
             take::context("The answer is no older than what was seen."),
@@ -116,7 +116,7 @@ fn delete() -> Described {
     Described::new("delete", "Delete a key", text)
         .tag(TAG)
         .takes([take::key_in_path()])
-        .takes(take::write_terms())
+        .takes(take::write_options())
         .takes(take::conditions())
         .takes([take::context("What was seen, and is deleted.")])
         .answers(StatusCode::NO_CONTENT, "Deleted, or there was nothing.", &[SIBLINGS, CONTEXT], [])

@@ -69,7 +69,7 @@ fn batch() -> Described {
     let object = object().property("operations", operations).required("operations");
     Described::new("batch", "Do many operations in one request", about)
         .tag(TAG)
-        .takes(take::write_terms())
+        .takes(take::write_options())
         .reads(&what, [json_like(object), as_lines()])
         .answers(
             StatusCode::OK,

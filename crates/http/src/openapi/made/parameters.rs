@@ -4,7 +4,7 @@ use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Required, Schema, SchemaFormat};
 
-use crate::terms::HOW_MANY_MAX;
+use crate::options::HOW_MANY_MAX;
 use crate::{CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX, TOKEN_NAME_BYTES_MAX};
 use model::KEY_BYTES_MAX;
 
@@ -112,13 +112,13 @@ fn timeout() -> Parameter {
 }
 
 /// `w` and `timeout`.
-pub(super) fn write_terms() -> [Parameter; 2] {
+pub(super) fn write_options() -> [Parameter; 2] {
     let about = "How many members must have it on disk before the answer: a number, `quorum` or `all`; 1 if not given.";
     [how_many("w", about), timeout()]
 }
 
 /// `r` and `timeout`.
-pub(super) fn read_terms() -> [Parameter; 2] {
+pub(super) fn read_options() -> [Parameter; 2] {
     let about = "How many members must say what they hold before the answer: a number, `quorum` or `all`; 1 if not given.";
     [how_many("r", about), timeout()]
 }

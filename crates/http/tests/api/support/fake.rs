@@ -52,7 +52,7 @@ pub struct State {
     pub entries: BTreeMap<Vec<u8>, Vec<Version>>,
     clock: u64,
     pub fail: Option<Failure>,
-    /// The terms of the last write and the last read.
+    /// The options of the last write and the last read.
     pub written: WriteOptions,
     pub read: ReadOptions,
     /// The same of the last batch, and what becomes of its writes, if not what becomes of others.
@@ -196,8 +196,8 @@ impl Service for Fake {
         if request.ttl.is_some_and(|ttl| ttl.is_zero()) {
             return Err(ServiceError::BadTtl { reason: "a value cannot live for 0s".into() });
         }
-        state.judge(&request.key, &request.terms.conditions)?;
-        state.written = request.terms;
+        state.judge(&request.key, &request.options.conditions)?;
+        state.written = request.options;
         if !request.add {
             state.replace(&request.key, request.context)?;
         }
@@ -212,10 +212,10 @@ impl Service for Fake {
         Ok(Written { created: before == 0, siblings, etag, context, expires_ms })
     }
 
-    async fn get(&self, key: Key, terms: ReadOptions) -> Result<Option<Read>, ServiceError> {
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<Read>, ServiceError> {
         self.enter().await?;
         let mut state = self.state.lock().unwrap();
-        state.read = terms;
+        state.read = options;
         let found = state.entries.get(key.as_bytes());
         Ok(found.map(|siblings| Read { siblings: siblings.clone(), context: Some(state.token(&key)) }))
     }
@@ -223,8 +223,8 @@ impl Service for Fake {
     async fn delete(&self, request: DeleteRequest) -> Result<Deleted, ServiceError> {
         self.enter().await?;
         let mut state = self.state.lock().unwrap();
-        state.judge(&request.key, &request.terms.conditions)?;
-        state.written = request.terms;
+        state.judge(&request.key, &request.options.conditions)?;
+        state.written = request.options;
         state.replace(&request.key, request.context)?;
         let siblings = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         self.changed.send_modify(|changes| *changes += 1);

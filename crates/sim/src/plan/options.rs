@@ -8,20 +8,20 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt};
 
-use crate::client::{Condition, Op, OpKind, Terms};
+use crate::client::{Condition, Op, OpKind, Options};
 use crate::host::HostId;
 
 /// Values of writers that compete, beside those of all other requests.
 const COMPETING_FROM: u64 = 40_000;
 
-/// In half of all runs half of the requests have terms, and several write on one condition at one node.
+/// In half of all runs half of the requests have options, and several write on one condition at one node.
 pub(super) fn draw(count: u16, end: Duration, ops: &mut Vec<(Duration, Op)>, rng: &mut StdRng) {
     if rng.random_ratio(1, 2) {
         return;
     }
     for (_, op) in ops.iter_mut() {
         if rng.random_ratio(1, 2) {
-            op.terms = Some(terms(op.kind, rng));
+            op.options = Some(options(op.kind, rng));
         }
     }
     for race in 0..rng.random_range(0..4) {
@@ -33,7 +33,7 @@ pub(super) fn draw(count: u16, end: Duration, ops: &mut Vec<(Duration, Op)>, rng
     ops.sort_by_key(|(at, _)| *at);
 }
 
-fn terms(kind: OpKind, rng: &mut StdRng) -> Terms {
+fn options(kind: OpKind, rng: &mut StdRng) -> Options {
     let two = HowMany::Members(NonZeroU16::MIN.saturating_add(1));
     let reads = matches!(kind, OpKind::Get | OpKind::GetAll);
     let members = [HowMany::Quorum, HowMany::Quorum, HowMany::default(), two, HowMany::All];
@@ -44,7 +44,7 @@ fn terms(kind: OpKind, rng: &mut StdRng) -> Terms {
         1 => Some(Condition::Same { with_token: rng.random() }),
         _ => None,
     };
-    Terms { members, timeout: waiting(rng), condition }
+    Options { members, timeout: waiting(rng), condition }
 }
 
 fn waiting(rng: &mut impl Rng) -> Duration {
@@ -60,11 +60,11 @@ fn competing(count: u16, end: Duration, first: u64, rng: &mut StdRng) -> Vec<(Du
         false => Condition::Same { with_token: rng.random() },
     };
     let token = (condition != Condition::New).then_some(0);
-    let read = Op { host, key, kind: OpKind::GetAll, token: None, terms: None };
+    let read = Op { host, key, kind: OpKind::GetAll, token: None, options: None };
     let mut write = |number: u64| {
-        let terms = Terms { condition: Some(condition), ..terms(OpKind::Put(number), rng) };
+        let options = Options { condition: Some(condition), ..options(OpKind::Put(number), rng) };
         let at = begin + Duration::from_micros(1 + rng.random_range(0..20_000));
-        (at, Op { host, key, kind: OpKind::Put(number), token, terms: Some(terms) })
+        (at, Op { host, key, kind: OpKind::Put(number), token, options: Some(options) })
     };
     let writes: Vec<_> = (first..first + 6).map(&mut write).collect();
     std::iter::once((begin, read)).chain(writes).collect()
@@ -74,10 +74,10 @@ fn competing(count: u16, end: Duration, first: u64, rng: &mut StdRng) -> Vec<(Du
 fn write_and_read(count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let begin = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
     let key = rng.random_range(0..8);
-    let terms = Terms::of(HowMany::Quorum);
+    let options = Options::of(HowMany::Quorum);
     let mut op = |kind, after: u64| {
         let host = HostId(rng.random_range(1..=count));
-        (begin + Duration::from_millis(after), Op { host, key, kind, token: None, terms: Some(terms) })
+        (begin + Duration::from_millis(after), Op { host, key, kind, token: None, options: Some(options) })
     };
     let number = begin.as_micros() as u64 + 1_000_000;
     vec![

@@ -1,4 +1,4 @@
-//! On what terms a client reads or writes: how many members are to take part, and under which condition.
+//! The options of a read or a write: how many members are to take part, and under which condition.
 
 use std::fmt;
 use std::num::NonZeroU16;

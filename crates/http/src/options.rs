@@ -1,4 +1,4 @@
-//! On what terms a key is read or written: how many members take part, how long that may take, and conditions.
+//! The options of a read or a write: how many members take part, how long that may take, and conditions.
 //!
 //! `If-Match` holds only if it names every sibling, not just the one that a plain GET shows: a write without a context token
 //! replaces all of them, and would otherwise replace some that its client has not seen.
@@ -22,7 +22,7 @@ const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 /// The greatest `w` and `r`.
 pub(crate) const HOW_MANY_MAX: u16 = 1_024;
 
-/// The terms of a PUT or a DELETE.
+/// The options of a PUT or a DELETE.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOptions {
     /// How many members must have stored it durably before it is answered.
@@ -35,7 +35,7 @@ pub struct WriteOptions {
     pub trace: Option<SpanRef>,
 }
 
-/// The terms of a GET or a HEAD.
+/// The options of a GET or a HEAD.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// How many members must have said what they hold.

@@ -1,4 +1,4 @@
-//! On what terms a command reads or writes one key.
+//! The flags of a command that reads or writes one key.
 
 use std::time::Duration;
 
@@ -49,8 +49,8 @@ pub(crate) struct ReadFlags {
 }
 
 impl From<ReadFlags> for client::ReadOptions {
-    fn from(terms: ReadFlags) -> Self {
-        let ReadFlags { r, timeout, context } = terms;
+    fn from(options: ReadFlags) -> Self {
+        let ReadFlags { r, timeout, context } = options;
         Self { r, timeout, context }
     }
 }

@@ -1,4 +1,4 @@
-//! On what terms keys are read and written: what reaches the service, and what comes back.
+//! The options of reads and writes: what reaches the service, and what comes back.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use model::{HowMany, Tags};
 use crate::support::{Api, Failure};
 
 #[tokio::test]
-async fn the_terms_reach_the_service_as_they_were_given() {
+async fn the_options_reach_the_service_as_they_were_given() {
     let api = Api::new();
     api.put("/v1/kv/k", "v").await;
     assert_eq!(api.fake.state.lock().unwrap().written, WriteOptions::default());
-    let terms = |w, timeout| WriteOptions { w, timeout, ..WriteOptions::default() };
+    let options = |w, timeout| WriteOptions { w, timeout, ..WriteOptions::default() };
     for (query, expected) in [
-        ("w=1", terms(HowMany::default(), None)),
-        ("w=quorum", terms(HowMany::Quorum, None)),
-        ("timeout=1.5s&w=all", terms(HowMany::All, Some(Duration::from_millis(1_500)))),
-        ("w=3&timeout=1ms", terms("3".parse().unwrap(), Some(Duration::from_millis(1)))),
+        ("w=1", options(HowMany::default(), None)),
+        ("w=quorum", options(HowMany::Quorum, None)),
+        ("timeout=1.5s&w=all", options(HowMany::All, Some(Duration::from_millis(1_500)))),
+        ("w=3&timeout=1ms", options("3".parse().unwrap(), Some(Duration::from_millis(1)))),
     ] {
         for (method, target) in [("PUT", "/v1/kv/k?"), ("PUT", "/v1/kv?key=k&"), ("DELETE", "/v1/kv/k?")] {
             assert_eq!(
