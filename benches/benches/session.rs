@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
+use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
 use gossip::session::{
     Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Stability, Step,
 };
-use gossip::time::Now;
 use gossip::wire::{self, Frame};
 use mangrove_benches::{fill, key, open_store, overwrite, value};
 use model::NodeId;

@@ -5,14 +5,13 @@
 //! | `output` | tables, colour, plain lines where output is piped, numbers for people |
 //! | `outlet` | files that commands write |
 //! | `progress` | how far long work is |
-//! | `error`, `exit` | why a command failed, what to do next, and the exit code |
+//! | `error` | why a command failed, what to do next, and the exit code |
 //! | `why` | what to say where a node does not answer as hoped |
 //! | `signals` | being asked to stop |
 //! | `child`, `logs` | nodes as child processes: what they are started with, and what they log |
 
 pub mod child;
 pub mod error;
-pub mod exit;
 pub mod logs;
 pub mod outlet;
 pub mod output;

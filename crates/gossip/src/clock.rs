@@ -8,11 +8,12 @@
 //! The guard against fast clocks acts on the clock alone, never on data: what carries a far timestamp is
 //! stored as ever, this clock just does not follow it.
 
+use std::time::Duration;
+
 use model::{Expiry, Hlc};
 use thiserror::Error;
 
 use crate::rules::{Rule, Rules};
-use crate::time::Now;
 
 /// A remote timestamp further ahead of the wall clock than this does not move the clock, milliseconds.
 pub const SKEW_MS_MAX: u64 = 5_000;
@@ -257,3 +258,15 @@ mod expiry_tests {
 
 #[cfg(test)]
 mod tests;
+
+// The time as it is handed to the protocol. Nothing in this crate reads a clock.
+
+/// One instant, as the driver saw it when it called.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Since the node's start; never falls. All timers count by it.
+    pub mono: Duration,
+    /// The wall clock, in milliseconds since 1970. May step in either direction; orders siblings for
+    /// display and is shown to people, nothing more.
+    pub wall_ms: u64,
+}

@@ -31,8 +31,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::clock::Now;
 use crate::membership::{Contact, IDS_HARD_MAX, Membership};
-use crate::time::Now;
 
 /// The pause between rounds of asking starts here and doubles.
 pub const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);

@@ -44,5 +44,4 @@ pub mod rules;
 pub mod rumor;
 pub mod session;
 pub mod stability;
-pub mod time;
 pub mod wire;

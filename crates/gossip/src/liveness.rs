@@ -32,7 +32,7 @@ use rand::rngs::StdRng;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::time::Now;
+use crate::clock::Now;
 
 /// A member is `Alive`, `Suspect` or `Down` here, and nothing else. A suspect left a probe unanswered, and is treated as alive for the
 /// short time that it has to say otherwise. Down is also one that said goodbye, or has not been heard of yet.

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
 use gossip::session::{Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Step};
-use gossip::time::Now;
 use merkle::Prefer;
 use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
 use storage::{Marks, MemoryEngine, Seq, Store};

@@ -18,11 +18,12 @@ use crate::access::{Permission, Required};
 use crate::app::{App, json};
 use crate::body::{Upload, unmeasured};
 use crate::layers::Admitted;
-use crate::options::{AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, tags};
+use crate::options::{
+    AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, parse_ttl, tags,
+};
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
 use crate::service::{DeleteRequest, PutRequest, Read, Service, Version};
 use crate::target::{self, Query};
-use crate::ttl::parse_ttl;
 use crate::view::rfc3339;
 use crate::watch::{self, Waiting};
 

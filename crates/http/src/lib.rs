@@ -2,7 +2,7 @@
 //!
 //! docs/http.md and docs/http-cluster.md describe the requests. Here `routes` has a row for each, with its handler. `layers` takes a
 //! request through what all share: size, host, a place among the requests that are answered at once, access token. Then the handler
-//! reads it: in `kv` for one key, in `list`, `range` and `batch` for many, in `watch` for changes, in `transfer` for exports and imports.
+//! reads it: in `kv` for one key, in `list` and `batch` for many, in `watch` for changes, in `transfer` for exports and imports.
 //!
 //! - **Keys.** A key is the raw path behind `/v1/kv/`, percent-decoded: all slashes belong to it, and a plus sign is a plus sign. In a
 //!   query a plus sign is a space, as URL libraries write it. In JSON keys are percent-encoded.
@@ -13,41 +13,34 @@
 mod accept;
 mod access;
 mod address_limits;
-mod agreement;
 mod app;
 mod batch;
 mod body;
 mod budget;
+mod cluster;
 mod dashboard;
-mod drills;
 mod error;
 mod fields;
-mod history;
 mod hosts;
 mod kv;
 mod layers;
 mod list;
 mod many;
-mod membership;
 mod metrics;
 mod multipart;
 mod openapi;
 mod options;
 mod problem;
-mod range;
-mod repairs;
 mod routes;
 mod row;
 mod server;
 mod service;
-mod status;
 mod stream;
 mod target;
 mod tokens;
 mod traced;
 mod transfer;
 mod tree;
-mod ttl;
 mod view;
 mod watch;
 
@@ -59,7 +52,7 @@ pub use app::{RouterOptions, router};
 pub use error::{ActRefused, ServiceError};
 pub use many::{BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes};
 pub use metrics::{Encoder, Histogram, METRICS, Metric, MetricGroup, MetricKind, Number, table as metric};
-pub use options::{ReadOptions, WriteOptions};
+pub use options::{ReadOptions, TtlError, WriteOptions, parse_ttl};
 pub use problem::{ProblemKind, sentence};
 pub use server::{ServeOptions, serve};
 pub use service::{DeleteRequest, Deleted, Limits, PutRequest, Read, Service, Version, Written};
@@ -69,17 +62,15 @@ pub use transfer::{EXPORT_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};
 pub use tree::{CompareView, DifferView, PartView, TreePath};
 pub use view::{
     AccessToken, ClusterView, DamageView, Evicted, Forgetting, MemberView, Moment, NewAccessToken, NodeView,
-    PairView, Readiness, RemovedView, WaitsFor, Warning, rfc3339,
+    PairView, Readiness, RemovedView, SAMPLED_EVERY, SAMPLES_MAX, SampleView, WaitsFor, Warning, may_differ,
+    rfc3339,
 };
 pub use watch::{Bell, WAIT_TIME_MAX, Watch, WatchRequest};
 
-pub use crate::agreement::may_differ;
-pub use crate::history::{SAMPLED_EVERY, SAMPLES_MAX, SampleView};
 pub use crate::hosts::Hosts;
 pub use crate::stream::{
     CutReason, EventId, EventIdError, ResetReason, beat, changed_event, cut_event, reset_event,
 };
-pub use crate::ttl::{TtlError, parse_ttl};
 
 /// Shortest time that a drill may last.
 pub const DRILL_TIME_MIN: Duration = Duration::from_secs(1);

@@ -20,10 +20,7 @@ use crate::metrics::Kind;
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::names;
-use crate::{
-    batch, dashboard, drills, kv, list, membership, metrics, openapi, range, repairs, status, tokens,
-    transfer, tree, watch,
-};
+use crate::{batch, cluster, dashboard, kv, list, metrics, openapi, tokens, transfer, tree, watch};
 
 /// A row has the method and the path, what a request must show, as what it is counted, and its handler.
 macro_rules! routes {
@@ -57,19 +54,19 @@ routes! {
     // With `?key=` the last two are about that key, as the first one is.
     PUT    "/v1/kv"                Keys    Put         kv::put::<S>;
     GET    "/v1/kv"                Keys    List        list::list::<S>;
-    DELETE "/v1/kv"                Keys    DeleteRange range::delete::<S>;
+    DELETE "/v1/kv"                Keys    DeleteRange list::delete::<S>;
     POST   "/v1/batch"             Keys    Batch       batch::batch::<S>;
     GET    "/v1/watch"             Keys    Watch       watch::watch::<S>;
-    GET    "/v1/cluster"           Token   Cluster     status::cluster::<S>;
-    GET    "/v1/cluster/agreement" Token   Cluster     status::agreement::<S>;
+    GET    "/v1/cluster"           Token   Cluster     cluster::cluster::<S>;
+    GET    "/v1/cluster/agreement" Token   Cluster     cluster::agreement::<S>;
     // To ask how far a node is that leaves reads all its keys.
-    GET    "/v1/cluster/leave"     Admin   Cluster     membership::leaving::<S>;
-    POST   "/v1/cluster/leave"     Admin   Cluster     membership::leave::<S>;
-    POST   "/v1/cluster/evict"     Admin   Cluster     membership::evict::<S>;
-    GET    "/v1/repairs"           Token   Cluster     repairs::repairs::<S>;
-    POST   "/v1/repairs"           Admin   Cluster     repairs::repair::<S>;
-    GET    "/v1/drills"            Token   Cluster     drills::drills::<S>;
-    POST   "/v1/drills"            Admin   Cluster     drills::isolate::<S>;
+    GET    "/v1/cluster/leave"     Admin   Cluster     cluster::leaving::<S>;
+    POST   "/v1/cluster/leave"     Admin   Cluster     cluster::leave::<S>;
+    POST   "/v1/cluster/evict"     Admin   Cluster     cluster::evict::<S>;
+    GET    "/v1/repairs"           Token   Cluster     cluster::repairs::<S>;
+    POST   "/v1/repairs"           Admin   Cluster     cluster::repair::<S>;
+    GET    "/v1/drills"            Token   Cluster     cluster::drills::<S>;
+    POST   "/v1/drills"            Admin   Cluster     cluster::isolate::<S>;
     GET    "/v1/tree"              Admin   Cluster     tree::tree::<S>;
     GET    "/v1/tree/"             Admin   Cluster     tree::tree::<S>, part();
     GET    "/v1/tree/{path}"       Admin   Cluster     tree::tree::<S>;
@@ -79,8 +76,8 @@ routes! {
     GET    "/v1/export"            Admin   Export      transfer::export::<S>;
     POST   "/v1/import"            Admin   Import      transfer::import::<S>;
     GET    "/metrics"              Token   Probe       metrics::metrics::<S>;
-    GET    "/healthz"              Probe   Probe       status::health;
-    GET    "/readyz"               Probe   Probe       status::ready::<S>;
+    GET    "/healthz"              Probe   Probe       cluster::health;
+    GET    "/readyz"               Probe   Probe       cluster::ready::<S>;
     GET    "/openapi.json"         Nothing Cluster     openapi::document;
     GET    "/docs"                 Nothing Cluster     openapi::page;
     GET    "/docs/"                Nothing Cluster     openapi::page, part();
@@ -130,7 +127,7 @@ impl Route {
             // Most have no query, and no time to lose by a look into it.
             Kind::Get | Kind::List if query.is_some() && names(query, &["wait"]) => Kind::Wait,
             Kind::List if names(query, &["key"]) => Kind::Get,
-            Kind::DeleteRange if !range::is_named(query) => Kind::Delete,
+            Kind::DeleteRange if !list::names_a_range(query) => Kind::Delete,
             kind => kind,
         }
     }

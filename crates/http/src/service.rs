@@ -12,7 +12,6 @@ use model::{Dot, Key, SpanRef, TraceParent};
 
 use crate::access::Access;
 use crate::error::ServiceError;
-use crate::history::SampleView;
 use crate::many::{BatchRequest, ListPage, ListRequest, Outcomes};
 use crate::metrics::Encoder;
 use crate::options::{ReadOptions, WriteOptions};
@@ -20,7 +19,7 @@ use crate::tokens::TokenRequest;
 use crate::traced::TracedRequest;
 use crate::transfer::{ExportStream, ImportRequest};
 use crate::tree::{CompareView, TreePath};
-use crate::view::{AccessToken, ClusterView, Evicted, NewAccessToken, PairView, Readiness};
+use crate::view::{AccessToken, ClusterView, Evicted, NewAccessToken, PairView, Readiness, SampleView};
 use crate::watch::{Bell, Watch, WatchRequest};
 
 /// The node, as the HTTP API sees it.

@@ -13,10 +13,10 @@ use model::prefix_from_percent;
 use crate::access::Rights;
 use crate::app::{App, json};
 use crate::fields::{Fields, JsonBody, bad};
+use crate::options::parse_ttl;
 use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::service::Service;
 use crate::target::NoQuery;
-use crate::ttl::parse_ttl;
 
 /// The longest name of an access token, in bytes.
 pub const TOKEN_NAME_BYTES_MAX: usize = 63;

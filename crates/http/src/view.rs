@@ -1,5 +1,7 @@
 //! What a node says of itself and its cluster: the types of `api`, with moments to count with.
 
+use std::time::Duration;
+
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 
@@ -58,4 +60,60 @@ pub enum Readiness {
 pub fn rfc3339(millis: u64) -> Option<String> {
     let millis = i64::try_from(millis).ok()?;
     Some(format!("{:.3}", Timestamp::from_millisecond(millis).ok()?))
+}
+
+// How far the answering node knows that another member agrees with it. Equal roots say little by themselves: a root is heard in
+// sessions alone, and stays as it was where none gets through while heartbeats do.
+
+/// What is written is on its way to everybody for so long, before it is called a difference that lasts ...
+const LASTS_MS: u64 = 60_000;
+/// ... and longer for each member, since a member meets one other at a time ...
+const LASTS_MEMBER_MS: u64 = 10_000;
+/// ... but no longer than this.
+const LASTS_MAX_MS: u64 = 15 * 60_000;
+
+/// How long a difference may last in a cluster of so many members that is well.
+pub(crate) fn lasts_ms(members: usize) -> u64 {
+    (LASTS_MS + LASTS_MEMBER_MS * members as u64).min(LASTS_MAX_MS)
+}
+
+/// Up to when a member and the answering node are proven to hold all that either of them held: by a session of the two, or since
+/// each has all that any member had.
+pub(crate) fn agrees_until(member: &MemberView, own: &MemberView) -> Option<Moment> {
+    member.last_identical.max(member.holds_until.min(own.holds_until))
+}
+
+/// Whether a member may hold something else than the answering node, of a cluster of so many members: its root is another one, as
+/// last heard; or nothing was proven for longer than that takes, so that the root may be an old one.
+pub fn may_differ(member: &MemberView, own: &MemberView, members: usize, now_ms: u64) -> bool {
+    let is_old = |at: Moment| at.age_ms(now_ms) > lasts_ms(members);
+    member.id != own.id
+        && (member.refused.is_some()
+            || member.root != own.root
+            || agrees_until(member, own).is_none_or(is_old))
+}
+
+// How things stood over the last hour: samples that a node keeps in memory.
+
+/// Between two samples.
+pub const SAMPLED_EVERY: Duration = Duration::from_secs(10);
+
+/// Samples that are kept: an hour.
+pub const SAMPLES_MAX: usize = 360;
+
+/// How things stood at one time, as one node saw it. Rates are means since the sample before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SampleView {
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+    /// Members.
+    pub members: usize,
+    /// Of these: did not answer.
+    pub away: usize,
+    /// As [`crate::ClusterView::difference_age_ms`].
+    pub difference_age_ms: Option<u64>,
+    /// Clients' reads and writes.
+    pub requests_per_second: u64,
+    /// Bytes of sessions, both directions.
+    pub repair_bytes_per_second: u64,
 }

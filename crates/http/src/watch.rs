@@ -19,12 +19,11 @@ use crate::accept::{asks_for, varies};
 use crate::access::Permission;
 use crate::app::App;
 use crate::layers::Admitted;
-use crate::options::single;
+use crate::options::{parse_ttl, single};
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::stream::{CutReason, EventId, turned_away};
 use crate::target::Query;
-use crate::ttl::parse_ttl;
 
 /// Longest wait of a GET for another value.
 pub const WAIT_TIME_MAX: Duration = Duration::from_secs(600);

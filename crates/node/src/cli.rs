@@ -15,7 +15,6 @@ mod export;
 #[cfg(test)]
 mod frozen;
 mod get;
-mod hangup;
 mod health;
 mod import;
 mod keys;

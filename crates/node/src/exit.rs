@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use command::error::CliError;
 use thiserror::Error;
 
-pub use command::exit::{EXIT_CODES, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_REFUSED};
+pub use command::error::{EXIT_CODES, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_REFUSED};
 
 /// Why a node stopped or never came up. Its text is the one line that the program writes to stderr: what is
 /// wrong and what to do about it.

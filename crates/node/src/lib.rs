@@ -7,11 +7,9 @@
 //! | `cli` | the command line, a command a file |
 //! | `logging`, `exit` | log lines, and how the program ends |
 //! | `named` | members by name |
-//! | `documents`, `pages` | pages that are made from the program |
+//! | `pages` | pages that are made from the program |
 
 pub mod cli;
-#[cfg(test)]
-mod documents;
 pub mod driver;
 pub mod exit;
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Pages about the HTTP API that are made from its tables: docs/metrics.md here, docs/errors.md and docs/http-fields.md below.
+//! Pages under docs/ that are made from the program: docs/metrics.md here, docs/errors.md and docs/http-fields.md below.
 
 mod errors;
 mod fields;
 
-use http_api::{METRICS, Metric};
+use std::path::Path;
 
-use crate::documents;
+use http_api::{METRICS, Metric};
 
 const HEAD: &str = "\
 # Metrics
@@ -38,5 +38,22 @@ fn row(Metric { name, kind, labels, help }: &Metric) -> String {
 
 #[test]
 fn the_page_of_metrics_is_what_the_table_says() {
-    documents::hold("metrics.md", &page());
+    hold("metrics.md", &page());
+}
+
+/// Fails the test where a page is not as the program says it. `UPDATE_DOCS=1` writes the page instead.
+#[track_caller]
+pub(crate) fn hold(name: &str, wanted: &str) {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(name);
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(&path, wanted).unwrap();
+    }
+    let there = std::fs::read_to_string(&path).unwrap_or_default();
+    let differs = there.lines().zip(wanted.lines()).position(|(one, other)| one != other);
+    assert!(
+        there == wanted,
+        "docs/{name} differs from what the program says, first in line {}: write it anew with \
+         UPDATE_DOCS=1 cargo test -p mangrove --lib, and read the difference",
+        differs.map_or_else(|| there.lines().count().min(wanted.lines().count()) + 1, |line| line + 1)
+    );
 }

@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
 use gossip::core::Time;
 use gossip::rules::Rules;
-use gossip::time::Now;
 use model::Hlc;
 
 use crate::disk::Small;

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
 use gossip::driver::outgoing::{Backoff, Queue};
 use gossip::founding::{Founding, SeedResult, WireVersions};
 use gossip::meta::Meta;
-use gossip::time::Now;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Key, NodeId, TokenKey, WriterId};
 use rand::rngs::StdRng;
 use storage::{MemoryEngine, Seq, Store};

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::clock::Now;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, Time};
 use gossip::driver::opening::{first_stamp, note_lost, open_store};
 use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
@@ -14,7 +15,6 @@ use gossip::founding::{
 };
 use gossip::meta::Meta;
 use gossip::rules::Rule;
-use gossip::time::Now;
 use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
 use rand::RngExt;
 use storage::{Loss, MemoryEngine, Store};
@@ -74,7 +74,7 @@ impl World {
         let contact = contact(&address, stamp);
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let seed = host.rng.random();
-        let zero = gossip::time::Now { mono: Duration::ZERO, wall_ms: wall.ms(now) };
+        let zero = gossip::clock::Now { mono: Duration::ZERO, wall_ms: wall.ms(now) };
         let env = Env { now: zero, store: &store, time: &clock };
         // The only member has nobody to be behind of.
         let behind = !meta.caught_up && meta.has_others();

@@ -1,7 +1,6 @@
 //! A random run, made from its seed before it begins: machines, requests and faults, each with its time. So a fault can be
 //! left out without changing anything else.
 
-mod muted;
 mod options;
 
 use std::time::Duration;
@@ -96,7 +95,7 @@ impl Plan {
         }
         faults.extend(acts(hosts.len() as u16, end, &faults, &mut rng_source.of("acts", (0, 0))));
         faults.extend(clocks(hosts.len() as u16, &mut rng_source.of("clocks", (0, 0))));
-        faults.extend(muted::draw(hosts.len() as u16, end, &mut rng_source.of("datagrams", (0, 0))));
+        faults.extend(lost_datagrams(hosts.len() as u16, end, &mut rng_source.of("datagrams", (0, 0))));
         faults.sort_by_key(|(at, _)| *at);
         for (at, fault) in &faults {
             if let Fault::Rot { host, found, .. } = fault
@@ -421,4 +420,26 @@ fn fault(hosts: u16, options: PlanOptions, disks_to_lose: &mut usize, rng: &mut 
         106..110 => Fault::Drift { host, ppm: rng.random_range(-50_000..50_000) },
         _ => Fault::Die { host, after: rng.random_range(0..300), kept, off: ms(rng, 10, 8_000) },
     }
+}
+
+// Datagrams that are lost while connections stand, as behind a firewall that lets TCP pass alone.
+
+/// Longer than any run, and than the quiet behind it.
+const FOR_GOOD: Duration = Duration::from_secs(3_600);
+
+/// In every eighth run: for one machine or for all, one way or both, for a while or for good.
+fn lost_datagrams(hosts: u16, end: Duration, rng: &mut StdRng) -> Option<(Duration, Fault)> {
+    if !rng.random_ratio(1, 8) {
+        return None;
+    }
+    let one = HostId(rng.random_range(1..=hosts));
+    let hosts = if rng.random() { vec![one] } else { (1..=hosts).map(HostId).collect() };
+    let (sent, received) = match rng.random_range(0..3) {
+        0 => (true, false),
+        1 => (false, true),
+        _ => (true, true),
+    };
+    let at = if rng.random() { Duration::ZERO } else { end.mul_f64(rng.random_range(0.0..1.0)) };
+    let time = if rng.random() { FOR_GOOD } else { end.mul_f64(rng.random_range(0.0..0.5)) };
+    Some((at, Fault::Mute { hosts, sent, received, time }))
 }

@@ -46,7 +46,7 @@ pub use status::{
 };
 use storage::{Seq, Store};
 
-use crate::clock::{ExpiryTime, NeedReservation, Skew};
+use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
 pub use crate::core::anti_entropy::RepairTotals;
 pub use crate::core::forgetting::Bounded;
 pub use crate::core::leaving::Known;
@@ -58,7 +58,6 @@ use crate::meta::Meta;
 use crate::rules::Rules;
 use crate::rumor::Rumors;
 use crate::session::{AbortReason, Schedule, Session, SessionConfig, SessionFrame, SessionId};
-use crate::time::Now;
 use crate::wire::{Frame, WIRE_VERSION};
 
 /// How the protocol is paced.

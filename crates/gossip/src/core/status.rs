@@ -49,7 +49,7 @@ pub struct MemberStatus {
     pub name: String,
     /// Whether it answers.
     pub state: LivenessState,
-    /// Since when it answers by its connections alone, by [`crate::time::Now::mono`]; none where heartbeats get through, or
+    /// Since when it answers by its connections alone, by [`crate::clock::Now::mono`]; none where heartbeats get through, or
     /// nothing does.
     pub unheard_since: Option<Duration>,
     /// Whether it is leaving.
@@ -90,7 +90,7 @@ pub struct RemovedStatus {
 /// When this node has last exchanged what it holds with another member, whichever, or was told by one that it is busy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Met {
-    /// When a session last completed, or moved anything, or found the other side busy, by [`crate::time::Now::mono`]; before
+    /// When a session last completed, or moved anything, or found the other side busy, by [`crate::clock::Now::mono`]; before
     /// there was one, since when this node has had somebody to meet.
     pub last: Duration,
     /// The next one is over within this time after it, if all is well. None where nothing is to be expected: this node is the

@@ -11,13 +11,12 @@ use model::{Conditions, Context, Dot, Entry, Hlc, HowMany, Key, Seen, WriterId};
 use storage::{Store, UpdateError, Updated};
 use thiserror::Error;
 
-use crate::clock::NeedReservation;
+use crate::clock::{NeedReservation, Now};
 use crate::coordinator::{self, NewValue, Refusal, WriteLimits};
 use crate::core::{Serving, Status, Time};
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
-use crate::time::Now;
 
 /// The core hears of clients' writes no sooner than this after the last time. A round of rumors is no sooner after the last, either.
 pub const NEWS_EVERY: Duration = Duration::from_millis(2);

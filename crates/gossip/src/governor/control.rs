@@ -107,7 +107,7 @@ impl Lately {
     }
 }
 
-/// The controller. Times are [`crate::time::Now::mono`].
+/// The controller. Times are [`crate::clock::Now::mono`].
 #[derive(Clone, Debug)]
 pub(super) struct Control {
     phase: Phase,

@@ -12,8 +12,8 @@ use std::time::Duration;
 use model::NodeId;
 
 use super::{Due, Header, Identity, Liveness, LivenessState, Message, PacketRefused, Timer};
+use crate::clock::Now;
 use crate::liveness;
-use crate::time::Now;
 
 /// Who was heard of, and what rests.
 #[derive(Default)]

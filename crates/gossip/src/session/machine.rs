@@ -15,12 +15,12 @@ use super::frames::{Close, Open, Opened, SessionFrame, SessionId, Stability};
 use super::incoming::Incoming;
 use super::report::{Account, Report, SessionMethod, SessionPhase, Way};
 use super::{Ending, Failure, Found, Step, Tally};
+use crate::clock::Now;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 use crate::session::exchange::{Came, ExchangeEnv, Joiner, Namer, Own, Pumped};
 use crate::session::packed::{unpack_data, unpack_wants};
 use crate::stability::{Judge, Terms, Vector};
-use crate::time::Now;
 
 #[derive(Debug)]
 enum Phase {

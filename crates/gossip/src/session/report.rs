@@ -8,7 +8,7 @@ pub use api::{RepairMethod as SessionMethod, RepairPhase as SessionPhase};
 use model::NodeId;
 
 use super::frames::{AbortReason, SessionFrame, SessionId};
-use crate::time::Now;
+use crate::clock::Now;
 
 /// Rates are taken over this long.
 const RATE_OVER: Duration = Duration::from_secs(4);

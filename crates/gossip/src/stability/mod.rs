@@ -26,11 +26,11 @@ use serde::{Deserialize, Serialize};
 use storage::Marks;
 pub use vector::{STEP_MS, Vector, in_steps, step};
 
+use crate::clock::Now;
 use crate::membership::{Membership, MembershipVersion};
 use crate::rules::{Rule, Rules};
 pub use crate::stability::agreed::{Adoptions, Own, Publications, Published};
 pub use crate::stability::judge::Cause;
-use crate::time::Now;
 
 /// What of all this a member must remember across restarts. On disk before it is used or told.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,10 +2,9 @@
 
 use std::cell::RefCell;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
 use gossip::core::Time;
 use gossip::rules::Rules;
-use gossip::time::Now;
 use model::Hlc;
 
 /// A clock whose reservations are on disk at once.

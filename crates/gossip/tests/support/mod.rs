@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
 use gossip::core::{Action, Answered, Core, CoreConfig, Env, Event, Status, Time};
 use gossip::founding::JoinAnswer;
 use gossip::membership::{Add, Contact, Membership};
 use gossip::meta::Meta;
 use gossip::stability::{Kept, take_out};
-use gossip::time::Now;
 use gossip::wire::{self, Frame};
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Hlc, Key, NodeId, WriterId};
 use rand::rngs::StdRng;

@@ -10,10 +10,9 @@ use model::{Conditions, Key};
 use super::{Asked, Form, too_many};
 use crate::fields::unmarked;
 use crate::many::Operation;
-use crate::options::WriteOptions;
+use crate::options::{WriteOptions, parse_ttl};
 use crate::problem::{Problem, ProblemKind, bad_ttl, sentence};
 use crate::service::{DeleteRequest, PutRequest};
-use crate::ttl::parse_ttl;
 use crate::{BATCH_OPERATIONS_MAX, CONTENT_TYPE_BYTES_MAX};
 
 const EXAMPLE: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";

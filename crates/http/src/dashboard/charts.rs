@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use maud::{Markup, PreEscaped, html};
 
-use crate::history::{SAMPLED_EVERY, SAMPLES_MAX, SampleView};
+use crate::view::{SAMPLED_EVERY, SAMPLES_MAX, SampleView};
 
 use super::format::{bytes, grouped, span};
 use super::verdict::{Tone, tone};

@@ -3,8 +3,7 @@
 use api::{Liveness, RepairMethod, RepairPhase, RepairSession, Repairs};
 use model::{ClusterId, NodeId};
 
-use crate::history::SampleView;
-use crate::view::{ClusterView, Forgetting, MemberView, Moment, NodeView, PairView};
+use crate::view::{ClusterView, Forgetting, MemberView, Moment, NodeView, PairView, SampleView};
 
 use super::verdict::verdict;
 use crate::dashboard::verdict::{Seen, overview};

@@ -5,12 +5,10 @@ use maud::{Markup, html};
 
 use super::charts;
 use super::format::{bytes, clock, counted, grouped, names, span};
-use crate::agreement::{lasts_ms, may_differ};
 use crate::dashboard;
 use crate::dashboard::format::ago;
 use crate::dashboard::members::{matrix, members};
-use crate::history::SampleView;
-use crate::view::{ClusterView, MemberView, PairView};
+use crate::view::{ClusterView, MemberView, PairView, SampleView, lasts_ms, may_differ};
 
 /// How things stand, as a colour shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,8 +4,7 @@ use api::{Brake, Governor, Liveness, Repairs, WarningType};
 
 use super::Encoder;
 use super::table::*;
-use crate::agreement::{agrees_until, lasts_ms, may_differ};
-use crate::view::{ClusterView, DamageView, MemberView, Moment};
+use crate::view::{ClusterView, DamageView, MemberView, Moment, agrees_until, lasts_ms, may_differ};
 
 /// In a cluster of more members only so many have series of their own, those with which something is wrong: each node says it
 /// of each other one, and that grows with their square.

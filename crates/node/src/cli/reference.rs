@@ -6,8 +6,8 @@ use clap::{Arg, Args, Command, CommandFactory};
 
 use super::CommandLine;
 use super::endpoint::Endpoints;
-use crate::documents;
 use crate::exit::EXIT_CODES;
+use crate::pages;
 use crate::settings::Flags;
 
 const HEAD: &str = "\
@@ -141,7 +141,7 @@ fn trimmed(text: &str) -> String {
 
 #[test]
 fn the_commands_page_is_what_the_program_says() {
-    documents::hold("commands.md", &page());
+    pages::hold("commands.md", &page());
 }
 
 #[test]

@@ -8,10 +8,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Skew};
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
 use gossip::core::Time;
 use gossip::rules::Rules;
-use gossip::time::Now;
 use model::Hlc;
 use storage::small_file::{self, SmallFileError};
 use tokio::time::Instant;

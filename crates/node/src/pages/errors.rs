@@ -3,7 +3,7 @@
 use api::PROBLEM_TYPE_PREFIX;
 use http_api::ProblemKind;
 
-use crate::documents;
+use crate::pages;
 
 const HEAD: &str = "\
 # Errors
@@ -68,7 +68,7 @@ fn row(kind: ProblemKind) -> String {
 
 #[test]
 fn the_errors_page_is_what_the_table_says() {
-    documents::hold("errors.md", &page());
+    pages::hold("errors.md", &page());
 }
 
 /// The client repeats a write elsewhere by what it makes of a problem alone.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::documents;
+use crate::pages;
 
 const HEAD: &str = "\
 # JSON fields
@@ -151,7 +151,7 @@ fn for_people(said: &str) -> String {
 
 #[test]
 fn the_page_of_json_fields_is_what_the_schemas_say() {
-    documents::hold("http-fields.md", &page());
+    pages::hold("http-fields.md", &page());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::commented;
 use super::setting::{Group, Setting};
 use super::table;
-use crate::documents;
+use crate::pages;
 
 const HEAD: &str = "\
 # Configuration
@@ -65,7 +65,7 @@ fn row(setting: &Setting) -> String {
 
 #[test]
 fn the_configuration_page_is_what_the_table_says() {
-    documents::hold("configuration.md", &page());
+    pages::hold("configuration.md", &page());
 }
 
 #[test]

@@ -13,8 +13,7 @@
 //! | `membership` | a member is removed by promises only, a name is given to one | |
 //! | `knowing` | who answers knows what everyone knew when it came | |
 //! | `copies` | a write is on as many disks as its client was told | 8 |
-//! | `shown` | a read that several members answer shows what one of them must have | 9 |
-//! | `seen` | a read with a context token shows nothing older than that covers | 10 |
+//! | `shown` | a read that several members answer shows what one of them must have; one with a context token nothing older than that covers | 9, 10 |
 //! | `conditions` | of several who write on one condition at one node one wins | 11 |
 //! | `expired` | values expire at a time that the members agree on, and not before they are written | 1, 2 |
 //! | `returned` | nothing is back that an acknowledged write has replaced | 5 |
@@ -34,7 +33,6 @@ mod purged;
 mod quarantined;
 mod quiet;
 mod returned;
-mod seen;
 mod shown;
 #[cfg(test)]
 mod tests;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gossip::clock::Now;
 use gossip::liveness::{Liveness, LivenessConfig, LivenessState};
-use gossip::time::Now;
 use model::{ClusterId, NodeId};
 use rand::RngExt;
 use rand::rngs::StdRng;
