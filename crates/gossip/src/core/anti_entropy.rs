@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use api::RepairTotals;
 use model::NodeId;
 use rand::RngExt;
 use storage::Seq;
@@ -650,35 +651,6 @@ struct Lately {
     busy: u32,
 }
 
-/// What all sessions did that have ended since the start of this incarnation, those that found equal roots too. Running ones
-/// are added when they end.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RepairTotals {
-    /// Sessions that this node and its peer both opened.
-    pub sessions: u64,
-    /// Keys named as differing, by either side.
-    pub named: u64,
-    /// Entries sent.
-    pub sent: u64,
-    /// Entries received.
-    pub received: u64,
-    /// Bytes of whole frames sent.
-    pub bytes_sent: u64,
-    /// Bytes of whole frames received.
-    pub bytes_received: u64,
-}
-
-impl RepairTotals {
-    fn add(&mut self, report: &Report) {
-        self.sessions += 1;
-        self.named += report.found;
-        self.sent += report.sent;
-        self.received += report.received;
-        self.bytes_sent += report.bytes_sent;
-        self.bytes_received += report.bytes_received;
-    }
-}
-
 /// The ended sessions of a node.
 #[derive(Debug, Default)]
 pub struct Repairs {
@@ -699,7 +671,13 @@ impl Repairs {
     /// Counts what a session did that has ended so.
     pub fn count(&mut self, report: &Report, outcome: &Outcome) {
         *self.outcomes.entry(outcome.kind()).or_default() += 1;
-        self.totals.add(report);
+        let totals = &mut self.totals;
+        totals.sessions += 1;
+        totals.found += report.found;
+        totals.sent += report.sent;
+        totals.received += report.received;
+        totals.bytes_sent += report.bytes_sent;
+        totals.bytes_received += report.bytes_received;
     }
 
     /// Keeps the report of a session that has ended.

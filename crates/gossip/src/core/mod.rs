@@ -47,7 +47,6 @@ pub use status::{
 use storage::{Seq, Store};
 
 use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
-pub use crate::core::anti_entropy::RepairTotals;
 pub use crate::core::forgetting::Bounded;
 pub use crate::core::leaving::Known;
 use crate::founding::WireVersions;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api::RepairTotals;
 use model::{ClusterId, Hlc, NodeId};
 
 use super::{Core, Known, LeavingStatus};
-use crate::core::anti_entropy::RepairTotals;
 use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion, Removal};

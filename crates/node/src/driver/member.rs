@@ -269,7 +269,7 @@ pub fn not_yet(meta: &Meta) -> Status {
         checks: 0,
         session_outcomes: BTreeMap::new(),
         session_failures: BTreeMap::new(),
-        totals: gossip::core::RepairTotals::default(),
+        totals: api::RepairTotals::default(),
         forgetting: ForgettingStatus::default(),
         leaving: None,
         known: Known::default(),

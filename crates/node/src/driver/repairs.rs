@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::{Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
-use gossip::core::{Event, RepairTotals, Serving, Status};
+use gossip::core::{Event, Serving, Status};
 use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
 use gossip::session::{Outcome, Report};
@@ -36,7 +36,7 @@ impl NodeState {
             view.outcomes =
                 status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
             view.failures = status.session_failures.clone();
-            view.totals = totals(&status.totals);
+            view.totals = status.totals;
             view.governor = Some(governor(&status.governor));
         }
         view
@@ -73,17 +73,6 @@ impl ActiveMember {
             return Err(ServiceError::MemberDown { name });
         }
         Ok(RepairBegun { peer: name, peer_id: member.id, since_ms: wall_ms() })
-    }
-}
-
-fn totals(totals: &RepairTotals) -> api::RepairTotals {
-    api::RepairTotals {
-        sessions: totals.sessions,
-        found: totals.named,
-        sent: totals.sent,
-        received: totals.received,
-        bytes_sent: totals.bytes_sent,
-        bytes_received: totals.bytes_received,
     }
 }
 
