@@ -21,12 +21,6 @@ fn pictures(browser: &Browser, name: &str) {
     }
 }
 
-fn isolate(api: Api, time: &str) {
-    let json = [("content-type", "application/json")];
-    let body = format!("{{\"isolate\": \"{time}\"}}");
-    assert!(api.send(Method::POST, "/v1/drills", &json, body).unwrap().is_success());
-}
-
 /// When two members were last proven identical, as a node tells it.
 fn identical(api: Api, names: [&str; 2]) -> String {
     let told = api.fetch("/v1/cluster/agreement").unwrap().json();
@@ -55,7 +49,7 @@ fn the_page_turns_when_a_node_is_cut_off_and_proves_agreement_once_it_is_back() 
 
     // By itself, with nobody touching it; and what was focused stays so.
     browser.run("document.querySelector('#members a').focus()");
-    isolate(cluster.api(2), "25s");
+    cluster.api(2).isolate("25s");
     browser.wait_text("#verdict.away h1", "n3 does not answer.");
     cluster.api(0).put("written", "while n3 is away");
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");

@@ -139,7 +139,7 @@ fn a_disk_without_inodes_is_named_as_such_and_once() {
     sleep(Duration::from_secs(2));
     let in_step = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 10;
     crate::support::until("a step has begun", crate::support::SOON, || match in_step() {
-        1..3 => Ok(()),
+        1 => Ok(()),
         second => Err(second.to_string()),
     });
     let made = others.iter().take_while(|path| std::fs::write(path, "").is_ok()).count();
@@ -150,7 +150,7 @@ fn a_disk_without_inodes_is_named_as_such_and_once() {
         (status, why) => Err(format!("{status} {why}")),
     });
     // It goes on trying, twice a second.
-    sleep(Duration::from_secs(3));
+    sleep(Duration::from_millis(1_500));
     let log = cluster.nodes[0].wait_log("no inodes are left", 1);
     assert_eq!(log.matches("no inodes are left").count(), 1, "{log}");
     others.iter().take(made).for_each(|path| std::fs::remove_file(path).unwrap());

@@ -63,13 +63,16 @@ fn a_write_that_too_few_have_in_time_is_there_later_all_the_same() {
     let flags = [QUICK, &["--allow-drills"]].concat();
     let cluster = Cluster::start(3, &flags);
     let three = cluster.api(2);
-    ask(cluster.api(0), &["drill", "isolate", "--node", "n3", "--for", "10m"]).expect(0);
+    three.isolate("10m");
     // The node does not know yet that it is alone, so it tries.
-    let unmet = put(three, "/v1/kv/k?w=2&timeout=500ms", "v");
+    let (unmet, unanswered) = std::thread::scope(|scope| {
+        let read = scope.spawn(|| three.get("k?r=2&timeout=300ms"));
+        (put(three, "/v1/kv/k?w=2&timeout=500ms", "v"), read.join().unwrap())
+    });
     is_problem(&unmet, 503, "too-few-copies");
     assert_eq!((unmet.header("mangrove-copies"), unmet.header("retry-after")), (Some("1"), Some("1")));
     assert_eq!(three.text("k").as_deref(), Some("v"), "it is not undone");
-    is_problem(&three.get("k?r=2&timeout=300ms"), 503, "too-few-answers");
+    is_problem(&unanswered, 503, "too-few-answers");
 
     // Once it knows, nothing is even tried.
     cluster.nodes[2].wait_view("the others down", |view| view.others_are("down"));
@@ -154,7 +157,7 @@ fn a_batch_is_stored_by_as_many_members_as_it_says() {
     }
 
     let three = cluster.api(2);
-    ask(cluster.api(0), &["drill", "isolate", "--node", "n3", "--for", "10m"]).expect(0);
+    three.isolate("10m");
     let two =
         [json!({"op": "put", "key": "k0", "text": "alone"}), json!({"op": "get", "key": "k1", "text": true})];
     // The node does not know yet that it is alone, so it tries.

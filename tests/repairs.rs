@@ -190,7 +190,7 @@ fn an_interrupted_repair_goes_on_where_it_was() {
     let first = until("a repair in the middle", SOON, || {
         let sessions = repairs(api)?;
         let running = sessions.iter().find(|session| session["outcome"].is_null());
-        let Some(session) = running.filter(|session| number(session, "received") >= 1_000) else {
+        let Some(session) = running.filter(|session| number(session, "received") >= 2_000) else {
             let ended = sessions.iter().any(|session| session["outcome"] == "identical");
             assert!(!ended, "the repair was over before it was seen: {sessions:#?}");
             return Err(format!("{sessions:?}"));

@@ -249,10 +249,10 @@ fn a_node_starts_with_a_certificate_that_only_holds_later_and_is_a_member_once_i
         }
     }
     put("n1", &ours.certify("127.0.0.1", 4096));
-    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(5);
-    put("n2", &ours.make("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
     cluster.nodes[0].seeds.clear();
     cluster.nodes[0].start_ready();
+    let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(8);
+    put("n2", &ours.make("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
     cluster.nodes[1].start();
     cluster.nodes[1].wait_log("the certificate of tls_cert is not valid yet", 1);
     cluster.nodes[1].wait_ready();

@@ -74,9 +74,15 @@ fn what_was_deleted_since_an_export_comes_back_only_when_asked_for() {
     (0..10).for_each(|number| drop(one.delete(&format!("k/{number:02}"))));
     (10..15).for_each(|number| drop(two.put(&format!("k/{number:02}"), "newer")));
     one.put("added", "since");
-    let root = cluster.wait_equal_roots();
-    assert_eq!(became(&import(two, &file, &[])), (0, 47, 5, 10));
-    assert_eq!(cluster.wait_equal_roots(), root, "nothing was written");
+    cluster.wait_equal_roots();
+    // The root also changes when tombstones leave the tree.
+    let (before, after) = until("an import while no delete is forgotten", SOON, || {
+        let before = two.view()?;
+        assert_eq!(became(&import(two, &file, &[])), (0, 47, 5, 10));
+        let after = two.view()?;
+        (before.tombstones == after.tombstones).then_some((before.root, after.root)).ok_or("one was".into())
+    });
+    assert_eq!(after, before, "nothing was written");
     // No tree knows of the deletes any more.
     wait_forgotten(&cluster);
     let changed = told(two, 1, &["export", "--verify", path]);

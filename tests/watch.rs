@@ -36,17 +36,12 @@ fn what_repair_brings_after_a_partition_is_told() {
     let (one, two) = (cluster.api(0), cluster.api(1));
     two.put("k/old", "v");
     cluster.wait_everywhere("k/old", Some("v"));
-    let drill =
-        one.send(Method::POST, "/v1/drills", &[("content-type", "application/json")], r#"{"isolate": "4s"}"#);
-    assert!(drill.unwrap().is_success());
+    one.isolate("5m");
     let mut watch = Watching::begin(one, "prefix=k/", None);
     two.put("k/new", "v");
     two.delete("k/old");
-    assert_eq!(
-        (one.text("k/new"), one.text("k/old")),
-        (None, Some("v".into())),
-        "the drill was over too soon"
-    );
+    assert_eq!((one.text("k/new"), one.text("k/old")), (None, Some("v".into())));
+    one.isolate("1s");
     let seen: BTreeSet<String> = [watch.next().unwrap().brief(), watch.next().unwrap().brief()].into();
     assert_eq!(seen, ["delete k/old".to_owned(), "put k/new".to_owned()].into());
 }
@@ -166,7 +161,7 @@ fn an_expiry_is_told_as_a_delete() {
     let cluster = Cluster::start(1, QUICK);
     let api = cluster.api(0);
     let mut watch = Watching::begin(api, "", None);
-    api.send(Method::PUT, "/v1/kv/session?ttl=1s", &[], "v").unwrap();
+    api.send(Method::PUT, "/v1/kv/session?ttl=4s", &[], "v").unwrap();
     let put = watch.next().unwrap();
     assert!(put.data["expires"].is_string(), "{put:?}");
     assert_eq!(watch.upto("delete session"), ["delete session"]);

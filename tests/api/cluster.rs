@@ -9,14 +9,16 @@ use crate::support::{Cluster, SOON, asking, operators_token};
 const EXPORT: (&str, &str) = ("content-type", "application/vnd.mangrove.export");
 
 pub fn view(cluster: &mut Cluster) {
-    let root = cluster.wait_equal_roots();
     for (at, api) in cluster.apis().into_iter().enumerate() {
-        let view = get(api, "/v1/cluster");
+        // The root changes when tombstones leave the tree.
+        let view = until("the root that all have", SOON, || {
+            let (root, view) = (cluster.wait_equal_roots(), get(api, "/v1/cluster"));
+            if view["root"] == root { Ok(view) } else { Err(format!("{root}: {view:#}")) }
+        });
         assert_eq!(
             (&view["node"]["name"], &view["node"]["ready"]),
             (&json!(format!("n{}", at + 1)), &json!(true))
         );
-        assert_eq!(view["root"], root);
         let members = view["members"].as_array().unwrap();
         assert!(members.len() == 3 && members.iter().all(|member| member["liveness"] == "alive"), "{view:#}");
         assert!(view["removed"].as_array().unwrap().is_empty() && view["damage"].is_null(), "{view:#}");
@@ -189,7 +191,9 @@ pub fn leave_and_evict(cluster: &mut Cluster) {
     let left = three.send(Method::POST, "/v1/cluster/leave", &[JSON], "{}").unwrap();
     assert!([200, 202].contains(&left.status), "{}", left.text());
     assert_eq!(cluster.nodes[2].wait_end().code(), Some(0));
-    assert_eq!(one.text("left/a").as_deref(), Some("handed over"));
+    // It has handed over to one of the two, and told one.
+    cluster.wait_everywhere("left/a", Some("handed over"));
+    cluster.nodes[0].wait_view("n3 gone", |view| view.members.len() == 2);
 
     let evict = |body: &str, status| ask(one, Method::POST, "/v1/cluster/evict", &[JSON], body, status);
     assert_eq!(evict(r#"{"member": "n2"}"#, 409).problem().as_deref(), Some("member-answers"));

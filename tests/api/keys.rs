@@ -37,9 +37,10 @@ pub fn put(cluster: &mut Cluster) {
     assert_eq!(over.header("mangrove-siblings"), Some("1"));
     cluster.wait_everywhere("put/a", Some("4"));
 
-    let brief = ask(one, Method::PUT, "/v1/kv/put/brief?ttl=1500ms&w=all", &[], "v", 201);
+    let brief = ask(one, Method::PUT, "/v1/kv/put/brief?ttl=1h&w=all", &[], "v", 201);
     let expires = header(&brief, "mangrove-expires");
     assert_eq!(two.get("put/brief").header("mangrove-expires"), Some(expires.as_str()));
+    ask(one, Method::PUT, "/v1/kv/put/brief?ttl=1500ms&w=all", &[], "v", 204);
     cluster.wait_everywhere("put/brief", None);
 
     // The second form, for keys that URL libraries fold away.

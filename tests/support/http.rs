@@ -130,6 +130,13 @@ impl Api {
         succeeded(self.try_delete(key))
     }
 
+    /// Holds the node apart from the others for so long, counted from now.
+    #[track_caller]
+    pub fn isolate(self, time: &str) -> Answer {
+        let body = format!(r#"{{"isolate": "{time}"}}"#);
+        succeeded(self.send(Method::POST, "/v1/drills", &[("content-type", "application/json")], body))
+    }
+
     #[track_caller]
     pub fn get(self, key: &str) -> Answer {
         self.fetch(&path(key)).unwrap_or_else(|error| panic!("{error}"))
