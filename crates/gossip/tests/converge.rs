@@ -196,6 +196,7 @@ fn failed_sessions(cluster: &Cluster) -> Vec<&String> {
 
 /// Each side names more than the windows hold while the other is busy with data.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn many_overwritten_keys_are_repaired_by_one_session() {
     let mut cluster = Cluster::new(2, 6, sessions_only());
     cluster.run(secs(3));
@@ -212,6 +213,7 @@ fn many_overwritten_keys_are_repaired_by_one_session() {
 
 /// Nothing is searched or named: no bound on names holds.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn an_empty_member_is_filled_by_one_session_however_much_it_lacks() {
     let mut cluster = Cluster::new(2, 8, sessions_only());
     cluster.run(secs(3));

@@ -201,6 +201,7 @@ fn a_member_that_lost_everything_is_filled_by_one_session_for_less_than_150_byte
 
 /// The side that is filled changes more than its frozen view could remember.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn a_fill_is_one_session_however_much_there_is() {
     let rows = rows(storage::VIEW_CHANGES_MAX + 1_000, "v");
     let mut cluster = two(&rows, 100);

@@ -73,6 +73,7 @@ fn every_member_knows_when_each_two_were_last_proven_identical() {
 
 /// With more than 50 members the table would be large: then each one's own word is told.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn in_a_large_cluster_it_is_known_up_to_when_each_member_holds_everything() {
     let mut cluster = Cluster::new(52, 3, CoreConfig::default());
     cluster.run(Duration::from_secs(240));

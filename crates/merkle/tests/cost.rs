@@ -142,6 +142,7 @@ fn a_hundred_thousand_keys_at_full_width() {
 }
 
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn a_million_keys() {
     insta::assert_snapshot!(table(a_million(), &[1, 100, 1_000, 10_000, 100_000], 1, Width::Short));
 }
@@ -159,6 +160,7 @@ fn twenty_thousand_keys_either_way() {
 
 /// The targets: 16 bytes a key in 4 round trips at ten thousand, in 5 at a hundred thousand; 22 in 3 at half a million.
 #[test]
+#[ignore = "large: .ci/run large runs it"]
 fn a_million_keys_as_the_responder_chooses() {
     let base = a_million();
     let table = [

@@ -12,6 +12,7 @@ use crate::common::*;
 
 on_each_engine! {
     an_undamaged_folder_is_whole,
+    #[ignore = "large: .ci/run large runs it"]
     changed_bytes_are_noticed_or_harmless,
     cut_and_emptied_files_are_noticed_or_harmless,
     where_no_empty_engine_may_begin_a_folder_of_which_nothing_can_be_read_stays,

@@ -101,6 +101,7 @@ fn start_with_room(kind: EngineKind, rooms: impl Iterator<Item = u64>) {
 }
 
 on_each_engine! {
+    #[ignore = "large: .ci/run large runs it"]
     a_kill_at_any_change_that_an_opening_makes_takes_nothing,
     #[ignore = "takes minutes: cargo test -p mangrove-storage kills_while -- --ignored --nocapture"]
     three_hundred_kills_while_the_engine_opens_take_nothing,
