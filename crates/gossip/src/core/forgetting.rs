@@ -437,7 +437,7 @@ impl Core {
             of("members tried at another address", self.tried_elsewhere.len(), joining::TRIED_MAX),
             of("requests to join that wait", self.joining.waiting(), joining::WAITING_MAX),
             of("nodes refused for their name", self.joining.refused(), joining::REFUSED_MAX),
-            of("writers with a skew", self.skews_ms.len(), ids + rumors::SKEWS_SPARE),
+            of("writers with a skew", self.skews_ms.len(), self.peers.len() + rumors::SKEWS_SPARE),
             of("keys of rumors", self.rumors.pending(), PENDING_KEYS_MAX),
             of("answers to rumors awaited", self.rumors.awaited(), AWAITED_MAX),
             of("requests that wait for members", self.quorums.running(), REQUESTS_MAX),

@@ -123,6 +123,7 @@ impl Core {
         self.liveness.remove_member(env.now, peer);
         self.schedule.forget(peer);
         self.peers.remove(&peer);
+        self.trim_skews();
         self.forget_told(peer);
         self.meta.identical.remove(&peer);
         self.out.push_back(Action::Disconnect { peer, forget: true });
@@ -446,6 +447,9 @@ impl Core {
         let left = known.incarnation;
         let (up, root) = (known.up, known.root);
         *known = Peer { incarnation: Some(incarnation), left, up, root, returned: true, ..Peer::default() };
+        if let Some(ahead_ms) = self.skews_ms.get(&incarnation) {
+            self.warn_of_skew(peer, *ahead_ms);
+        }
         self.introduce(peer);
         self.sessions_needed(env);
         // In a large cluster most connections are the first one of two members, and no incarnation has ended.

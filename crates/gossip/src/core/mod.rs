@@ -135,6 +135,8 @@ struct Peer {
     left: Option<WriterId>,
     behind: Option<bool>,
     root: Option<merkle::RangeDigest>,
+    /// The log has said that it passed on timestamps far ahead, of an unknown writer.
+    passed_on_skew: bool,
     introduced: bool,
     up: bool,
     /// No session with it was completed since it came or returned.

@@ -6,6 +6,7 @@ use model::{Entry, Key, NodeId, WriterId};
 use storage::Store;
 
 use super::{Action, Core, Env, Op};
+use crate::clock::Skew;
 use crate::coordinator::WriteLimits;
 use crate::rules::Rule;
 use crate::rumor::Push;
@@ -167,24 +168,36 @@ impl Core {
     /// only have passed it on. Says whether it was far ahead.
     fn observe(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
         let newest = entry.context().newest();
-        let skew = env.time.observe(newest, env.now.wall_ms);
-        if !skew.too_far {
+        let Skew { ahead_ms, too_far } = env.time.observe(newest, env.now.wall_ms);
+        if !too_far {
             return false;
         }
-        let Some((writer, _)) = entry.context().greatest().iter().find(|(_, at)| **at == newest) else {
+        let writer = entry.context().greatest().iter().find(|(_, at)| **at == newest).map(|(id, _)| *id);
+        if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
-        };
-        if self.skews_ms.insert(*writer, skew.ahead_ms).is_none() {
-            let member = self.peers.iter().find(|(_, peer)| peer.incarnation == Some(*writer));
-            let name = |id| self.meta.membership.shown_name(id);
-            tracing::warn!(peer = %name(from), writer = %member.map_or(writer.to_string(), |(id, _)| name(*id)),
-                ahead_ms = skew.ahead_ms, "timestamps far ahead of this node's clock; check both clocks");
         }
+        let member = self.peers.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
+        if let Some((member, _)) = member {
+            self.warn_of_skew(*member, ahead_ms);
+        } else if !std::mem::replace(&mut self.peers.entry(from).or_default().passed_on_skew, true) {
+            tracing::warn!(through = %self.meta.membership.shown_name(from), ahead_ms,
+                "timestamps far ahead of this node's clock, of a writer that it has not met; check the clocks");
+        }
+        self.trim_skews();
+        true
+    }
+
+    pub(super) fn warn_of_skew(&self, member: NodeId, ahead_ms: u64) {
+        tracing::warn!(peer = %self.meta.membership.shown_name(member), ahead_ms,
+            "timestamps far ahead of this node's clock; check both clocks");
+    }
+
+    /// If there are too many, only the skews of members' incarnations stay.
+    pub(super) fn trim_skews(&mut self) {
         if self.skews_ms.len() > self.peers.len() + SKEWS_SPARE {
             let known: BTreeSet<WriterId> = self.peers.values().filter_map(|peer| peer.incarnation).collect();
             self.skews_ms.retain(|writer, _| known.contains(writer));
         }
-        true
     }
 
     /// Never, unless a rule is switched off that forbids it.
