@@ -7,7 +7,6 @@ use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::support::{Cluster, QUICK, SOON, SmallDisk, Workload, noise, until};
-use hyper::Method;
 use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -234,13 +233,7 @@ fn members_cut_off_in_turn_keep_to_what_they_acknowledged() {
     let workload = cluster.workload(2, "w");
     for (cut, seconds) in [(vec![2], 4), (vec![0], 4), (vec![0, 1], 3), (vec![1], 6)] {
         for node in cut {
-            let begun = all[node].send(
-                Method::POST,
-                "/v1/drills",
-                &[("content-type", "application/json")],
-                format!(r#"{{"isolate": "{seconds}s"}}"#),
-            );
-            assert_eq!(begun.unwrap().status, 202);
+            assert_eq!(all[node].isolate(&format!("{seconds}s")).status, 202);
         }
         // Both sides go on meanwhile.
         workload.wait_more(&all, 40);
