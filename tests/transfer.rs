@@ -79,6 +79,7 @@ fn what_was_deleted_since_an_export_comes_back_only_when_asked_for() {
     let (before, after) = until("an import while no delete is forgotten", SOON, || {
         let before = two.view()?;
         assert_eq!(became(&import(two, &file, &[])), (0, 47, 5, 10));
+        cluster.wait_equal_roots();
         let after = two.view()?;
         (before.tombstones == after.tombstones).then_some((before.root, after.root)).ok_or("one was".into())
     });
