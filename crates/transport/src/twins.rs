@@ -3,6 +3,9 @@
 //! An incarnation takes the place of the one before once that does not answer any more. Else both would write as one member, of
 //! which the others believe that it holds what it wrote. Of two that began at one moment each may have been taken by some of the
 //! members: the one that the first of these has goes on, and the other one ends.
+//!
+//! Both may be refused at one moment, each for the other. So a process that is refused falls silent first, and ends only if a member
+//! then still has an answer from the other one. That cannot be so for both.
 
 use std::time::Duration;
 
@@ -25,6 +28,10 @@ const ASKED_FOR: Duration = Duration::from_secs(2);
 const OTHERS_FOR: Duration = Duration::from_millis(300);
 /// So many are asked.
 const ASKED_MAX: usize = 8;
+/// A process that was refused is silent for so long at most while it asks again.
+const SILENT_TO_ASK: Duration = Duration::from_secs(10);
+/// One that gives way has ended before that.
+const SILENT_TO_END: Duration = Duration::from_secs(600);
 
 impl Shared {
     /// Where another incarnation of the caller answers with which this node is connected, if one does.
@@ -60,9 +67,20 @@ impl Transport {
         None
     }
 
-    /// Whether this node ends, since this member has another process in its place: unless one before it, by its id, has this one.
+    /// Whether it counts that this member has another process in this one's place: unless one before it, by its id, has this one.
     pub fn gives_way_at(&self, refusing: NodeId) -> bool {
         let peers = lock(&self.shared.peers);
         !peers.range(..refusing).any(|(_, peer)| peer.incarnation().is_some())
+    }
+
+    /// Falls silent, and asks a member again that had another process in this one's place. If it refuses again, this process stays
+    /// silent and must end: what it says would be taken for the other one's word. If not, it goes on.
+    pub async fn give_way(&self, refusing: NodeId) -> Option<Refusal> {
+        let present = self.shared.present()?;
+        let address = lock(&self.shared.peer(refusing)?.state).address.clone();
+        self.isolate(Some(SILENT_TO_ASK));
+        let refusal = self.refused_as_copy(&present.identity, &[(refusing, address)]).await;
+        self.isolate(refusal.is_some().then_some(SILENT_TO_END));
+        refusal
     }
 }

@@ -13,9 +13,6 @@ use super::Node;
 use super::member::ActiveMember;
 use crate::exit::Fatal;
 
-/// A copy has ended before that.
-const SILENT_FOR: Duration = Duration::from_secs(600);
-
 /// Clients' writes that are under way may take so long.
 const CLOSED_WITHIN: Duration = Duration::from_secs(1);
 
@@ -52,14 +49,18 @@ impl Node {
         self.transport.set_identity(identity).map_err(|error| Fatal::Settings(error.to_string()))
     }
 
-    /// Waits until it turns out that this process is to give way to another one, mostly for ever. From then on it is silent:
-    /// what it says would be taken for the other one's word.
+    /// Waits until it turns out that this process is to give way to another one, mostly for ever. From then on it is silent.
     pub(super) async fn until_copy(&self, member: &Arc<ActiveMember>) -> Fatal {
-        let why = member.refusals.until_copy().await;
-        self.transport.isolate(Some(SILENT_FOR));
+        let refusal = loop {
+            let refusing = member.refusals.next_as_copy().await;
+            if let Some(refusal) = self.transport.give_way(refusing).await {
+                break refusal;
+            }
+            tracing::warn!("a member had another process in this one's place, and has none now: going on");
+        };
         // Nobody would count on this disk.
         let _ = timeout(CLOSED_WITHIN, member.writes.close()).await;
-        self.copy(why)
+        self.copy(refusal.reason)
     }
 
     fn copy(&self, why: String) -> Fatal {

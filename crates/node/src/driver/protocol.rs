@@ -275,7 +275,7 @@ impl Protocol {
                 tracing::debug!(%peer, ?refusal, "connection refused");
                 self.member.refusals.refused(peer, &refusal);
                 if refusal.code == RefusalCode::RunsAlready && self.transport.gives_way_at(peer) {
-                    self.member.refusals.is_copy(refusal);
+                    self.member.refusals.as_copy(peer);
                 }
                 None
             }

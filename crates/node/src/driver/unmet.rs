@@ -200,7 +200,7 @@ fn listed(all: &[String]) -> String {
 #[derive(Debug, Default)]
 pub struct Refusals {
     said: Mutex<BTreeMap<NodeId, String>>,
-    copy: watch::Sender<Option<String>>,
+    as_copy: watch::Sender<Option<NodeId>>,
 }
 
 impl Refusals {
@@ -211,17 +211,19 @@ impl Refusals {
         }
     }
 
-    /// This process is a copy of one that runs, and gives way to it: why, in that member's words.
-    pub fn is_copy(&self, refusal: Refusal) {
-        self.copy.send_replace(Some(refusal.reason));
+    /// This member has another process in this one's place.
+    pub fn as_copy(&self, by: NodeId) {
+        self.as_copy.send_replace(Some(by));
     }
 
-    /// Waits until that is so; mostly for ever.
-    pub async fn until_copy(&self) -> String {
-        let mut copy = self.copy.subscribe();
-        match copy.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
-            Err(_) => std::future::pending().await,
+    /// Waits until a member has, mostly for ever, and names it once.
+    pub async fn next_as_copy(&self) -> NodeId {
+        loop {
+            // The sender lives in `self`.
+            let _ = self.as_copy.subscribe().wait_for(Option::is_some).await;
+            if let Some(by) = self.as_copy.send_replace(None) {
+                return by;
+            }
         }
     }
 

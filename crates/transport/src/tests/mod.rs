@@ -13,6 +13,7 @@ mod joining;
 mod operator;
 mod secured;
 mod stopping;
+mod twins;
 
 use std::net::SocketAddr;
 use std::time::Duration;
