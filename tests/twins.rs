@@ -70,6 +70,7 @@ fn an_original_that_starts_after_its_copy_ends_and_is_taken_again_once_that_is_g
     cluster.nodes[ORIGINAL].start();
     gives_way(&mut cluster.nodes[ORIGINAL], copy.gossip);
     copy.api().put("by the copy", "z");
+    cluster.wait_everywhere("by%20the%20copy", Some("z"));
     copy.stop();
     cluster.start_all();
     cluster.wait_everywhere("by%20the%20copy", Some("z"));

@@ -142,6 +142,11 @@ impl Rumors {
         pushes
     }
 
+    /// What waits for the next round is due at once.
+    pub fn hurry(&mut self, now: Duration) {
+        self.next_round = self.next_round.map(|at| at.min(now));
+    }
+
     fn push(&mut self, to: NodeId, told: Vec<NodeId>, answer: bool, keys: &[Key]) -> Push {
         self.batch += 1;
         if answer {

@@ -29,6 +29,20 @@ fn rumors_alone_reach_all_live_members() {
 }
 
 #[test]
+fn a_node_that_stops_passes_its_last_writes_on() {
+    let mut cluster = Cluster::new(3, 1, rumors_only());
+    cluster.run(secs(3));
+    // The second comes too soon after the first for a round of its own.
+    cluster.put(id(1), &key("first"), "v", None);
+    cluster.put(id(1), &key("last"), "v", None);
+    cluster.stop(id(1));
+    cluster.run(Duration::from_millis(100));
+    for member in [2, 3] {
+        assert_eq!(cluster.values(id(member), &key("last")), ["v"]);
+    }
+}
+
+#[test]
 fn sessions_alone_converge() {
     let mut cluster = Cluster::new(5, 2, sessions_only());
     cluster.run(secs(3));

@@ -198,6 +198,7 @@ impl World {
         }
         self.trace.say(self.now, || format!("{id} stops"));
         self.flush_now(id);
+        self.news(id);
         self.tell(id, Event::Stop);
         self.flush_now(id);
         self.pump_all(id);

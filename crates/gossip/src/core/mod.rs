@@ -419,6 +419,9 @@ impl Core {
     }
 
     fn stop(&mut self, env: Env<'_>) {
+        // Else the last writes would be on this disk alone until the node returns.
+        self.rumors.hurry(env.now.mono);
+        self.rumors_due(env);
         self.save_evidence(env, Duration::ZERO);
         self.say_goodbye(env);
         self.give_up_requests();

@@ -52,6 +52,11 @@ impl News {
         }
     }
 
+    /// All that waits, for a protocol that stops.
+    pub fn rest(&self) -> Vec<Key> {
+        std::mem::take(&mut self.lock())
+    }
+
     fn lock(&self) -> MutexGuard<'_, Vec<Key>> {
         // Nothing under this lock can leave it half changed.
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
