@@ -295,14 +295,16 @@ impl Accepted {
                 Err(DriverGone) => Loss::Stopping,
             }
         };
-        tokio::select! {
-            why = receiving => why,
-            why = beat(writer, shared) => why,
-            why = link.closer.ended() => why,
-            why = shared.withdrawn(proof) => why,
-            () = shared.isolation.begun() => Loss::Isolated,
-            () = shared.closing.cancelled() => Loss::Stopping,
-        }
+        let serving = async {
+            tokio::select! {
+                why = receiving => why,
+                why = beat(writer, shared) => why,
+                why = link.closer.ended() => why,
+                why = shared.withdrawn(proof) => why,
+                () = shared.closing.cancelled() => Loss::Stopping,
+            }
+        };
+        shared.isolation.unless(serving).await.unwrap_or(Loss::Isolated)
     }
 
     fn bad(&self, bad: Bad, what: impl std::fmt::Display) {

@@ -39,13 +39,15 @@ pub(super) async fn serve(
             Err(error) => loss(&error),
         }
     };
-    tokio::select! {
-        why = sending => why,
-        why = listen(&mut reader, shared) => why,
-        why = closer.ended() => why,
-        why = shared.withdrawn(&proof) => why,
-        () = shared.isolation.begun() => Loss::Isolated,
-    }
+    let serving = async {
+        tokio::select! {
+            why = sending => why,
+            why = listen(&mut reader, shared) => why,
+            why = closer.ended() => why,
+            why = shared.withdrawn(&proof) => why,
+        }
+    };
+    shared.isolation.unless(serving).await.unwrap_or(Loss::Isolated)
 }
 
 /// The other side says nothing on this connection but that it is alive.

@@ -64,3 +64,16 @@ async fn a_connection_that_has_not_said_who_it_is_is_closed_too() {
     late.closed().await;
     assert_eq!(a.counted().accepted, 0);
 }
+
+/// The connection's task finds both the frame and the isolation when it runs next.
+#[tokio::test]
+async fn a_frame_sent_right_after_it_begins_does_not_leave() {
+    let pair = |_| async {
+        let (mut a, mut b) = (node(1).await, node(2).await);
+        still_works(&mut a, 1, &mut b, 2).await;
+        a.transport.isolate(Some(SOON));
+        a.send(2, "waits");
+        b.no_frame_for_a_while().await;
+    };
+    futures_util::future::join_all((0..20).map(pair)).await;
+}
