@@ -25,6 +25,9 @@ const STOP_WITHIN: Duration = Duration::from_secs(60);
 
 const ASK_EVERY: Duration = Duration::from_millis(5);
 
+/// Below the ports that the system gives to whoever asks for any.
+const PORTS: std::ops::Range<u16> = 10_500..12_000;
+
 /// One node's places; the same through all its lives.
 #[derive(Debug, Clone)]
 struct Spot {
@@ -32,6 +35,7 @@ struct Spot {
     http: SocketAddr,
     gossip: SocketAddr,
     host: Arc<Host>,
+    _owned: Arc<TcpListener>,
 }
 
 /// The nodes and the folder that they live in.
@@ -248,20 +252,28 @@ fn resident(pid: u32) -> Option<u64> {
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib << 10)
 }
 
-/// Places on free ports. All are held until the last is found, so that none is given twice.
+/// Places on free ports, three in a row for each node. Who listens on the first owns the other two, also while the node is down.
 fn spots(count: usize) -> std::io::Result<Vec<Spot>> {
-    let (mut spots, mut held) = (Vec::new(), Vec::new());
-    while spots.len() < count {
-        let http = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let gossip = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let address = gossip.local_addr()?;
-        // The same number must be free for UDP; if it is not, the next pair is tried.
-        if let Ok(heartbeats) = UdpSocket::bind(address) {
-            let place = http.local_addr()?;
-            let name = format!("n{}", spots.len() + 1);
-            spots.push(Spot { name, http: place, gossip: address, host: Arc::new(Host::at(place)) });
-            held.push((http, gossip, heartbeats));
-        }
+    let spot = |first: u16| {
+        let [owned, http, gossip] =
+            [0, 1, 2].map(|step| SocketAddr::from((Ipv4Addr::LOCALHOST, first + step)));
+        let owned = TcpListener::bind(owned).ok()?;
+        let is_free = TcpListener::bind(http).is_ok()
+            && TcpListener::bind(gossip).is_ok()
+            && UdpSocket::bind(gossip).is_ok();
+        is_free.then_some((owned, http, gossip))
+    };
+    let free = PORTS.step_by(3).filter_map(spot).take(count);
+    let named = free.zip(1..).map(|((owned, http, gossip), number)| Spot {
+        name: format!("n{number}"),
+        http,
+        gossip,
+        host: Arc::new(Host::at(http)),
+        _owned: Arc::new(owned),
+    });
+    let spots: Vec<Spot> = named.collect();
+    if spots.len() < count {
+        return Err(std::io::Error::other(format!("too few from {} to {}", PORTS.start, PORTS.end)));
     }
     Ok(spots)
 }
@@ -279,5 +291,7 @@ mod tests {
             spots.iter().flat_map(|spot| [spot.http.port(), spot.gossip.port()]).collect();
         assert_eq!(ports.len(), 10);
         assert_eq!(spots[4].name, "n5");
+        let beside = super::spots(5).unwrap();
+        assert!(beside.iter().all(|spot| !ports.contains(&spot.http.port())), "though no node runs yet");
     }
 }
