@@ -2,11 +2,11 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Cluster, Node, QUICK, Ran, SOON, mangrove, noise, run};
+use crate::support::{Cluster, Node, QUICK, Ran, SOON, listen, listen_udp, mangrove, noise, run};
 use hyper::Method;
 use jiff::Timestamp;
 use serde::Serialize;
@@ -273,8 +273,8 @@ fn a_data_directory_of_another_cluster_is_refused() {
 #[test]
 fn a_port_in_use_is_refused() {
     let mut cluster = Cluster::planned(1, QUICK);
-    let held = TcpListener::bind(cluster.ports.address()).unwrap();
-    let held_udp = UdpSocket::bind(cluster.ports.address()).unwrap();
+    let held = listen(cluster.ports.address());
+    let held_udp = listen_udp(cluster.ports.address());
     let (tcp, udp) = (held.local_addr().unwrap(), held_udp.local_addr().unwrap());
     let free = cluster.ports.address();
     for (http, gossip, says) in [(tcp, free, tcp), (free, tcp, tcp), (free, udp, udp)] {

@@ -1,9 +1,9 @@
 //! Starts that meet something which passes: they wait for it, say so, and go on.
 
 use std::fs;
-use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::net::{SocketAddr, TcpListener};
 
-use crate::support::{Cluster, Node, QUICK, SOON, SmallDisk, mangrove, run, until};
+use crate::support::{Cluster, Node, QUICK, SOON, SmallDisk, listen_udp, mangrove, run, until};
 
 /// Waits until the node has said so in its log, and that it tries again.
 #[track_caller]
@@ -37,7 +37,7 @@ fn a_node_takes_over_from_one_that_still_stops() {
 fn a_port_is_waited_for_and_nobody_waits_at_the_other_one_meanwhile() {
     let mut cluster = Cluster::planned(1, QUICK);
     let node = &mut cluster.nodes[0];
-    let held = UdpSocket::bind(node.gossip).unwrap();
+    let held = listen_udp(node.gossip);
     node.start();
     wait_told(node, "the gossip port");
     until("no clients are let in", SOON, || match TcpListener::bind(node.http) {

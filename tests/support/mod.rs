@@ -26,7 +26,7 @@ pub use folder::copy_folder;
 pub use http::{Answer, Api, encoded, request_to};
 pub use inputs::{Input, noise, real_files};
 pub use node::{Node, QUICK};
-pub use ports::Ports;
+pub use ports::{Ports, listen, listen_udp};
 pub use process::{Killed, Ran, is_running, mangrove, run, signal, wait};
 pub use tokens::{asking, by, operators_token};
 pub use wait::{SOON, until};

@@ -6,6 +6,8 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use super::wait::{SOON, until};
+
 const FIRST: u16 = 12_000;
 const BLOCK: u16 = 40;
 const BLOCKS: u16 = 500;
@@ -60,6 +62,18 @@ impl Ports {
         }
         panic!("no room for three nodes below {}", self.end);
     }
+}
+
+/// Listens at an address of a block. A process that another test starts may hold the probe's socket for a moment.
+pub fn listen(address: SocketAddr) -> TcpListener {
+    until(format!("{address} is free"), SOON, || {
+        TcpListener::bind(address).map_err(|error| error.to_string())
+    })
+}
+
+/// The same for datagrams.
+pub fn listen_udp(address: SocketAddr) -> UdpSocket {
+    until(format!("{address} is free"), SOON, || UdpSocket::bind(address).map_err(|error| error.to_string()))
 }
 
 fn loopback(port: u16) -> SocketAddr {

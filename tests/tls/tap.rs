@@ -1,9 +1,11 @@
 //! Somebody on the network between two nodes, who hears all and may say it again.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
 use std::thread;
+
+use crate::support::{listen, listen_udp};
 
 /// Stands in front of a node's gossip port: what others send there goes on to the node, and what it answers goes back.
 pub struct Tap {
@@ -23,7 +25,7 @@ struct Heard {
 
 impl Tap {
     pub fn in_front_of(node: SocketAddr, address: SocketAddr) -> Self {
-        let (listener, socket) = (TcpListener::bind(address).unwrap(), UdpSocket::bind(address).unwrap());
+        let (listener, socket) = (listen(address), listen_udp(address));
         let heard: Arc<Mutex<Heard>> = Arc::default();
         let tap = Self { address, node, heard: Arc::clone(&heard), datagrams: socket.try_clone().unwrap() };
         let streams = Arc::clone(&heard);
