@@ -5,11 +5,11 @@ use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::thread;
 
-use crate::support::{Cluster, Killed, Node, Ports, QUICK, SOON, until};
+use crate::support::{Cluster, Killed, Node, Ports, QUICK, SOON, listen, until};
 
 /// As a firewall that lets TCP pass alone: others are told to reach a node here.
 fn without_datagrams(cluster: &mut Cluster, node: usize) {
-    let (listener, to) = (TcpListener::bind(cluster.ports.address()).unwrap(), cluster.nodes[node].gossip);
+    let (listener, to) = (listen(cluster.ports.address()), cluster.nodes[node].gossip);
     let address = listener.local_addr().unwrap();
     cluster.nodes[node].flags.extend(["--advertise".to_owned(), address.to_string()]);
     thread::spawn(move || {
@@ -66,6 +66,7 @@ fn a_node_that_meets_nobody_names_the_cause_alike_wherever_it_is_asked() {
         if told.iter().all(|told| told.contains(&why)) { Ok(()) } else { Err(told.join("\n")) }
     });
     assert!(!cluster.nodes[1].log().contains("heartbeat"), "{}", cluster.nodes[1].log());
+    cluster.nodes[0].wait_log("cannot connect to a peer", 1);
 }
 
 /// A socket for both families, and addresses of one.

@@ -267,10 +267,11 @@ async fn failed(
     shared.count_unproven(&error);
     let not_ready =
         matches!(&error, DialError::Refused { refusal, .. } if refusal.code == RefusalCode::NotReady);
-    if attempts.may_say() && not_ready {
+    let may_say = attempts.may_say();
+    if may_say && not_ready {
         // It starts, most often.
         tracing::info!(peer = %peer.id, address, "a peer cannot take a connection yet: {error}");
-    } else if attempts.may_say() {
+    } else if may_say {
         tracing::warn!(peer = %peer.id, address, "cannot connect to a peer: {error}");
     } else {
         tracing::debug!(peer = %peer.id, address, "cannot connect to a peer: {error}");
