@@ -57,7 +57,8 @@ fn contains(all: &[u8], part: &[u8]) -> bool {
 
 #[test]
 fn a_read_that_meets_a_damaged_record_has_the_node_heal_itself() {
-    let mut cluster = Cluster::start(3, UNSEARCHED);
+    // Forgetting the delete would meet its record first.
+    let mut cluster = Cluster::start(3, &[UNSEARCHED, &["--forget-deletes", "off"]].concat());
     for number in 0..KEYS {
         cluster.api(number % 3).put(&key(number), value(number));
     }

@@ -151,7 +151,8 @@ fn evicted_and_back() -> Cluster {
     for number in 0..50 {
         one.put(&format!("known/{number}"), "known to all");
     }
-    cluster.wait_equal_roots();
+    // Until n3 is known to have heard of n2, n2's promise to evict it would not count.
+    cluster.wait_proven(Timestamp::now());
     ask(three, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect(0);
     three.put("only/there", "precious");
     three.put("both", "theirs");
@@ -408,6 +409,7 @@ fn deletes_wait_for_a_member_that_is_down_until_it_is_evicted() {
     let began = Timestamp::now();
     let mut cluster = Cluster::start(3, &flags);
     let one = cluster.api(0);
+    cluster.wait_proven(Timestamp::now());
     cluster.nodes[2].kill9();
     let killed = Timestamp::now();
     cluster.nodes[0].wait_view("n3 is down", |view| view.member("n3").is_some_and(|m| m.liveness == "down"));

@@ -16,16 +16,18 @@ fn a_write_at_any_node_is_told_at_every_other() {
     let mut watches: Vec<Watching> =
         cluster.apis().into_iter().map(|api| Watching::begin(api, "prefix=a/&values=true", None)).collect();
     let written = cluster.api(1).put("a/1", "one");
-    cluster.wait_everywhere("a/1", Some("one"));
-    cluster.api(2).put("b/1", "of no interest");
-    cluster.api(2).delete("a/1");
-    cluster.wait_everywhere("a/1", None);
-    cluster.api(0).put("a%2F%00", "");
+    // Before the delete: a watch tells what a key holds when it looks.
     for watch in &mut watches {
         let put = watch.next().unwrap();
         assert_eq!((put.brief(), put.data["value"].as_str()), ("put a/1".into(), Some("b25l")));
         assert_eq!(written.header("etag").unwrap(), format!("\"{}\"", put.data["etag"].as_str().unwrap()));
         assert_eq!((&put.data["size"], &put.data["siblings"]), (&3.into(), &1.into()));
+    }
+    cluster.api(2).put("b/1", "of no interest");
+    cluster.api(2).delete("a/1");
+    cluster.wait_everywhere("a/1", None);
+    cluster.api(0).put("a%2F%00", "");
+    for watch in &mut watches {
         assert_eq!(watch.upto("put a/%00"), ["delete a/1", "put a/%00"]);
     }
 }
@@ -291,7 +293,9 @@ fn a_follower_that_breaks_off_again_and_again_holds_what_the_node_holds() {
             });
         }
         for turn in 0..30 {
-            for _ in 0..=turn % 11 {
+            for event in 0..=turn % 11 {
+                // Changes of one key may be told as one, so the others' writes may be too few.
+                api.put(&format!("k/own/{turn}/{event}"), "v");
                 follow(&mut held, &watch.next().unwrap());
                 events += 1;
             }

@@ -57,7 +57,9 @@ impl Watching {
 
     /// The next event, beats left out; none once the node has ended the watch.
     pub fn next(&mut self) -> Option<Event> {
+        let began = Instant::now();
         loop {
+            assert!(began.elapsed() < SOON, "nothing but beats for {SOON:?}");
             let event = self.beat()?;
             if !event.name.is_empty() {
                 return Some(event);
