@@ -160,3 +160,42 @@ fn one_of_two_that_lost_its_disk_waits_though_a_third_has_joined() {
     };
     assert_eq!(run(&plan, false).violation, None);
 }
+
+/// Three members. h3 is cut off, lets h4 in behind the cut, and is evicted by the other two.
+fn let_in_behind_a_cut(let_in_at: u64, ops: Vec<(Duration, Op)>) -> Plan {
+    let mut setting = Setting { seed: 1, ..Setting::default() };
+    setting.core.grace = ms(1_000);
+    Plan {
+        setting,
+        hosts: vec![
+            host(1, None, 0),
+            host(2, Some(1), 10),
+            host(3, Some(1), 20),
+            host(4, Some(3), let_in_at),
+        ],
+        ops,
+        faults: vec![
+            (ms(15_000), Fault::Cut { group: vec![h(3), h(4)], one_way: false, time: ms(40_000) }),
+            (ms(30_000), Fault::Evict { host: h(1), target: h(3), force: false }),
+        ],
+        end: ms(60_000),
+    }
+}
+
+/// Nobody waits for h4 before a delete is forgotten. It keeps the value while the cut lasts, and brings it to nobody.
+#[test]
+fn a_node_let_in_behind_a_cut_holds_a_deleted_value_until_it_is_met() {
+    let (at, delete) = put(1, 1, 17_000_000);
+    let ops = vec![put(1, 1, 3_000_000), (at, Op { kind: OpKind::Delete, ..delete })];
+    for let_in_at in [16_000, 54_000] {
+        assert_eq!(run(&let_in_behind_a_cut(let_in_at, ops.clone()), false).violation, None);
+    }
+}
+
+/// h4 is added above the others' watermark, so it stays a member. It holds a write of h3 from under that watermark.
+#[test]
+fn a_node_let_in_behind_a_cut_puts_what_only_the_evicted_member_took_into_quarantine() {
+    let outcome = run(&let_in_behind_a_cut(54_000, vec![put(3, 1, 16_000_000)]), false);
+    assert_eq!(outcome.violation, None);
+    assert_eq!(outcome.count.quarantined, 1);
+}

@@ -1,7 +1,10 @@
 //! A dot that a context covers is a sibling, was replaced by a dot that the context covers too, or was lost with its only
 //! disks. Otherwise the context claims what was never seen, and a merge with it drops an acknowledged write.
 
+use std::iter::successors;
+
 use gossip::membership::Membership;
+use gossip::meta::Meta;
 use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId};
 
 use storage::Marks;
@@ -89,11 +92,13 @@ impl World {
                 && self.ledger.removed.contains(&of)
         };
         let removed = |of: NodeId| membership.removed().any(|(id, _)| id == of) || is_forgotten(of);
-        let any = |is: &dyn Fn(NodeId) -> bool, holds: &dyn Fn(&Entry) -> bool| {
+        let any = |is: &dyn Fn(&Meta) -> bool, holds: &dyn Fn(&Entry) -> bool| {
             self.hosts.values().any(|host| match host.member() {
-                Some(member) => is(member.node) && member.seen.entries.get(&written.key).is_some_and(holds),
+                Some(member) => {
+                    is(member.core.meta()) && member.seen.entries.get(&written.key).is_some_and(holds)
+                }
                 None => {
-                    let counts = host.record().is_some_and(|record| is(record.node));
+                    let counts = host.record().is_some_and(|record| is(&record));
                     counts && entry_on_disk(host, &written.key).as_ref().is_some_and(holds)
                 }
             })
@@ -101,9 +106,20 @@ impl World {
         let holds = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
         let elsewhere = removed(written.node)
-            || any(&|id| membership.added(id).is_none(), &covers)
-            || (written.hurt && any(&removed, &covers));
-        elsewhere && !any(&|id| membership.contains(id), &holds)
+            || any(&|of| membership.added(of.node).is_none(), &covers)
+            || (written.hurt && any(&|of| removed(of.node), &covers));
+        let counts = |of: &Meta| membership.contains(of.node) && !self.is_orphan(of, dot.hlc);
+        elsewhere && !any(&counts, &holds)
+    }
+
+    /// Whether a watermark may have passed this time without the node: it was let in by a member that the others have removed, or
+    /// by one that was let in so. That ends when it has caught up with such a watermark, or with one above its addition.
+    pub(super) fn is_orphan(&self, node: &Meta, at: Hlc) -> bool {
+        let (membership, watermark) = (&node.membership, node.stability.watermark);
+        let added = |id| membership.added(id).filter(|add| add.at > watermark);
+        // A founder is its own introducer.
+        let mut adds = successors(added(node.node), |add| added(add.introducer)).take(membership.ids());
+        (watermark < at || !node.caught_up) && adds.any(|add| self.ledger.removed.contains(&add.introducer))
     }
 }
 

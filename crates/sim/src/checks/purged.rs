@@ -51,7 +51,8 @@ impl World {
     fn check_returned(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged.get(&(cluster, key.clone())) else { return };
         let found = self.hosts.get(&host).filter(|h| self.must_know(h, cluster)).and_then(|h| {
-            let entry = h.member()?.seen.entries.get(key)?;
+            let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.newest()))?;
+            let entry = member.seen.entries.get(key)?;
             let expired = self.ledger.agreed.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
             let may_return = |dot| self.ledger.may_return(dot);
             Some(holds_none_of(entry, purged, expired, &may_return).map_err(|dot| {
