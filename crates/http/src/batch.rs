@@ -248,3 +248,96 @@ impl Known {
         }
     }
 }
+
+#[cfg(test)]
+pub(crate) mod described {
+    use api::operations::TAGS_MAX;
+    use api::{ResultView, ResultsView};
+    use utoipa::openapi::schema::{AnyOfBuilder, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType, Type};
+    use utoipa::openapi::{KnownFormat, SchemaFormat};
+    use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At("/v1/batch", Post, batch())]
+    }
+
+    fn batch() -> Described {
+        let about = "Puts, gets and deletes in their order, each with the status that a request of its own would have had, and one \
+                     wait for the disk for all. It is no transaction: what fails keeps nothing else back.";
+        let what = format!(
+            "Up to {BATCH_OPERATIONS_MAX} operations and {BATCH_BYTES_MAX} bytes, in one object or one a line."
+        );
+        let operations = ArrayBuilder::new().items(operation()).max_items(Some(BATCH_OPERATIONS_MAX));
+        let object = object().property("operations", operations).required("operations");
+        Described::new("batch", "Do many operations in one request", about)
+            .tag(tag::MANY)
+            .takes(take::write_options())
+            .reads(&what, [json_like(object), as_lines()])
+            .answers(
+                StatusCode::OK,
+                "An answer to each.",
+                &[],
+                [json::<ResultsView>(), lines::<ResultView, ResultView>()],
+            )
+            .refuses(&[
+                COMMON,
+                BODY,
+                &[BadJson, UnknownField, BadField, BadTtl, AnswerTooLarge, NotSoManyMembers, TooFewMembers],
+            ])
+    }
+
+    /// Lines of JSON have no schema of their own.
+    fn as_lines() -> Shape {
+        text("application/x-ndjson")
+    }
+
+    /// The fields of an operation that not every one has. Null is the same as none.
+    const OPTIONAL: [&str; 8] =
+        ["value", "text", "content_type", "ttl", "add", "context", "if_match", "if_none_match"];
+
+    fn operation() -> OneOfBuilder {
+        let one = |op: &str| {
+            let name = take::string().enum_values(Some([op]));
+            let one = object().property("op", name).required("op").property("key", take::key()).required("key");
+            OPTIONAL.iter().fold(one, |one, name| one.property(*name, ObjectBuilder::new().schema_type(Type::Null)))
+        };
+        let put = |field: &str, value: ObjectBuilder| {
+            one("put")
+                .property(field, value)
+                .required(field)
+                .property("content_type", or_null(take::content_type(), Type::String))
+                .property("ttl", or_null(take::duration(), Type::String))
+                .property("add", or_null(take::boolean(), Type::Boolean))
+                .property("context", context())
+                .property("if_match", tags())
+                .property("if_none_match", tags())
+        };
+        let delete = one("delete")
+            .property("context", context())
+            .property("if_match", tags())
+            .property("if_none_match", tags());
+        let base64 = take::string().format(Some(SchemaFormat::KnownFormat(KnownFormat::Byte)));
+        OneOfBuilder::new()
+            .item(put("value", base64).title(Some("put")))
+            .item(put("text", take::string()).title(Some("put a text")))
+            .item(one("get").property("text", or_null(take::boolean(), Type::Boolean)).title(Some("get")))
+            .item(delete.title(Some("delete")))
+    }
+
+    /// Entity tags as answers have them, without quotes; `*` is any.
+    fn tags() -> AnyOfBuilder {
+        let tag = || take::string().pattern(Some("^[^\\u0000-\\u0020\"*\\u007f]+$"));
+        let several = ArrayBuilder::new().items(tag()).min_items(Some(1)).max_items(Some(TAGS_MAX));
+        let any = take::string().enum_values(Some(["*"]));
+        AnyOfBuilder::new().item(any).item(tag()).item(several).item(ObjectBuilder::new().schema_type(Type::Null))
+    }
+
+    fn context() -> ObjectBuilder {
+        or_null(take::string().format(Some(SchemaFormat::Custom("context-token".to_owned()))), Type::String)
+    }
+
+    fn or_null(schema: ObjectBuilder, or: Type) -> ObjectBuilder {
+        schema.schema_type(SchemaType::from_iter([or, Type::Null]))
+    }
+}

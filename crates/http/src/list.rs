@@ -197,3 +197,42 @@ fn about_one_key(sent: &HeaderMap) -> Result<(), Problem> {
         format!("{name} is about one key, and this deletes many. Nothing was deleted; leave it out.");
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
+
+#[cfg(test)]
+pub(crate) mod described {
+    use api::{DeletedView, ListView, RowView};
+    use crate::stream::End;
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At("/v1/kv", Get, list()), At("/v1/kv", Delete, delete())]
+    }
+
+    fn list() -> Described {
+        let about = "Live keys in key order, by bytes. A page of JSON says in `next` where to go on; with `Accept: \
+                     application/x-ndjson` any number comes as lines, of which the last says whether all came. With `?key=` this is \
+                     a GET of that key.";
+        Described::new("list", "List keys", about)
+            .tag(tag::MANY)
+            .takes(take::range())
+            .takes(take::of_a_listing())
+            .answers(
+                StatusCode::OK,
+                "A page, a count, or lines.",
+                &[],
+                [json::<ListView>(), lines::<RowView, End>()],
+            )
+            .refuses(&[COMMON, &[BadLimit]])
+    }
+
+    fn delete() -> Described {
+        let about = "Each key as a DELETE without a context token would. Where `next` is not null there is more to delete: ask again \
+                     with it as `start`. With `?key=` this is a DELETE of that key.";
+        Described::new("deleteRange", "Delete the keys of a range", about)
+            .tag(tag::MANY)
+            .takes(take::range())
+            .takes(take::of_a_range_delete())
+            .shows::<DeletedView>("How many were deleted, or would be.")
+            .refuses(&[COMMON, &[BadLimit, BadHeader, KeyMissing, Stopped]])
+    }
+}

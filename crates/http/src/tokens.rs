@@ -115,6 +115,68 @@ fn prefixes(fields: &mut Fields, name: &str) -> Result<Vec<Vec<u8>>, Problem> {
 }
 
 #[cfg(test)]
+pub(crate) mod described {
+    use api::{NewAccessToken, TokensView};
+    use utoipa::openapi::schema::ArrayBuilder;
+    use super::PREFIXES_MAX;
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![
+            At("/v1/tokens", Get, list()),
+            At("/v1/tokens", Post, make()),
+            At("/v1/tokens/{name}", Delete, revoke()),
+        ]
+    }
+
+    fn list() -> Described {
+        Described::new(
+            "tokens",
+            "List the access tokens",
+            "Those that hold, by name. Their secrets are kept nowhere.",
+        )
+        .tag(tag::TOKENS)
+        .shows::<TokensView>("The tokens.")
+        .refuses(&[VIEW, &[NotReady, Stopped]])
+    }
+
+    fn make() -> Described {
+        let about = "For `Authorization: Bearer`, at every node of the cluster that asks for tokens. Any token may see the cluster and \
+                     its metrics; `read` and `write` say how the keys begin that it may read, and write or delete.";
+        let prefixes = || ArrayBuilder::new().items(take::key()).max_items(Some(PREFIXES_MAX));
+        let body = object()
+            .property("name", take::token_name())
+            .required("name")
+            .property("read", prefixes())
+            .property("write", prefixes())
+            .property("admin", take::boolean())
+            .property("ttl", take::duration());
+        Described::new("makeToken", "Make an access token", about)
+            .tag(tag::TOKENS)
+            .reads(
+                "An empty text among the beginnings is for all keys. `ttl`: it ends by itself.",
+                [json_like(body)],
+            )
+            .answers(
+                StatusCode::CREATED,
+                "The token. Nobody can ask for it again.",
+                &[],
+                [json::<NewAccessToken>()],
+            )
+            .refuses(&[VIEW, FIELDS, &[BadTtl, TokenExists, NotReady, Stopped, DiskNearlyFull]])
+    }
+
+    fn revoke() -> Described {
+        let about = "This node refuses it from now on, and every other as soon as that has come there.";
+        Described::new("revokeToken", "Revoke an access token", about)
+            .tag(tag::TOKENS)
+            .takes([take::token_in_path()])
+            .answers(StatusCode::NO_CONTENT, "It is revoked.", &[], [])
+            .refuses(&[VIEW, &[NoSuchToken, NotReady, Stopped]])
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::view::AccessToken;

@@ -127,3 +127,35 @@ fn read(bytes: &[u8]) -> Result<(ExportHead, Vec<Exported>), Problem> {
     })?;
     Ok((head, entries))
 }
+
+#[cfg(test)]
+pub(crate) mod described {
+    use api::Imported;
+    use super::EXPORT_TYPE;
+    use crate::IMPORT_BYTES_MAX;
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At("/v1/export", Get, export()), At("/v1/import", Post, import())]
+    }
+
+    fn export() -> Described {
+        let about = "Every entry with its siblings and its causal history, checksummed. `mangrove export` writes it to a file.";
+        Described::new("export", "Export entries", about)
+            .tag(tag::MANY)
+            .takes([take::prefix()])
+            .answers(StatusCode::OK, "The entries.", &[], [bytes(EXPORT_TYPE)])
+            .refuses(&[COMMON])
+    }
+
+    fn import() -> Described {
+        let about = "Nothing is replaced, and what was deleted since stays deleted, unless that is asked for. Importing twice changes nothing.";
+        let what = format!("An export, or a part of one, of {IMPORT_BYTES_MAX} bytes at most.");
+        Described::new("import", "Take back what an export has", about)
+            .tag(tag::MANY)
+            .takes(take::of_an_import())
+            .reads(&what, [bytes(EXPORT_TYPE)])
+            .shows::<Imported>("What became of each value.")
+            .refuses(&[COMMON, BODY, &[BadExport, Timeout]])
+    }
+}

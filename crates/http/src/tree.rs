@@ -95,6 +95,23 @@ pub(crate) fn parse(digits: &str) -> Result<TreePath, Problem> {
 }
 
 #[cfg(test)]
+pub(crate) mod described {
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At("/v1/tree", Get, tree("tree", "Hash all that this node holds")), At("/v1/tree/{path}", Get, tree("treePart", "Hash a range of tokens").takes([take::tree_path()]))]
+    }
+
+    fn tree(id: &str, summary: &str) -> Described {
+        let about = "Counts and keyed hashes of a range and of its 16 parts, to compare members by: equal hashes mean equal data.";
+        Described::new(id, summary, about)
+            .tag(tag::CLUSTER)
+            .shows::<api::TreeRange>("The range.")
+            .refuses(&[VIEW, &[BadPath, NotReady, Stopped]])
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -185,3 +185,32 @@ impl Waiting {
         rung.is_ok()
     }
 }
+
+#[cfg(test)]
+pub(crate) mod described {
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At("/v1/watch", Get, watch())]
+    }
+
+    fn watch() -> Described {
+        let about = "Server-sent events: `put` and `delete` with the key and what is there now, `reset` where changes may be missing \
+                     (list again), `cut` where the node ends the watch, with the reason. Changes come whatever road they took: a \
+                     client's write, another member, a repair.";
+        Described::new("watch", "Follow what changes", about)
+            .tag(tag::MANY)
+            .takes([take::prefix()])
+            .takes(take::of_a_watch())
+            .answers(StatusCode::OK, "Events, as they happen.", &[], [events()])
+            .refuses(&[COMMON, &[BadHeader]])
+    }
+
+    /// Each event of a stream.
+    fn events() -> Shape {
+        let names = take::string().enum_values(Some(["put", "delete", "reset", "cut"]));
+        let event =
+            object().property("event", names).property("id", take::string()).property("data", take::string());
+        Shape::new("text/event-stream", event)
+    }
+}

@@ -367,3 +367,23 @@ fn whom(waits: &WaitsFor, now: u64) -> Markup {
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+#[cfg(test)]
+pub(crate) mod described {
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At(
+                "/",
+                Get,
+                Described::tool(
+                    "dashboard",
+                    "The dashboard, for people",
+                    "Whether the members agree, what is being done about it, and the keys.",
+                )
+                .takes([take::member_shown()])
+                .answers(StatusCode::OK, "A page.", &[], [text("text/html")])
+                .refuses(&[&[Overloaded, BadParameter, DuplicateParameter]]),
+            )]
+    }
+}

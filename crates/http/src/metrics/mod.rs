@@ -352,6 +352,21 @@ impl Histogram {
 }
 
 #[cfg(test)]
+pub(crate) mod described {
+    use crate::openapi::describe::*;
+
+    pub(crate) fn operations() -> Vec<At> {
+        vec![At(
+                "/metrics",
+                Get,
+                Described::tool("metrics", "Counters and gauges for Prometheus", "")
+                    .answers(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
+                    .refuses(&[&[Overloaded]]),
+            )]
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use std::time::Duration;
 

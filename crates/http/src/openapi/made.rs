@@ -1,15 +1,7 @@
 //! The description, made from the types that answers are written from: `openapi.json` is written by it, and held to it.
 //!
-//! An operation is described beside others of its kind: `keys`, `many`, `members`, `tokens`, `tools`. Tests hold that every route and every kind of
+//! An operation is described beside its handler. Tests hold that every route and every kind of
 //! problem is described, and that each operation takes exactly the parameters that its description names.
-
-mod describe;
-mod keys;
-mod many;
-mod members;
-mod parameters;
-mod tokens;
-mod tools;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -21,7 +13,7 @@ use utoipa::openapi::{
     ComponentsBuilder, HttpMethod, Info, Object, OpenApi, OpenApiBuilder, PathsBuilder, RefOr, Schema,
 };
 
-use self::describe::At;
+use super::describe::{self, At, tag};
 use crate::access::Required;
 use crate::problem::ProblemKind;
 use crate::routes::ROUTES;
@@ -39,11 +31,17 @@ const TEXT: &str = "A replicated key-value store that any node reads and writes.
 /// The whole API.
 fn described() -> OpenApi {
     let operations = [
-        keys::operations(),
-        many::operations(),
-        members::operations(),
-        tokens::operations(),
-        tools::operations(),
+        crate::kv::described::operations(),
+        crate::list::described::operations(),
+        crate::batch::described::operations(),
+        crate::watch::described::operations(),
+        crate::transfer::described::operations(),
+        crate::cluster::described::operations(),
+        crate::tree::described::operations(),
+        crate::tokens::described::operations(),
+        crate::dashboard::described::operations(),
+        crate::metrics::described::operations(),
+        crate::openapi::described::operations(),
     ];
     let mut schemas = describe::schemas_of::<api::Problem>();
     let mut paths = PathsBuilder::new();
@@ -61,7 +59,7 @@ fn described() -> OpenApi {
     let mut info = Info::new("Mangrove", env!("CARGO_PKG_VERSION"));
     info.description = Some(format!("{TEXT}{}", describe::kinds(&ANYWHERE)));
     // Pages show them in this order.
-    let tags = [keys::TAG, many::TAG, members::TAG, tokens::TAG, tools::TAG];
+    let tags = [tag::KEYS, tag::MANY, tag::CLUSTER, tag::TOKENS, tag::TOOLS];
     OpenApiBuilder::new()
         .info(info)
         .tags(Some(tags.map(|name| TagBuilder::new().name(name).build())))

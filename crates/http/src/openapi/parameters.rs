@@ -9,27 +9,27 @@ use crate::{CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX, TOKEN_NAME_BYTES_MAX};
 use model::KEY_BYTES_MAX;
 
 /// A duration with its unit, such as `30s`; the format's name is our own.
-pub(super) fn duration() -> ObjectBuilder {
+pub(crate) fn duration() -> ObjectBuilder {
     string().format(Some(SchemaFormat::Custom("duration-with-unit".to_owned())))
 }
 
 /// Any text.
-pub(super) fn string() -> ObjectBuilder {
+pub(crate) fn string() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::String)
 }
 
 /// True or false.
-pub(super) fn boolean() -> ObjectBuilder {
+pub(crate) fn boolean() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Boolean)
 }
 
 /// A key in JSON.
-pub(super) fn key() -> ObjectBuilder {
+pub(crate) fn key() -> ObjectBuilder {
     string().min_length(Some(1)).format(Some(SchemaFormat::Custom("percent-encoded".to_owned())))
 }
 
 /// Printable ASCII, as content types are.
-pub(super) fn content_type() -> ObjectBuilder {
+pub(crate) fn content_type() -> ObjectBuilder {
     string().max_length(Some(CONTENT_TYPE_BYTES_MAX)).pattern(Some("^[ -~]*$"))
 }
 
@@ -51,38 +51,38 @@ fn bytes_of_a_key() -> ObjectBuilder {
 }
 
 /// The key behind `/v1/kv/`.
-pub(super) fn key_in_path() -> Parameter {
+pub(crate) fn key_in_path() -> Parameter {
     let schema = bytes_of_a_key().min_length(Some(1));
     let about = "1 to 1,024 bytes of any kind, percent-encoded; slashes may stand as they are.";
     new(ParameterIn::Path, "key", schema, about).required(Required::True).build()
 }
 
 /// `?key=`.
-pub(super) fn key_in_query(required: Required) -> Parameter {
+pub(crate) fn key_in_query(required: Required) -> Parameter {
     let schema = bytes_of_a_key().min_length(Some(1));
     let about = "The key, for those that a URL library would fold away. A plus sign is a space here.";
     new(ParameterIn::Query, "key", schema, about).required(required).build()
 }
 
 /// The digits behind `/v1/tree/`.
-pub(super) fn tree_path() -> Parameter {
+pub(crate) fn tree_path() -> Parameter {
     let about = "What the tokens of a range begin with: up to 16 hexadecimal digits.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
     new(ParameterIn::Path, "path", schema, about).required(Required::True).build()
 }
 
 /// The name of an access token.
-pub(super) fn token_name() -> ObjectBuilder {
+pub(crate) fn token_name() -> ObjectBuilder {
     string().pattern(Some(format!("^[A-Za-z0-9_-][A-Za-z0-9._-]{{0,{}}}$", TOKEN_NAME_BYTES_MAX - 1)))
 }
 
 /// The name behind `/v1/tokens/`.
-pub(super) fn token_in_path() -> Parameter {
+pub(crate) fn token_in_path() -> Parameter {
     new(ParameterIn::Path, "name", token_name(), "Its name.").required(Required::True).build()
 }
 
 /// `member` of the dashboard.
-pub(super) fn member_shown() -> Parameter {
+pub(crate) fn member_shown() -> Parameter {
     query(
         "member",
         string().max_length(Some(256)),
@@ -91,13 +91,13 @@ pub(super) fn member_shown() -> Parameter {
 }
 
 /// `Mangrove-Context`.
-pub(super) fn context(about: &str) -> Parameter {
+pub(crate) fn context(about: &str) -> Parameter {
     let schema = string().format(Some(SchemaFormat::Custom("context-token".to_owned())));
     header("Mangrove-Context", schema, about)
 }
 
 /// `Content-Type`, kept with a value.
-pub(super) fn kept_type() -> Parameter {
+pub(crate) fn kept_type() -> Parameter {
     header("Content-Type", content_type(), "What the value is. It is kept and given back.")
 }
 
@@ -112,19 +112,19 @@ fn timeout() -> Parameter {
 }
 
 /// `w` and `timeout`.
-pub(super) fn write_options() -> [Parameter; 2] {
+pub(crate) fn write_options() -> [Parameter; 2] {
     let about = "How many members must have it on disk before the answer: a number, `quorum` or `all`; 1 if not given.";
     [how_many("w", about), timeout()]
 }
 
 /// `r` and `timeout`.
-pub(super) fn read_options() -> [Parameter; 2] {
+pub(crate) fn read_options() -> [Parameter; 2] {
     let about = "How many members must say what they hold before the answer: a number, `quorum` or `all`; 1 if not given.";
     [how_many("r", about), timeout()]
 }
 
 /// `If-Match` and `If-None-Match` of a write.
-pub(super) fn conditions() -> [Parameter; 2] {
+pub(crate) fn conditions() -> [Parameter; 2] {
     [
         header(
             "If-Match",
@@ -140,12 +140,12 @@ pub(super) fn conditions() -> [Parameter; 2] {
 }
 
 /// `If-None-Match` of a read.
-pub(super) fn known_version() -> Parameter {
+pub(crate) fn known_version() -> Parameter {
     header("If-None-Match", string(), "The version that the client holds: 304 if it is still the latest.")
 }
 
 /// `If-Match` of a read.
-pub(super) fn wanted_version() -> Parameter {
+pub(crate) fn wanted_version() -> Parameter {
     header("If-Match", tags(), "Answer only if the latest version is one of these; else 412.")
 }
 
@@ -154,7 +154,7 @@ fn tags() -> ObjectBuilder {
 }
 
 /// `ttl` and `add` of a PUT.
-pub(super) fn of_a_put() -> [Parameter; 2] {
+pub(crate) fn of_a_put() -> [Parameter; 2] {
     [
         query(
             "ttl",
@@ -170,14 +170,14 @@ pub(super) fn of_a_put() -> [Parameter; 2] {
 }
 
 /// `siblings` and `wait` of a GET.
-pub(super) fn of_a_get() -> [Parameter; 2] {
+pub(crate) fn of_a_get() -> [Parameter; 2] {
     let about = "Answer once the value is another than `If-None-Match` says, or after this time, 10 min at most; not with \
                  `siblings`.";
     [query("siblings", boolean(), "Show every sibling, the latest first."), query("wait", duration(), about)]
 }
 
 /// `prefix`, `start` and `end`.
-pub(super) fn range() -> [Parameter; 3] {
+pub(crate) fn range() -> [Parameter; 3] {
     [
         prefix(),
         query("start", bytes_of_a_key(), "Only keys from these bytes on, themselves included."),
@@ -186,12 +186,12 @@ pub(super) fn range() -> [Parameter; 3] {
 }
 
 /// `prefix`.
-pub(super) fn prefix() -> Parameter {
+pub(crate) fn prefix() -> Parameter {
     query("prefix", bytes_of_a_key(), "Only keys that begin with these bytes.")
 }
 
 /// How a listing looks.
-pub(super) fn of_a_listing() -> [Parameter; 6] {
+pub(crate) fn of_a_listing() -> [Parameter; 6] {
     let number =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
     let values = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
@@ -214,7 +214,7 @@ pub(super) fn of_a_listing() -> [Parameter; 6] {
 }
 
 /// What a deletion of many keys takes beside its range.
-pub(super) fn of_a_range_delete() -> [Parameter; 3] {
+pub(crate) fn of_a_range_delete() -> [Parameter; 3] {
     let number = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
     [
         query("limit", number, "How many keys at most."),
@@ -224,7 +224,7 @@ pub(super) fn of_a_range_delete() -> [Parameter; 3] {
 }
 
 /// What a watch takes beside its prefix.
-pub(super) fn of_a_watch() -> [Parameter; 4] {
+pub(crate) fn of_a_watch() -> [Parameter; 4] {
     let id = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
         query("values", boolean(), "Events carry values, in base64."),
@@ -239,7 +239,7 @@ pub(super) fn of_a_watch() -> [Parameter; 4] {
 }
 
 /// What an import takes.
-pub(super) fn of_an_import() -> [Parameter; 3] {
+pub(crate) fn of_an_import() -> [Parameter; 3] {
     [
         query("bring_back", boolean(), "Values come back whose keys were deleted since."),
         query(
@@ -252,6 +252,6 @@ pub(super) fn of_an_import() -> [Parameter; 3] {
 }
 
 /// An object of any kind.
-pub(super) fn any_object() -> ObjectBuilder {
+pub(crate) fn any_object() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Object)
 }

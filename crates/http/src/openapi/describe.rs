@@ -1,8 +1,9 @@
-//! One operation while it is described, and the small pieces that descriptions are made of.
+//! One operation while it is described, and the small pieces that descriptions are made of. A module `described` uses all of it.
 
 use std::collections::BTreeMap;
 
-use axum::http::StatusCode;
+pub(crate) use axum::http::StatusCode;
+pub(crate) use utoipa::openapi::HttpMethod::{Delete, Get, Head, Post, Put};
 use utoipa::ToSchema;
 use utoipa::openapi::path::{OperationBuilder, Parameter};
 use utoipa::openapi::request_body::RequestBodyBuilder;
@@ -12,26 +13,54 @@ use utoipa::openapi::{
     SchemaFormat,
 };
 
-use crate::problem::ProblemKind;
+pub(crate) use super::parameters as take;
+pub(crate) use crate::problem::ProblemKind::{self, *};
+
+/// The headings under which operations stand.
+pub(crate) mod tag {
+    pub(crate) const KEYS: &str = "keys";
+    pub(crate) const MANY: &str = "many keys";
+    pub(crate) const CLUSTER: &str = "cluster";
+    pub(crate) const TOKENS: &str = "access tokens";
+    pub(crate) const TOOLS: &str = "tools";
+}
+
+/// Of a query that is not as it must be, and of a node that cannot answer now.
+pub(crate) const COMMON: &[ProblemKind] =
+    &[UnknownParameter, DuplicateParameter, BadPercentEncoding, BadParameter, NotReady, Overloaded, Internal];
+/// Of a view that is there whatever state the node is in.
+pub(crate) const VIEW: &[ProblemKind] = &[UnknownParameter, BadPercentEncoding, Overloaded, Internal];
+/// Of a body that is written to the store.
+pub(crate) const BODY: &[ProblemKind] =
+    &[BadBody, BodyTooLarge, UnsupportedMediaType, RequestTimeout, Stopped, DiskNearlyFull];
+/// Of a small JSON body.
+pub(crate) const FIELDS: &[ProblemKind] =
+    &[BadBody, BadJson, UnknownField, BadField, BodyTooLarge, UnsupportedMediaType, RequestTimeout];
+
+/// An object that has the fields named and no others.
+pub(crate) fn object() -> ObjectBuilder {
+    ObjectBuilder::new()
+        .additional_properties(Some(utoipa::openapi::schema::AdditionalProperties::FreeForm(false)))
+}
 
 /// Schemas by their names.
 pub(crate) type Schemas = Vec<(String, RefOr<Schema>)>;
 
 /// An operation with its path and method.
-pub(super) struct At(pub &'static str, pub HttpMethod, pub Described);
+pub(crate) struct At(pub &'static str, pub HttpMethod, pub Described);
 
 /// What an answer or a request has for a body.
-pub(super) struct Shape {
+pub(crate) struct Shape {
     media_type: &'static str,
     schema: RefOr<Schema>,
     uses: Schemas,
 }
 
 /// A header of an answer.
-pub(super) type Sent = (&'static str, &'static str);
+pub(crate) type Sent = (&'static str, &'static str);
 
 /// An operation while it is described.
-pub(super) struct Described {
+pub(crate) struct Described {
     operation: OperationBuilder,
     answers: BTreeMap<u16, ResponseBuilder>,
     refused: BTreeMap<u16, Vec<ProblemKind>>,
@@ -39,19 +68,19 @@ pub(super) struct Described {
 }
 
 /// A type's schema, and all that it refers to.
-pub(super) fn schemas_of<T: ToSchema>() -> Schemas {
+pub(crate) fn schemas_of<T: ToSchema>() -> Schemas {
     let mut schemas = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut schemas);
     schemas
 }
 
 /// JSON of this type.
-pub(super) fn json<T: ToSchema>() -> Shape {
+pub(crate) fn json<T: ToSchema>() -> Shape {
     json_like(Ref::from_schema_name(T::name())).using(schemas_of::<T>())
 }
 
 /// Objects of this type, one a line, and of another one at the end.
-pub(super) fn lines<T: ToSchema, Last: ToSchema>() -> Shape {
+pub(crate) fn lines<T: ToSchema, Last: ToSchema>() -> Shape {
     let line = AnyOfBuilder::new()
         .item(Ref::from_schema_name(T::name()))
         .item(Ref::from_schema_name(Last::name()))
@@ -62,19 +91,19 @@ pub(super) fn lines<T: ToSchema, Last: ToSchema>() -> Shape {
 }
 
 /// JSON with this schema.
-pub(super) fn json_like(schema: impl Into<RefOr<Schema>>) -> Shape {
+pub(crate) fn json_like(schema: impl Into<RefOr<Schema>>) -> Shape {
     Shape { media_type: "application/json", schema: schema.into(), uses: Vec::new() }
 }
 
 /// Bytes of this media type.
-pub(super) fn bytes(media_type: &'static str) -> Shape {
+pub(crate) fn bytes(media_type: &'static str) -> Shape {
     let binary = SchemaFormat::KnownFormat(KnownFormat::Binary);
     let schema = ObjectBuilder::new().schema_type(Type::String).format(Some(binary));
     Shape { media_type, schema: schema.into(), uses: Vec::new() }
 }
 
 /// Text of this media type.
-pub(super) fn text(media_type: &'static str) -> Shape {
+pub(crate) fn text(media_type: &'static str) -> Shape {
     Shape { media_type, schema: ObjectBuilder::new().schema_type(Type::String).into(), uses: Vec::new() }
 }
 
@@ -95,6 +124,11 @@ impl Described {
         let operation = OperationBuilder::new().operation_id(Some(id)).summary(Some(summary));
         let operation = if text.is_empty() { operation } else { operation.description(Some(text)) };
         Described { operation, answers: BTreeMap::new(), refused: BTreeMap::new(), uses: Vec::new() }
+    }
+
+    /// One for machines that look after nodes, or for pages.
+    pub fn tool(id: &str, summary: &str, text: &str) -> Self {
+        Self::new(id, summary, text).tag(tag::TOOLS).refuses(&[&[UnknownParameter, BadPercentEncoding, Internal]])
     }
 
     /// Under which heading it stands.
@@ -184,7 +218,7 @@ impl Described {
 }
 
 /// Kinds of problem, a line each.
-pub(super) fn kinds(kinds: &[ProblemKind]) -> String {
+pub(crate) fn kinds(kinds: &[ProblemKind]) -> String {
     let line =
         |kind: &ProblemKind| format!("- `{}` ({}): {}", kind.slug(), kind.status().as_u16(), kind.title());
     kinds.iter().map(line).collect::<Vec<_>>().join("\n")
