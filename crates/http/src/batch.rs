@@ -251,12 +251,14 @@ impl Known {
 
 #[cfg(test)]
 pub(crate) mod described {
+    use crate::openapi::describe::*;
+    use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
     use api::operations::TAGS_MAX;
     use api::{ResultView, ResultsView};
-    use utoipa::openapi::schema::{AnyOfBuilder, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType, Type};
+    use utoipa::openapi::schema::{
+        AnyOfBuilder, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType, Type,
+    };
     use utoipa::openapi::{KnownFormat, SchemaFormat};
-    use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
-    use crate::openapi::describe::*;
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At("/v1/batch", Post, batch())]
@@ -299,8 +301,11 @@ pub(crate) mod described {
     fn operation() -> OneOfBuilder {
         let one = |op: &str| {
             let name = take::string().enum_values(Some([op]));
-            let one = object().property("op", name).required("op").property("key", take::key()).required("key");
-            OPTIONAL.iter().fold(one, |one, name| one.property(*name, ObjectBuilder::new().schema_type(Type::Null)))
+            let one =
+                object().property("op", name).required("op").property("key", take::key()).required("key");
+            OPTIONAL
+                .iter()
+                .fold(one, |one, name| one.property(*name, ObjectBuilder::new().schema_type(Type::Null)))
         };
         let put = |field: &str, value: ObjectBuilder| {
             one("put")
@@ -330,7 +335,11 @@ pub(crate) mod described {
         let tag = || take::string().pattern(Some("^[^\\u0000-\\u0020\"*\\u007f]+$"));
         let several = ArrayBuilder::new().items(tag()).min_items(Some(1)).max_items(Some(TAGS_MAX));
         let any = take::string().enum_values(Some(["*"]));
-        AnyOfBuilder::new().item(any).item(tag()).item(several).item(ObjectBuilder::new().schema_type(Type::Null))
+        AnyOfBuilder::new()
+            .item(any)
+            .item(tag())
+            .item(several)
+            .item(ObjectBuilder::new().schema_type(Type::Null))
     }
 
     fn context() -> ObjectBuilder {

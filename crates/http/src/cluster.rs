@@ -141,24 +141,39 @@ fn accepted(document: &impl serde::Serialize) -> Result<Response, Problem> {
 
 #[cfg(test)]
 pub(crate) mod described {
-    use api::{AgreementView, ClusterView, Drills, Evicted, Health, Leave, Ready, RepairBegun, Repairs};
     use crate::openapi::describe::*;
+    use api::{AgreementView, ClusterView, Drills, Evicted, Health, Leave, Ready, RepairBegun, Repairs};
 
     pub(crate) fn operations() -> Vec<At> {
         let ready = "503 with the reason while the node has not joined, is behind, leaves or stops, and, where its settings want that, while \
              it is isolated. `warnings` is left out where there are none. For load balancers.";
-        vec![At("/v1/cluster", Get, cluster()), At("/v1/cluster/agreement", Get, agreement()), At("/v1/cluster/leave", Get, leaving()), At("/v1/cluster/leave", Post, leave()), At("/v1/cluster/evict", Post, evict()), At("/v1/repairs", Get, repairs()), At("/v1/repairs", Post, repair()), At("/v1/drills", Get, drills()), At("/v1/drills", Post, drill()), At("/healthz", Get, Described::tool("health", "Whether the program runs", "").shows::<Health>("It does.")), At(
+        vec![
+            At("/v1/cluster", Get, cluster()),
+            At("/v1/cluster/agreement", Get, agreement()),
+            At("/v1/cluster/leave", Get, leaving()),
+            At("/v1/cluster/leave", Post, leave()),
+            At("/v1/cluster/evict", Post, evict()),
+            At("/v1/repairs", Get, repairs()),
+            At("/v1/repairs", Post, repair()),
+            At("/v1/drills", Get, drills()),
+            At("/v1/drills", Post, drill()),
+            At(
+                "/healthz",
+                Get,
+                Described::tool("health", "Whether the program runs", "").shows::<Health>("It does."),
+            ),
+            At(
                 "/readyz",
                 Get,
                 Described::tool("ready", "Whether the node serves reads and writes", ready)
                     .shows::<Ready>("It does.")
                     .refuses(&[&[NotReady]]),
-            )]
+            ),
+        ]
     }
 
     fn cluster() -> Described {
-        let about =
-            "Members, liveness, roots, when they were last proven identical, and how far deletes are forgotten.";
+        let about = "Members, liveness, roots, when they were last proven identical, and how far deletes are forgotten.";
         Described::new("cluster", "The cluster as this node sees it", about)
             .tag(tag::CLUSTER)
             .shows::<ClusterView>("The cluster.")
@@ -204,7 +219,16 @@ pub(crate) mod described {
             .refuses(&[
                 VIEW,
                 FIELDS,
-                &[NoSuchMember, NotAMember, LastMember, Oneself, MemberAnswers, NoMajority, NotReady, Timeout],
+                &[
+                    NoSuchMember,
+                    NotAMember,
+                    LastMember,
+                    Oneself,
+                    MemberAnswers,
+                    NoMajority,
+                    NotReady,
+                    Timeout,
+                ],
             ])
     }
 
@@ -229,7 +253,10 @@ pub(crate) mod described {
     }
 
     fn drills() -> Described {
-        Described::new("drills", "Which drills run", "").tag(tag::CLUSTER).shows::<Drills>("The drills.").refuses(&[VIEW])
+        Described::new("drills", "Which drills run", "")
+            .tag(tag::CLUSTER)
+            .shows::<Drills>("The drills.")
+            .refuses(&[VIEW])
     }
 
     fn drill() -> Described {

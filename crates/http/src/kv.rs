@@ -292,16 +292,23 @@ fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Pr
 
 #[cfg(test)]
 pub(crate) mod described {
-    use utoipa::openapi::Required;
     use crate::openapi::describe::*;
+    use utoipa::openapi::Required;
 
     const KEY: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
     const QUORUM: &[ProblemKind] = &[NotSoManyMembers, TooFewMembers];
     const READ: &[ProblemKind] = &[KeyNotFound, ConditionFailed, TooFewAnswers, NotSeenYet];
     const WRITE: &[ProblemKind] =
         &[ConditionFailed, ContextTooLarge, UnsupportedCondition, Stopped, TooFewCopies];
-    const PUT: &[ProblemKind] =
-        &[BadTtl, BadBody, TooManySiblings, ValueTooLarge, UnsupportedEncoding, RequestTimeout, DiskNearlyFull];
+    const PUT: &[ProblemKind] = &[
+        BadTtl,
+        BadBody,
+        TooManySiblings,
+        ValueTooLarge,
+        UnsupportedEncoding,
+        RequestTimeout,
+        DiskNearlyFull,
+    ];
     const ETAG: Sent = ("ETag", "The version of the value.");
     const SIBLINGS: Sent = ("Mangrove-Siblings", "How many siblings the key has; 0 is a delete.");
     const CONTEXT: Sent =
@@ -317,7 +324,11 @@ pub(crate) mod described {
         let path = "/v1/kv/{key}";
         vec![
             At(path, Put, put("put", "Store a value").takes([take::key_in_path()])),
-            At("/v1/kv", Put, put("putByQuery", "Store a value under a key named in the query").takes([key()])),
+            At(
+                "/v1/kv",
+                Put,
+                put("putByQuery", "Store a value under a key named in the query").takes([key()]),
+            ),
             At(path, Get, get()),
             At(path, Head, head()),
             At(path, Delete, delete()),

@@ -68,7 +68,7 @@ pub use view::{
 pub use watch::{Bell, WAIT_TIME_MAX, Watch, WatchRequest};
 
 pub use crate::hosts::Hosts;
-pub use crate::stream::{
+pub use crate::watch::{
     CutReason, EventId, EventIdError, ResetReason, beat, changed_event, cut_event, reset_event,
 };
 

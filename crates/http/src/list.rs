@@ -200,9 +200,9 @@ fn about_one_key(sent: &HeaderMap) -> Result<(), Problem> {
 
 #[cfg(test)]
 pub(crate) mod described {
-    use api::{DeletedView, ListView, RowView};
-    use crate::stream::End;
     use crate::openapi::describe::*;
+    use crate::stream::End;
+    use api::{DeletedView, ListView, RowView};
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At("/v1/kv", Get, list()), At("/v1/kv", Delete, delete())]

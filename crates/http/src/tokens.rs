@@ -116,10 +116,10 @@ fn prefixes(fields: &mut Fields, name: &str) -> Result<Vec<Vec<u8>>, Problem> {
 
 #[cfg(test)]
 pub(crate) mod described {
-    use api::{NewAccessToken, TokensView};
-    use utoipa::openapi::schema::ArrayBuilder;
     use super::PREFIXES_MAX;
     use crate::openapi::describe::*;
+    use api::{NewAccessToken, TokensView};
+    use utoipa::openapi::schema::ArrayBuilder;
 
     pub(crate) fn operations() -> Vec<At> {
         vec![

@@ -130,10 +130,10 @@ fn read(bytes: &[u8]) -> Result<(ExportHead, Vec<Exported>), Problem> {
 
 #[cfg(test)]
 pub(crate) mod described {
-    use api::Imported;
     use super::EXPORT_TYPE;
     use crate::IMPORT_BYTES_MAX;
     use crate::openapi::describe::*;
+    use api::Imported;
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At("/v1/export", Get, export()), At("/v1/import", Post, import())]

@@ -99,7 +99,10 @@ pub(crate) mod described {
     use crate::openapi::describe::*;
 
     pub(crate) fn operations() -> Vec<At> {
-        vec![At("/v1/tree", Get, tree("tree", "Hash all that this node holds")), At("/v1/tree/{path}", Get, tree("treePart", "Hash a range of tokens").takes([take::tree_path()]))]
+        vec![
+            At("/v1/tree", Get, tree("tree", "Hash all that this node holds")),
+            At("/v1/tree/{path}", Get, tree("treePart", "Hash a range of tokens").takes([take::tree_path()])),
+        ]
     }
 
     fn tree(id: &str, summary: &str) -> Described {

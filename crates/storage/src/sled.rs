@@ -14,30 +14,31 @@
 //! - It takes damaged bytes in an older segment for the end of that segment, and goes on with the next: see [`Engine::may_leave_gaps`].
 //! - It panics on some damaged bytes: every call is guarded.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::fs::{File, Metadata};
-use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::{fs, io};
 
 use bytes::Bytes;
 use sled::{Db, IVec, LogKind, Tree};
 
 use crate::behind::Behind;
 use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, range_is_empty};
-use crate::flusher::Commit;
 use crate::guard::{Writes, damaged, guarded, panic_text};
 use crate::kind::EngineKind;
-use crate::leftovers;
-use crate::mark::FailedWrite;
-use crate::opening::{self, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
+use crate::mark::{FailedWrite, Mark};
+use crate::opening::{EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
     Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes,
     head, inline, owner, part_count, part_key, read, read_owner, read_part_key,
 };
-use crate::small_file::{create_dir_durably, gone};
+use crate::small_file::{create_dir_durably, gone, sync_dir, sync_files_in, sync_parent};
+use crate::{leftovers, opening};
 
 /// Of sled's log, in bytes. Pages up to a quarter of it stay in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
@@ -575,6 +576,75 @@ impl Log {
 fn end(db: &Db) -> ::sled::Result<i64> {
     let entry = db.context.pagecache.log.reserve(LogKind::Free, 0, &(), &::sled::pin())?;
     Ok(entry.abort()?.0)
+}
+
+// What makes the engine's flush a durable one: syncs of its files, and a count that proves it happened.
+
+/// Handles of our own on the files of an engine that does not sync them itself.
+#[derive(Debug)]
+struct Commit {
+    log: File,
+    blobs: PathBuf,
+    synced_blobs: BTreeSet<OsString>,
+    mark: Mark,
+    flushes: u64,
+}
+
+impl Commit {
+    /// Syncs everything that opening the engine wrote, and the names of it all. Gives the number of
+    /// flushes that are known to have been durable once.
+    fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(Commit, u64)> {
+        let log = File::open(log)?;
+        let (mark, flushes) = Mark::open(&dir.join("mark"))?;
+        sync_files_in(&blobs)?;
+        sync_files_in(dir)?;
+        sync_parent(dir)?;
+        Ok((Commit { log, blobs, synced_blobs: BTreeSet::new(), mark, flushes }, flushes))
+    }
+
+    /// Counts on from the flushes that the engine holds, if those are more.
+    fn after(mut self, flushes_held: u64) -> Commit {
+        self.flushes = self.flushes.max(flushes_held);
+        self
+    }
+
+    /// The number of the last flush.
+    fn flushes(&self) -> u64 {
+        self.flushes
+    }
+
+    /// Returns when all that the engine has written is on stable storage.
+    fn sync(&mut self) -> io::Result<()> {
+        self.sync_blobs()?;
+        self.log.sync_data()
+    }
+
+    /// The flush of this number is on stable storage.
+    fn count(&mut self, flushes: u64) -> io::Result<()> {
+        self.flushes = flushes;
+        self.mark.set(flushes)
+    }
+
+    /// Pages are kept small enough that there are no blobs; one that is there all the same must be durable.
+    fn sync_blobs(&mut self) -> io::Result<()> {
+        let mut there = BTreeSet::new();
+        for blob in fs::read_dir(&self.blobs)? {
+            let blob = blob?;
+            if !self.synced_blobs.contains(&blob.file_name()) {
+                tracing::warn!(blob = %blob.path().display(), "a page outgrew the log");
+                match File::open(blob.path()).and_then(|file| file.sync_all()) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            there.insert(blob.file_name());
+        }
+        if !there.is_subset(&self.synced_blobs) {
+            sync_dir(&self.blobs)?;
+        }
+        self.synced_blobs = there;
+        Ok(())
+    }
 }
 
 #[cfg(test)]

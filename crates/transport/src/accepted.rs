@@ -1,23 +1,21 @@
 //! One accepted connection, from its first frame to its end.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io::Write;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use model::NodeId;
-use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf, split};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use gossip::driver::connections::Connection;
+use model::{NodeId, WriterId};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsStream;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
-use tokio_util::either::Either;
+use tokio_util::sync::CancellationToken;
 
 use super::counters::{Bad, add, add_many};
 use super::hello::{Answer, Asks, First, Hello, PRELUDE_BYTES, Purpose, Welcome};
@@ -27,9 +25,8 @@ use super::shared::{Incarnation, Shared};
 use super::stream::{Patient, classify, codec, write_beat, write_frames};
 use crate::datagrams::plain;
 use crate::hello::{Refusal, RefusalCode};
-use crate::keys::Keys;
-use crate::peer::Link;
 use crate::questions::Answerer;
+use crate::secured::{Moving, Proof, Reader, Secured, TLS_FIRST_BYTE, Writer, accept};
 use crate::shared::lock;
 use crate::tls_errors::TlsError;
 use crate::writer::Closer;
@@ -511,108 +508,110 @@ impl Drop for Unproven {
     }
 }
 
-// The streams under frames: TCP as it is, or TLS 1.3 where this node has keys; then both sides prove who they are before the
-// first frame.
+// The accepted connections, at most one for each peer.
 
-/// The first byte of whoever speaks TLS. No frame begins so: its first byte is that of a length far below it.
-const TLS_FIRST_BYTE: u8 = 0x16;
-
-pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<TlsStream<TcpStream>>>;
-pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<TlsStream<TcpStream>>>;
-
-/// By what the other side has proven itself.
-#[derive(Debug)]
-pub(super) enum Proof {
-    /// This node has no keys and asks for none.
-    NotAsked,
-    /// By nothing, although this node asks for it: the caller speaks in the clear.
-    Missing,
-    /// By certificates that were accepted when the connection was made.
-    Shown(Vec<CertificateDer<'static>>),
+/// Which connection is each peer's present one.
+#[derive(Debug, Default)]
+pub(super) struct Links {
+    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
-/// Both directions of a connection, and who is at its other end.
+/// One accepted connection.
 #[derive(Debug)]
-pub(super) struct Secured {
-    pub reader: Reader,
-    pub writer: Writer,
-    pub proof: Proof,
+pub(super) struct Link {
+    pub peer: NodeId,
+    pub incarnation: WriterId,
+    pub remote: SocketAddr,
+    /// Where the peer says that it is reached.
+    pub address: String,
+    pub closer: Closer,
+    /// Cancelled once the driver has been told of this connection's end.
+    done: CancellationToken,
 }
 
-impl Secured {
-    fn plain(stream: TcpStream, proof: Proof) -> Secured {
-        let (reader, writer) = stream.into_split();
-        Secured { reader: Either::Left(reader), writer: Either::Left(writer), proof }
+impl Links {
+    /// Makes a connection its peer's present one. Hands back the one before, which has been told to
+    /// end: wait for [`Link::done`] before the driver hears of the new one, so that frames of two
+    /// connections never mix.
+    pub(super) fn take_place(
+        &self,
+        hello: &Hello,
+        remote: SocketAddr,
+        closer: Closer,
+    ) -> (Arc<Link>, Option<Arc<Link>>) {
+        let (peer, incarnation, address) = (hello.from, hello.incarnation, hello.contact.gossip.clone());
+        let link =
+            Arc::new(Link { peer, incarnation, remote, address, closer, done: CancellationToken::new() });
+        let before = lock(&self.links).insert(peer, Arc::clone(&link));
+        if let Some(before) = &before {
+            before.give_way(link.connection());
+        }
+        (link, before)
     }
 
-    fn sealed(stream: TlsStream<TcpStream>) -> Secured {
-        // Both sides have shown some, else there would be no stream.
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-        let (reader, writer) = split(stream);
-        Secured { reader: Either::Right(reader), writer: Either::Right(writer), proof: Proof::Shown(shown) }
+    /// Forgets a connection when the guard is dropped, whatever ended it.
+    pub(super) fn leave_later<'a>(&'a self, link: &'a Arc<Link>) -> Leaving<'a> {
+        Leaving { links: self, link }
     }
-}
 
-/// A connection on its way to another runtime. One in the clear is waited for there; TLS can only be moved whole, so the runtime from
-/// which it comes still waits for its bytes.
-#[derive(Debug)]
-pub(super) enum Moving {
-    Plain(std::net::TcpStream),
-    Sealed(ReadHalf<TlsStream<TcpStream>>, WriteHalf<TlsStream<TcpStream>>),
-}
+    /// Where the peer's connection comes from.
+    pub(super) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
+        lock(&self.links).get(&peer).map(|link| link.remote)
+    }
 
-impl Moving {
-    /// None where the halves are not of one connection, or it has failed.
-    pub(super) fn new(reader: Reader, writer: Writer) -> Option<Self> {
-        match (reader, writer) {
-            (Either::Left(reader), Either::Left(writer)) => {
-                reader.reunite(writer).ok()?.into_std().ok().map(Self::Plain)
-            }
-            (Either::Right(reader), Either::Right(writer)) => Some(Self::Sealed(reader, writer)),
-            _ => None,
+    /// The incarnation that the peer's connection is of, and where that one is reached.
+    pub(super) fn incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
+        lock(&self.links).get(&peer).map(|link| (link.incarnation, link.address.clone()))
+    }
+
+    pub(super) fn close(&self, peer: NodeId, why: Loss) {
+        if let Some(link) = lock(&self.links).get(&peer) {
+            link.closer.close(why);
         }
     }
 
-    /// Both directions, on the runtime where this is called.
-    pub(super) fn here(self) -> io::Result<(Reader, Writer)> {
-        match self {
-            Self::Plain(stream) => {
-                let (reader, writer) = TcpStream::from_std(stream)?.into_split();
-                Ok((Either::Left(reader), Either::Left(writer)))
-            }
-            Self::Sealed(reader, writer) => Ok((Either::Right(reader), Either::Right(writer))),
+    pub(super) fn close_all(&self, why: Loss) {
+        lock(&self.links).values().for_each(|link| link.closer.close(why));
+    }
+
+    /// Ends the peer's connection if it gives way to this one.
+    pub(super) fn give_way(&self, peer: NodeId, next: Connection) {
+        if let Some(link) = lock(&self.links).get(&peer) {
+            link.give_way(next);
         }
     }
 }
 
-/// Takes a connection. One in the clear is handed on, to be refused in words that its caller understands.
-pub(super) async fn accept(keys: Option<&Keys>, stream: TcpStream) -> io::Result<Secured> {
-    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
-    let mut first = [0];
-    stream.peek(&mut first).await?;
-    if first != [TLS_FIRST_BYTE] {
-        return Ok(Secured::plain(stream, Proof::Missing));
-    }
-    keys.acceptor.accept(stream).await.map(|stream| Secured::sealed(stream.into()))
+/// Forgets an accepted connection when dropped, and lets the one that takes its place begin.
+#[derive(Debug)]
+pub(crate) struct Leaving<'a> {
+    links: &'a Links,
+    link: &'a Arc<Link>,
 }
 
-/// Goes on with a connection that was made, to whom the name says. `None` as its name: what the certificate must name cannot
-/// be told.
-pub(super) async fn call(
-    keys: Option<&Keys>,
-    name: Option<ServerName<'static>>,
-    stream: TcpStream,
-) -> io::Result<Secured> {
-    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
-    let name =
-        name.ok_or_else(|| io::Error::other("its address is no name that a certificate could have"))?;
-    let shaken = keys.connector.connect(name, stream).await;
-    let ended = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
-            error.kind(),
-            "it ended the connection instead of a TLS handshake; its log says why",
-        ),
-        _ => error,
-    };
-    shaken.map(|stream| Secured::sealed(stream.into())).map_err(ended)
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        let mut links = lock(&self.links.links);
+        if links.get(&self.link.peer).is_some_and(|present| Arc::ptr_eq(present, self.link)) {
+            links.remove(&self.link.peer);
+        }
+        self.link.done.cancel();
+    }
+}
+
+impl Link {
+    pub(super) fn connection(&self) -> Connection {
+        Connection { dialed: false, incarnation: self.incarnation }
+    }
+
+    fn give_way(&self, next: Connection) {
+        if let Some(why) = self.connection().superseded_by(next) {
+            self.closer.close(why.into());
+        }
+    }
+
+    /// Waits until the driver has been told of this connection's end.
+    pub(super) async fn done(&self) {
+        self.done.cancelled().await;
+    }
 }

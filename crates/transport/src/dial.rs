@@ -13,14 +13,14 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use super::accepted;
 use super::hello::{Answer, Hello, Purpose, Welcome};
 use super::keys::Keys;
 use super::limits::Limits;
+use super::secured;
 use super::shared::Shared;
 use super::stream::{Patient, codec, write_frames};
-use crate::accepted::{Proof, Reader, Secured, Writer};
 use crate::hello::{Identity, Refusal};
+use crate::secured::{Proof, Reader, Secured, Writer};
 use crate::tls_errors::TlsError;
 
 /// No name is taken to have more addresses than this.
@@ -162,7 +162,7 @@ pub(super) async fn exchange(
     let stream = connected.map_err(late)?.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     let asked = async {
-        let Secured { reader, mut writer, proof } = accepted::call(keys, name, stream).await?;
+        let Secured { reader, mut writer, proof } = secured::call(keys, name, stream).await?;
         let reader = Patient::new(reader, limits.silence_max);
         let mut reader = FramedRead::new(reader, codec(answer_bytes_max));
         write_frames(&mut writer, &[first], &mut BytesMut::new(), time_max).await?;

@@ -18,7 +18,8 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `peer`, `dial`, `writer` | the connection out; its queue is [`gossip::driver::outgoing`] |
-//! | `accepted` | connections that come in |
+//! | `accepted` | connections that come in, at most one for each peer |
+//! | `secured` | the streams under frames: TCP, or TLS |
 //! | `hello`, `twins` | the first exchange, and two processes that run as one node |
 //! | `incoming`, `isolation` | what the driver is told, and holding the node apart |
 //! | `questions`, `join` | short questions, and asking to join |
@@ -49,6 +50,7 @@ mod names;
 mod peer;
 mod questions;
 pub mod secret;
+mod secured;
 mod shared;
 mod stream;
 mod tls_errors;

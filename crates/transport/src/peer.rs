@@ -1,7 +1,5 @@
 //! One peer as this node sends to it: its address, its queue, and the task that keeps a connection.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,7 +18,7 @@ use super::incoming::{DriverGone, Incoming, Loss, Way};
 use super::questions::Asking;
 use super::shared::{Incarnation, Shared, lock};
 use super::writer;
-use crate::hello::{Hello, RefusalCode};
+use crate::hello::RefusalCode;
 use crate::writer::Closer;
 
 /// How often people are told that one peer cannot be reached.
@@ -346,113 +344,5 @@ impl Attempts {
             self.said = Some(Instant::now());
         }
         may
-    }
-}
-
-// The accepted connections, at most one for each peer.
-
-/// Which connection is each peer's present one.
-#[derive(Debug, Default)]
-pub(super) struct Links {
-    links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
-}
-
-/// One accepted connection.
-#[derive(Debug)]
-pub(super) struct Link {
-    pub peer: NodeId,
-    pub incarnation: WriterId,
-    pub remote: SocketAddr,
-    /// Where the peer says that it is reached.
-    pub address: String,
-    pub closer: Closer,
-    /// Cancelled once the driver has been told of this connection's end.
-    done: CancellationToken,
-}
-
-impl Links {
-    /// Makes a connection its peer's present one. Hands back the one before, which has been told to
-    /// end: wait for [`Link::done`] before the driver hears of the new one, so that frames of two
-    /// connections never mix.
-    pub(super) fn take_place(
-        &self,
-        hello: &Hello,
-        remote: SocketAddr,
-        closer: Closer,
-    ) -> (Arc<Link>, Option<Arc<Link>>) {
-        let (peer, incarnation, address) = (hello.from, hello.incarnation, hello.contact.gossip.clone());
-        let link =
-            Arc::new(Link { peer, incarnation, remote, address, closer, done: CancellationToken::new() });
-        let before = lock(&self.links).insert(peer, Arc::clone(&link));
-        if let Some(before) = &before {
-            before.give_way(link.connection());
-        }
-        (link, before)
-    }
-
-    /// Forgets a connection when the guard is dropped, whatever ended it.
-    pub(super) fn leave_later<'a>(&'a self, link: &'a Arc<Link>) -> Leaving<'a> {
-        Leaving { links: self, link }
-    }
-
-    /// Where the peer's connection comes from.
-    pub(super) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
-        lock(&self.links).get(&peer).map(|link| link.remote)
-    }
-
-    /// The incarnation that the peer's connection is of, and where that one is reached.
-    pub(super) fn incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
-        lock(&self.links).get(&peer).map(|link| (link.incarnation, link.address.clone()))
-    }
-
-    pub(super) fn close(&self, peer: NodeId, why: Loss) {
-        if let Some(link) = lock(&self.links).get(&peer) {
-            link.closer.close(why);
-        }
-    }
-
-    pub(super) fn close_all(&self, why: Loss) {
-        lock(&self.links).values().for_each(|link| link.closer.close(why));
-    }
-
-    /// Ends the peer's connection if it gives way to this one.
-    pub(super) fn give_way(&self, peer: NodeId, next: Connection) {
-        if let Some(link) = lock(&self.links).get(&peer) {
-            link.give_way(next);
-        }
-    }
-}
-
-/// Forgets an accepted connection when dropped, and lets the one that takes its place begin.
-#[derive(Debug)]
-pub(crate) struct Leaving<'a> {
-    links: &'a Links,
-    link: &'a Arc<Link>,
-}
-
-impl Drop for Leaving<'_> {
-    fn drop(&mut self) {
-        let mut links = lock(&self.links.links);
-        if links.get(&self.link.peer).is_some_and(|present| Arc::ptr_eq(present, self.link)) {
-            links.remove(&self.link.peer);
-        }
-        self.link.done.cancel();
-    }
-}
-
-impl Link {
-    pub(super) fn connection(&self) -> Connection {
-        Connection { dialed: false, incarnation: self.incarnation }
-    }
-
-    fn give_way(&self, next: Connection) {
-        if let Some(why) = self.connection().superseded_by(next) {
-            self.closer.close(why.into());
-        }
-    }
-
-    /// Waits until the driver has been told of this connection's end.
-    pub(super) async fn done(&self) {
-        self.done.cancelled().await;
     }
 }

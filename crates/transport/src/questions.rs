@@ -29,8 +29,8 @@ use super::incoming::Loss;
 use super::peer::Peer;
 use super::shared::{Shared, lock};
 use super::stream::{classify, write_frames};
-use crate::accepted::{Moving, Writer};
 use crate::counters::Bad;
+use crate::secured::{Moving, Writer};
 use crate::stream::{Patient, codec};
 
 /// The longest question and the longest answer, in bytes.

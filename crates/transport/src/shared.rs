@@ -21,12 +21,12 @@ use super::limits::Limits;
 use super::log_throttle::LogThrottle;
 use super::names::Names;
 use super::peer::Peer;
-use crate::accepted::Proof;
+use crate::accepted::Links;
 use crate::gate::DurableGate;
 use crate::hello::Identity;
 use crate::isolation::Isolation;
-use crate::peer::Links;
 use crate::questions::Answerer;
+use crate::secured::Proof;
 
 /// This node's identity for as long as connections made under it may live.
 #[derive(Debug)]

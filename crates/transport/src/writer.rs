@@ -19,7 +19,7 @@ use super::incoming::{DriverGone, Incoming, Loss};
 use super::peer::Peer;
 use super::shared::{Shared, lock};
 use super::stream::{classify, write_beat, write_frames};
-use crate::accepted::Writer;
+use crate::secured::Writer;
 
 /// Tells the driver of the connection and sends until it ends; says why it did.
 pub(super) async fn serve(

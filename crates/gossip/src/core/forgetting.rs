@@ -4,17 +4,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use merkle::RangeDigest;
-use model::{Entry, Hlc, HowMany, Key, NodeId, Seen, SpanRef};
+use model::{Hlc, NodeId};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
 use storage::Marks;
 
-use super::{Action, Core, Env, Op, ReplyId, anti_entropy, joining, quorum, rumors};
+use super::{Action, Core, Env, Op};
 use crate::clock::SKEW_MS_MAX;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion};
 use crate::rules::Rule;
-use crate::rumor::{AWAITED_MAX, PENDING_KEYS_MAX};
 use crate::session::Stability;
 use crate::stability::{
     Believed, Cause, Elapsed, Own, Places, Publications, Published, SAID_MAX, STEP_MS, Said, SaidVector,
@@ -411,42 +410,6 @@ impl Core {
     }
 }
 
-// What comes and goes in a running node, and how much of it there may be.
-
-/// How much there is of something, and how much there may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Bounded {
-    /// What it is, for people.
-    pub what: &'static str,
-    /// So many there are.
-    pub held: usize,
-    /// So many there may be, this one included.
-    pub most: usize,
-}
-
-impl Core {
-    /// What grows with what others send, each with its bound: for whoever judges a core from outside.
-    pub fn bounded(&self) -> [Bounded; 12] {
-        let of = |what, held, most| Bounded { what, held, most };
-        // An id that was once added stays: whoever was asked may have been removed since.
-        let ids = self.meta.membership.ids();
-        [
-            of("open sessions", self.sessions.len(), self.config.sessions.open_max),
-            of("ended sessions", self.repairs.kept(), anti_entropy::ENDED_MAX),
-            of("members asked for a session", self.asked_for.len(), ids),
-            of("members tried at another address", self.tried_elsewhere.len(), joining::TRIED_MAX),
-            of("requests to join that wait", self.joining.waiting(), joining::WAITING_MAX),
-            of("nodes refused for their name", self.joining.refused(), joining::REFUSED_MAX),
-            of("writers with a skew", self.skews_ms.len(), self.peers.len() + rumors::SKEWS_SPARE),
-            of("keys of rumors", self.rumors.pending(), PENDING_KEYS_MAX),
-            of("answers to rumors awaited", self.rumors.awaited(), AWAITED_MAX),
-            of("requests that wait for members", self.quorums.running(), REQUESTS_MAX),
-            of("questions about ranges", self.ranges.asked(), quorum::ASKED_MAX),
-            of("reads with answers to come", self.quorums.late(), LATE_MAX),
-        ]
-    }
-}
-
 // Summary vectors at work: this node's own is published, and what others have published is told on in openings.
 
 /// Without a reservation for the clock nothing is published; it is tried again after this time.
@@ -593,144 +556,5 @@ impl Core {
     /// What was said to this peer may have been lost, or it may have forgotten it.
     pub(super) fn forget_told(&mut self, peer: NodeId) {
         self.forgetting.told.remove(&peer);
-    }
-}
-
-// Clients' requests that wait for other members.
-
-/// Requests that wait for members at a time; one more is refused.
-pub(super) const REQUESTS_MAX: usize = 4_096;
-/// Reads that were answered, of which a member's answer may still come.
-const LATE_MAX: usize = 1_024;
-/// What a client has seen and this node lacks may come by another road: it is looked for this often.
-const LOOKED_AGAIN: Duration = Duration::from_millis(20);
-
-/// The requests that wait for other members.
-#[derive(Debug, Default)]
-pub(super) struct Quorums {
-    pub(super) last: u64,
-    pub(super) running: BTreeMap<u64, Running>,
-    /// When to look at which.
-    pub(super) due: BTreeSet<(Duration, u64)>,
-    /// Keys of reads that were answered before all who were asked had said what they hold.
-    pub(super) late: BTreeMap<u64, Key>,
-}
-
-#[derive(Debug)]
-pub(super) struct Running {
-    pub(super) reply: ReplyId,
-    pub(super) key: Key,
-    pub(super) trace: Option<SpanRef>,
-    pub(super) wants: Wants,
-    /// The other members as this began, of which so many must answer. Whoever joins meanwhile counts for nothing: a majority of the
-    /// members then may have nobody in common with one of those before.
-    pub(super) counted: BTreeSet<NodeId>,
-    /// Of those, and this node, so many are to take part.
-    pub(super) members: HowMany,
-    /// Whether this node is one of them.
-    pub(super) with_own: bool,
-    /// Who has, and the digest of what it held.
-    pub(super) answered: BTreeMap<NodeId, u128>,
-    pub(super) asked: usize,
-    pub(super) due: Duration,
-    pub(super) ask_again: Duration,
-    pub(super) pause: Duration,
-    pub(super) give_up: Duration,
-}
-
-#[derive(Debug)]
-pub(super) enum Wants {
-    /// This to be stored.
-    Kept(Entry),
-    /// To be shown what they hold, and all that this client has seen.
-    Shown(Option<Seen>),
-}
-
-/// How a request stands.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Tally {
-    /// So many others have answered,
-    pub(super) answered: usize,
-    /// ... and so many must.
-    pub(super) others: usize,
-    /// 1 where this member is one more.
-    pub(super) own: usize,
-}
-
-impl Running {
-    /// Whether this member counts, and has not answered.
-    pub(super) fn lacks(&self, id: NodeId) -> bool {
-        self.counted.contains(&id) && !self.answered.contains_key(&id)
-    }
-
-    /// How many others have answered, and how many must, of those that count and still belong. Who leaves takes along what it has
-    /// stored, this member (`own`) as well.
-    pub(super) fn tally(
-        &self,
-        own: NodeId,
-        belongs: impl Fn(NodeId) -> bool,
-        leaves: impl Fn(NodeId) -> bool,
-    ) -> Tally {
-        let takes_along = |id| matches!(self.wants, Wants::Kept(_)) && leaves(id);
-        let counts = |id| belongs(id) && !takes_along(id);
-        let answered = self.answered.keys().filter(|id| counts(**id)).count();
-        let counted = self.counted.iter().filter(|id| belongs(**id)).count();
-        let with_own = usize::from(self.with_own && !takes_along(own));
-        Tally {
-            answered,
-            others: self.members.of(counted + 1) - with_own,
-            own: usize::from(!takes_along(own)),
-        }
-    }
-}
-
-impl Quorums {
-    /// Of an incarnation that begins with this timestamp: its questions have other numbers than those of incarnations before,
-    /// whose answers may still come.
-    pub(super) fn begin(at: Hlc) -> Self {
-        Self { last: at.as_u64(), ..Self::default() }
-    }
-
-    pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.due.first().map(|(at, _)| *at)
-    }
-
-    pub(super) fn running(&self) -> usize {
-        self.running.len()
-    }
-
-    pub(super) fn late(&self) -> usize {
-        self.late.len()
-    }
-
-    pub(super) fn remove(&mut self, number: u64) -> Option<Running> {
-        let running = self.running.remove(&number)?;
-        self.due.remove(&(running.due, number));
-        Some(running)
-    }
-
-    /// Nobody waits for this any more.
-    pub(super) fn forget(&mut self, reply: ReplyId) {
-        let number =
-            self.running.iter().find(|(_, running)| running.reply == reply).map(|(number, _)| *number);
-        number.and_then(|number| self.remove(number));
-    }
-
-    /// Says when to look at a request next.
-    pub(super) fn schedule(&mut self, number: u64, now: Duration) {
-        let Some(running) = self.running.get_mut(&number) else { return };
-        self.due.remove(&(running.due, number));
-        running.due = running.ask_again.min(running.give_up);
-        if let Wants::Shown(Some(_)) = running.wants {
-            running.due = running.due.min(now + LOOKED_AGAIN);
-        }
-        self.due.insert((running.due, number));
-    }
-
-    pub(super) fn was_answered(&mut self, number: u64, key: Key) {
-        self.late.insert(number, key);
-        while self.late.len() > LATE_MAX {
-            self.late.pop_first();
-        }
     }
 }

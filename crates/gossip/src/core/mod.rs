@@ -13,15 +13,17 @@
 //! | `eviction` | removing a member that is down, by promises |
 //! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
 //! | `anti_entropy` | sessions, and what becomes of their ends |
-//! | `forgetting` | summary vectors, the watermark and the horizon, and the requests that wait for them |
+//! | `forgetting` | summary vectors, the watermark and the horizon |
 //! | `validation` | whether this node holds what the others count on |
+//! | `evidence` | since when members are proven to hold the same |
 //! | `rumors` | spreading and taking news |
 //! | `quorum` | what clients want of several members, and answers to those of others |
-//! | `status` | what people see |
+//! | `status` | what people see, and how much there is of all that has a bound |
 
 mod anti_entropy;
 mod event;
 mod eviction;
+mod evidence;
 mod forgetting;
 mod joining;
 mod leaving;
@@ -47,8 +49,8 @@ pub use status::{
 use storage::{Seq, Store};
 
 use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
-pub use crate::core::forgetting::Bounded;
 pub use crate::core::leaving::Known;
+pub use crate::core::status::Bounded;
 use crate::founding::WireVersions;
 use crate::governor::{Governor, GovernorConfig};
 use crate::liveness::{Liveness, LivenessConfig};
@@ -182,14 +184,14 @@ pub struct Core {
     /// What was said last of whether this node serves.
     shown: Option<Serving>,
     rumors: Rumors,
-    quorums: forgetting::Quorums,
+    quorums: quorum::Quorums,
     ranges: quorum::Ranges,
     evictions: eviction::Evictions,
     joining: joining::Joining,
     leaving: leaving::Leaving,
     unreplicated: leaving::Unreplicated,
     forgetting: forgetting::Forgetting,
-    evidence: validation::SyncEvidence,
+    evidence: evidence::SyncEvidence,
     news: membership::News,
     ops: BTreeMap<u64, Op>,
     op_last: u64,
@@ -252,14 +254,14 @@ impl Core {
             published: env.now.mono,
             shown: None,
             rumors,
-            quorums: forgetting::Quorums::begin(contact.stamp),
+            quorums: quorum::Quorums::begin(contact.stamp),
             ranges: quorum::Ranges::begin(contact.stamp.as_u64()),
             evictions: eviction::Evictions::default(),
             joining: joining::Joining::default(),
             leaving: leaving::Leaving::default(),
             unreplicated: leaving::Unreplicated::default(),
             forgetting: forgetting::Forgetting::default(),
-            evidence: validation::SyncEvidence::default(),
+            evidence: evidence::SyncEvidence::default(),
             news: membership::News::default(),
             ops: BTreeMap::new(),
             op_last: 0,

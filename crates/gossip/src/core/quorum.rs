@@ -16,7 +16,6 @@ use storage::Store;
 use super::event::{Answered, ReadWanted, StoreWanted};
 use super::rumors::ENTRY_BYTES_MAX;
 use super::{Action, Core, Env, Op, ReplyId};
-use crate::core::forgetting::{REQUESTS_MAX, Running, Tally, Wants};
 use crate::quorum::{Ask, KeyAnswer, KeyAsk, Unmet, held_digest};
 use crate::ranges::{Held, RangeAsk, RangeWanted, TOLD_ENTRIES_MAX, names_max, read};
 use crate::rules::Rule;
@@ -495,4 +494,138 @@ fn held(store: &Store, range: Prefix) -> Option<Held> {
     let held = read(&store.view(view), range, names_max(store, range, TOLD_ENTRIES_MAX));
     store.release(view);
     held.ok()
+}
+
+// Clients' requests that wait for other members.
+
+/// Requests that wait for members at a time; one more is refused.
+pub(super) const REQUESTS_MAX: usize = 4_096;
+/// Reads that were answered, of which a member's answer may still come.
+pub(super) const LATE_MAX: usize = 1_024;
+/// What a client has seen and this node lacks may come by another road: it is looked for this often.
+const LOOKED_AGAIN: Duration = Duration::from_millis(20);
+
+/// The requests that wait for other members.
+#[derive(Debug, Default)]
+pub(super) struct Quorums {
+    last: u64,
+    running: BTreeMap<u64, Running>,
+    /// When to look at which.
+    due: BTreeSet<(Duration, u64)>,
+    /// Keys of reads that were answered before all who were asked had said what they hold.
+    late: BTreeMap<u64, Key>,
+}
+
+#[derive(Debug)]
+struct Running {
+    reply: ReplyId,
+    key: Key,
+    trace: Option<SpanRef>,
+    wants: Wants,
+    /// The other members as this began, of which so many must answer. Whoever joins meanwhile counts for nothing: a majority of the
+    /// members then may have nobody in common with one of those before.
+    counted: BTreeSet<NodeId>,
+    /// Of those, and this node, so many are to take part.
+    members: HowMany,
+    /// Whether this node is one of them.
+    with_own: bool,
+    /// Who has, and the digest of what it held.
+    answered: BTreeMap<NodeId, u128>,
+    asked: usize,
+    due: Duration,
+    ask_again: Duration,
+    pause: Duration,
+    give_up: Duration,
+}
+
+#[derive(Debug)]
+enum Wants {
+    /// This to be stored.
+    Kept(Entry),
+    /// To be shown what they hold, and all that this client has seen.
+    Shown(Option<Seen>),
+}
+
+/// How a request stands.
+#[derive(Clone, Copy, Debug)]
+struct Tally {
+    /// So many others have answered,
+    answered: usize,
+    /// ... and so many must.
+    others: usize,
+    /// 1 where this member is one more.
+    own: usize,
+}
+
+impl Running {
+    /// Whether this member counts, and has not answered.
+    fn lacks(&self, id: NodeId) -> bool {
+        self.counted.contains(&id) && !self.answered.contains_key(&id)
+    }
+
+    /// How many others have answered, and how many must, of those that count and still belong. Who leaves takes along what it has
+    /// stored, this member (`own`) as well.
+    fn tally(&self, own: NodeId, belongs: impl Fn(NodeId) -> bool, leaves: impl Fn(NodeId) -> bool) -> Tally {
+        let takes_along = |id| matches!(self.wants, Wants::Kept(_)) && leaves(id);
+        let counts = |id| belongs(id) && !takes_along(id);
+        let answered = self.answered.keys().filter(|id| counts(**id)).count();
+        let counted = self.counted.iter().filter(|id| belongs(**id)).count();
+        let with_own = usize::from(self.with_own && !takes_along(own));
+        Tally {
+            answered,
+            others: self.members.of(counted + 1) - with_own,
+            own: usize::from(!takes_along(own)),
+        }
+    }
+}
+
+impl Quorums {
+    /// Of an incarnation that begins with this timestamp: its questions have other numbers than those of incarnations before,
+    /// whose answers may still come.
+    pub(super) fn begin(at: Hlc) -> Self {
+        Self { last: at.as_u64(), ..Self::default() }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    pub(super) fn running(&self) -> usize {
+        self.running.len()
+    }
+
+    pub(super) fn late(&self) -> usize {
+        self.late.len()
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Running> {
+        let running = self.running.remove(&number)?;
+        self.due.remove(&(running.due, number));
+        Some(running)
+    }
+
+    /// Nobody waits for this any more.
+    pub(super) fn forget(&mut self, reply: ReplyId) {
+        let number =
+            self.running.iter().find(|(_, running)| running.reply == reply).map(|(number, _)| *number);
+        number.and_then(|number| self.remove(number));
+    }
+
+    /// Says when to look at a request next.
+    fn schedule(&mut self, number: u64, now: Duration) {
+        let Some(running) = self.running.get_mut(&number) else { return };
+        self.due.remove(&(running.due, number));
+        running.due = running.ask_again.min(running.give_up);
+        if let Wants::Shown(Some(_)) = running.wants {
+            running.due = running.due.min(now + LOOKED_AGAIN);
+        }
+        self.due.insert((running.due, number));
+    }
+
+    fn was_answered(&mut self, number: u64, key: Key) {
+        self.late.insert(number, key);
+        while self.late.len() > LATE_MAX {
+            self.late.pop_first();
+        }
+    }
 }

@@ -7,10 +7,11 @@ use std::time::Duration;
 use api::RepairTotals;
 use model::{ClusterId, Hlc, NodeId};
 
-use super::{Core, Known, LeavingStatus};
+use super::{Core, Known, LeavingStatus, anti_entropy, joining, quorum, rumors};
 use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion, Removal};
+use crate::rumor::{AWAITED_MAX, PENDING_KEYS_MAX};
 use crate::session::{Report, Session, Tally};
 use crate::stability::{Cause, Evidence, Pair, Waits};
 
@@ -398,6 +399,42 @@ fn agreed_ms(members: &[MemberStatus], me: NodeId) -> Option<u64> {
     // With itself they are more than half.
     let last = (members.len() / 2).checked_sub(1)?;
     holds.max(identical.get(last).copied())
+}
+
+// What comes and goes in a running node, and how much of it there may be.
+
+/// How much there is of something, and how much there may be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Bounded {
+    /// What it is, for people.
+    pub what: &'static str,
+    /// So many there are.
+    pub held: usize,
+    /// So many there may be, this one included.
+    pub most: usize,
+}
+
+impl Core {
+    /// What grows with what others send, each with its bound: for whoever judges a core from outside.
+    pub fn bounded(&self) -> [Bounded; 12] {
+        let of = |what, held, most| Bounded { what, held, most };
+        // An id that was once added stays: whoever was asked may have been removed since.
+        let ids = self.meta.membership.ids();
+        [
+            of("open sessions", self.sessions.len(), self.config.sessions.open_max),
+            of("ended sessions", self.repairs.kept(), anti_entropy::ENDED_MAX),
+            of("members asked for a session", self.asked_for.len(), ids),
+            of("members tried at another address", self.tried_elsewhere.len(), joining::TRIED_MAX),
+            of("requests to join that wait", self.joining.waiting(), joining::WAITING_MAX),
+            of("nodes refused for their name", self.joining.refused(), joining::REFUSED_MAX),
+            of("writers with a skew", self.skews_ms.len(), self.peers.len() + rumors::SKEWS_SPARE),
+            of("keys of rumors", self.rumors.pending(), PENDING_KEYS_MAX),
+            of("answers to rumors awaited", self.rumors.awaited(), AWAITED_MAX),
+            of("requests that wait for members", self.quorums.running(), quorum::REQUESTS_MAX),
+            of("questions about ranges", self.ranges.asked(), quorum::ASKED_MAX),
+            of("reads with answers to come", self.quorums.late(), quorum::LATE_MAX),
+        ]
+    }
 }
 
 #[cfg(test)]

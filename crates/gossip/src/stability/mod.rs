@@ -8,13 +8,15 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `agreed` | what members publish of themselves, and when they were last proven identical, pair by pair |
+//! | `published` | what members publish of themselves, and how that travels |
+//! | `agreed` | when they were last proven identical, pair by pair |
 //! | `vector`, `packed` | the summary vector, steps of time, and their bytes |
 //! | `judge` | whether a node holds less than it should, and which siblings of what comes are taken |
 
 mod agreed;
 mod judge;
 mod packed;
+mod published;
 mod vector;
 
 use std::time::Duration;
@@ -29,8 +31,10 @@ pub use vector::{STEP_MS, Vector, in_steps, step};
 use crate::clock::Now;
 use crate::membership::{Membership, MembershipVersion};
 use crate::rules::{Rule, Rules};
-pub use crate::stability::agreed::{Adoptions, Own, Publications, Published};
 pub use crate::stability::judge::Cause;
+pub use crate::stability::published::{
+    Adoptions, Own, Places, Publications, Published, SAID_MAX, Said, SaidVector,
+};
 
 /// What of all this a member must remember across restarts. On disk before it is used or told.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,112 +213,6 @@ impl Believed {
         self.offset_ms = Some(offset);
         Hlc::new(u64::try_from(offset.saturating_add(passed_ms)).unwrap_or(0), 0)
     }
-}
-
-// Publications and vectors as they travel between two members of one membership: members by their place in it, times as
-// distances.
-
-/// Publications in one opening at most: some 7 KB.
-pub const SAID_MAX: usize = 256;
-
-/// Who belongs, ascending, under one version of the membership.
-#[derive(Clone, Copy, Debug)]
-pub struct Places<'a> {
-    /// The members.
-    pub members: &'a [NodeId],
-    /// The version.
-    pub version: MembershipVersion,
-}
-
-impl Places<'_> {
-    fn of(self, member: NodeId) -> Option<u32> {
-        self.members.binary_search(&member).ok().and_then(|place| u32::try_from(place).ok())
-    }
-
-    fn at(self, place: u32) -> Option<NodeId> {
-        self.members.get(usize::try_from(place).ok()?).copied()
-    }
-}
-
-/// A publication.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Said {
-    /// Whose.
-    of: u32,
-    /// How far it lies before a time that both sides know.
-    #[serde(with = "packed::one")]
-    at: i64,
-    /// How far these lie before it.
-    #[serde(with = "packed::one")]
-    adopted: i64,
-    #[serde(with = "packed::one")]
-    least: i64,
-    least_of: u32,
-    unproven: bool,
-    meets: Option<Adoptions>,
-    agreed: Vec<u32>,
-}
-
-impl Said {
-    /// The form of what is known of a member, beside this time; none under another membership than this one, which would not
-    /// be of use.
-    pub fn of(places: Places<'_>, base: Hlc, of: NodeId, published: &Published) -> Option<Self> {
-        if published.membership != places.version {
-            return None;
-        }
-        Some(Self {
-            of: places.of(of)?,
-            at: before(base, published.at),
-            adopted: before(published.at, published.adopted),
-            least: before(published.at, published.least),
-            least_of: places.of(published.least_of)?,
-            unproven: published.unproven,
-            meets: published.meets,
-            agreed: published.agreed.say(places, of, published.at),
-        })
-    }
-
-    /// What it says, under this membership and beside this time; none if it cannot be.
-    pub fn hear(&self, places: Places<'_>, base: Hlc) -> Option<(NodeId, Published)> {
-        let of = places.at(self.of)?;
-        let at = after(base, self.at);
-        let (adopted, least) = (after(at, self.adopted), after(at, self.least));
-        let least_of = places.at(self.least_of)?;
-        let holds_together = adopted <= at && least <= at;
-        let (membership, unproven, meets) = (places.version, self.unproven, self.meets);
-        let agreed = Agreed::hear(places, of, at, &self.agreed)?;
-        let published = Published { at, membership, adopted, unproven, least, least_of, meets, agreed };
-        holds_together.then_some((of, published))
-    }
-}
-
-/// A vector.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SaidVector(#[serde(with = "packed")] Vec<i64>);
-
-impl SaidVector {
-    /// The form of a vector over these members, beside this time.
-    pub fn of(places: Places<'_>, base: Hlc, vector: &Vector) -> Self {
-        let is_complete = vector.iter().map(|(member, _)| member).eq(places.members.iter().copied());
-        debug_assert!(is_complete, "a vector of others than the roster's members");
-        Self(vector.iter().map(|(_, at)| before(base, at)).collect())
-    }
-
-    /// What it says, under this membership and beside this time; none if it cannot be.
-    pub fn hear(&self, places: Places<'_>, base: Hlc) -> Option<Vector> {
-        let components = self.0.iter().map(|distance| after(base, *distance));
-        (self.0.len() == places.members.len())
-            .then(|| places.members.iter().copied().zip(components).collect())
-    }
-}
-
-/// How far `at` lies before `base`, in the last bits of a timestamp.
-fn before(base: Hlc, at: Hlc) -> i64 {
-    base.as_u64().wrapping_sub(at.as_u64()).cast_signed()
-}
-
-fn after(base: Hlc, distance: i64) -> Hlc {
-    Hlc::from_u64(base.as_u64().wrapping_sub(distance.cast_unsigned()))
 }
 
 // The watermark: at or under it every write is known to every member.

@@ -374,16 +374,16 @@ pub(crate) mod described {
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At(
-                "/",
-                Get,
-                Described::tool(
-                    "dashboard",
-                    "The dashboard, for people",
-                    "Whether the members agree, what is being done about it, and the keys.",
-                )
-                .takes([take::member_shown()])
-                .answers(StatusCode::OK, "A page.", &[], [text("text/html")])
-                .refuses(&[&[Overloaded, BadParameter, DuplicateParameter]]),
-            )]
+            "/",
+            Get,
+            Described::tool(
+                "dashboard",
+                "The dashboard, for people",
+                "Whether the members agree, what is being done about it, and the keys.",
+            )
+            .takes([take::member_shown()])
+            .answers(StatusCode::OK, "A page.", &[], [text("text/html")])
+            .refuses(&[&[Overloaded, BadParameter, DuplicateParameter]]),
+        )]
     }
 }

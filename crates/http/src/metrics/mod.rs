@@ -357,12 +357,12 @@ pub(crate) mod described {
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At(
-                "/metrics",
-                Get,
-                Described::tool("metrics", "Counters and gauges for Prometheus", "")
-                    .answers(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
-                    .refuses(&[&[Overloaded]]),
-            )]
+            "/metrics",
+            Get,
+            Described::tool("metrics", "Counters and gauges for Prometheus", "")
+                .answers(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
+                .refuses(&[&[Overloaded]]),
+        )]
     }
 }
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 pub(crate) use axum::http::StatusCode;
-pub(crate) use utoipa::openapi::HttpMethod::{Delete, Get, Head, Post, Put};
 use utoipa::ToSchema;
+pub(crate) use utoipa::openapi::HttpMethod::{Delete, Get, Head, Post, Put};
 use utoipa::openapi::path::{OperationBuilder, Parameter};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::schema::{AnyOfBuilder, ArrayBuilder, ObjectBuilder, Type};
@@ -128,7 +128,11 @@ impl Described {
 
     /// One for machines that look after nodes, or for pages.
     pub fn tool(id: &str, summary: &str, text: &str) -> Self {
-        Self::new(id, summary, text).tag(tag::TOOLS).refuses(&[&[UnknownParameter, BadPercentEncoding, Internal]])
+        Self::new(id, summary, text).tag(tag::TOOLS).refuses(&[&[
+            UnknownParameter,
+            BadPercentEncoding,
+            Internal,
+        ]])
     }
 
     /// Under which heading it stands.

@@ -31,18 +31,21 @@ mod described {
     use super::describe::*;
 
     pub(crate) fn operations() -> Vec<At> {
-        vec![At(
+        vec![
+            At(
                 "/openapi.json",
                 Get,
                 Described::tool("openapi", "This description", "")
                     .answers(StatusCode::OK, "An OpenAPI 3.1 document.", &[], [json_like(take::any_object())])
                     .refuses(&[&[Overloaded]]),
-            ), At(
+            ),
+            At(
                 "/docs",
                 Get,
                 Described::tool("docs", "This description as pages, to read and to try", "")
                     .answers(StatusCode::PERMANENT_REDIRECT, "To `/docs/`.", &[("Location", "`/docs/`.")], [])
                     .refuses(&[&[Overloaded]]),
-            )]
+            ),
+        ]
     }
 }

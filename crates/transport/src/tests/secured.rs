@@ -6,8 +6,8 @@ use super::super::stream::write_frames;
 use super::asking::{answered, ask, echo, no_more_asked};
 use super::operator::Operator;
 use super::*;
-use crate::accepted::{Secured, call};
 use crate::secret::{Secret, Secrets};
+use crate::secured::{Secured, call};
 
 fn secrets(all: &[&Secret]) -> Secrets {
     let texts: Vec<String> = all.iter().map(|secret| secret.text()).collect();

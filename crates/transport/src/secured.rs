@@ -1,0 +1,116 @@
+//! The streams under frames: TCP as it is, or TLS 1.3 where this node has keys; then both sides prove who they are before the
+//! first frame.
+
+use std::io;
+
+use tokio::io::{ReadHalf, WriteHalf, split};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio_rustls::TlsStream;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_util::either::Either;
+
+use crate::keys::Keys;
+
+/// The first byte of whoever speaks TLS. No frame begins so: its first byte is that of a length far below it.
+pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
+
+pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<TlsStream<TcpStream>>>;
+pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<TlsStream<TcpStream>>>;
+
+/// By what the other side has proven itself.
+#[derive(Debug)]
+pub(super) enum Proof {
+    /// This node has no keys and asks for none.
+    NotAsked,
+    /// By nothing, although this node asks for it: the caller speaks in the clear.
+    Missing,
+    /// By certificates that were accepted when the connection was made.
+    Shown(Vec<CertificateDer<'static>>),
+}
+
+/// Both directions of a connection, and who is at its other end.
+#[derive(Debug)]
+pub(super) struct Secured {
+    pub reader: Reader,
+    pub writer: Writer,
+    pub proof: Proof,
+}
+
+impl Secured {
+    fn plain(stream: TcpStream, proof: Proof) -> Secured {
+        let (reader, writer) = stream.into_split();
+        Secured { reader: Either::Left(reader), writer: Either::Left(writer), proof }
+    }
+
+    fn sealed(stream: TlsStream<TcpStream>) -> Secured {
+        // Both sides have shown some, else there would be no stream.
+        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let (reader, writer) = split(stream);
+        Secured { reader: Either::Right(reader), writer: Either::Right(writer), proof: Proof::Shown(shown) }
+    }
+}
+
+/// A connection on its way to another runtime. One in the clear is waited for there; TLS can only be moved whole, so the runtime from
+/// which it comes still waits for its bytes.
+#[derive(Debug)]
+pub(super) enum Moving {
+    Plain(std::net::TcpStream),
+    Sealed(ReadHalf<TlsStream<TcpStream>>, WriteHalf<TlsStream<TcpStream>>),
+}
+
+impl Moving {
+    /// None where the halves are not of one connection, or it has failed.
+    pub(super) fn new(reader: Reader, writer: Writer) -> Option<Self> {
+        match (reader, writer) {
+            (Either::Left(reader), Either::Left(writer)) => {
+                reader.reunite(writer).ok()?.into_std().ok().map(Self::Plain)
+            }
+            (Either::Right(reader), Either::Right(writer)) => Some(Self::Sealed(reader, writer)),
+            _ => None,
+        }
+    }
+
+    /// Both directions, on the runtime where this is called.
+    pub(super) fn here(self) -> io::Result<(Reader, Writer)> {
+        match self {
+            Self::Plain(stream) => {
+                let (reader, writer) = TcpStream::from_std(stream)?.into_split();
+                Ok((Either::Left(reader), Either::Left(writer)))
+            }
+            Self::Sealed(reader, writer) => Ok((Either::Right(reader), Either::Right(writer))),
+        }
+    }
+}
+
+/// Takes a connection. One in the clear is handed on, to be refused in words that its caller understands.
+pub(super) async fn accept(keys: Option<&Keys>, stream: TcpStream) -> io::Result<Secured> {
+    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if first != [TLS_FIRST_BYTE] {
+        return Ok(Secured::plain(stream, Proof::Missing));
+    }
+    keys.acceptor.accept(stream).await.map(|stream| Secured::sealed(stream.into()))
+}
+
+/// Goes on with a connection that was made, to whom the name says. `None` as its name: what the certificate must name cannot
+/// be told.
+pub(super) async fn call(
+    keys: Option<&Keys>,
+    name: Option<ServerName<'static>>,
+    stream: TcpStream,
+) -> io::Result<Secured> {
+    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
+    let name =
+        name.ok_or_else(|| io::Error::other("its address is no name that a certificate could have"))?;
+    let shaken = keys.connector.connect(name, stream).await;
+    let ended = |error: io::Error| match error.kind() {
+        io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
+            error.kind(),
+            "it ended the connection instead of a TLS handshake; its log says why",
+        ),
+        _ => error,
+    };
+    shaken.map(|stream| Secured::sealed(stream.into())).map_err(ended)
+}
