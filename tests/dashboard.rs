@@ -150,7 +150,7 @@ fn what_a_form_writes_changes_nothing_else_of_a_value() {
     };
     let written = |key: &str| {
         browser.click("#write form button");
-        // Where it was written the page is loaded anew.
+        // Where it was written the page is loaded again.
         browser.wait_text("#key", "written just now");
         api.get(key)
     };

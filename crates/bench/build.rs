@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    // Who changes the program builds it for each commit anew otherwise, all its tests included.
+    // Who changes the program builds it for each commit again otherwise, all its tests included.
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return println!("cargo:rerun-if-changed=build.rs");
     }

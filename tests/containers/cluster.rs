@@ -114,7 +114,7 @@ impl Cluster {
         docker(&["volume", "rm", &format!("{}_{node}", self.project)]);
     }
 
-    /// Starts a node anew from the compose file.
+    /// Starts a node again from the compose file.
     pub fn renew(&self, node: &str) {
         self.compose(&["up", "-d", "--no-deps", node]);
     }

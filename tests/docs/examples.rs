@@ -14,7 +14,7 @@ fn build() {
     cargo
         .args(["build", "--quiet", "--locked", "--offline", "--workspace", "--examples"])
         .current_dir(root());
-    // What cargo has told this test of its package: build scripts that go by it would have half of all built anew, twice.
+    // What cargo has told this test of its package: build scripts that go by it would have half of all built again, twice.
     for (name, _) in std::env::vars_os() {
         let told = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"];
         if told.iter().any(|start| name.to_string_lossy().starts_with(start)) {

@@ -93,7 +93,7 @@ impl Method for BySegments {
 
     const NAME: &'static str = "1024 x 1024 segments";
     const SETTINGS: &'static str = "as Riak has them: hashes of 20 bytes (BLAKE3 here), a list of keys and hashes for \
-        each segment that differs; equal roots end it, and hashes are made anew before a session, not at each write";
+        each segment that differs; equal roots end it, and hashes are made again before a session, not at each write";
 
     fn kept(common: &[Item]) -> Self::Kept {
         let items = by_segment(common);

@@ -59,7 +59,7 @@ async fn it_connects_again_where_it_was_and_ends_with_what_is_no_event() {
     let Change::Put { listed, value } = put.change else { panic!("{put:?}") };
     assert_eq!((put.id.as_deref(), listed.key.as_bytes()), (Some("l-2"), &b"a b"[..]));
     assert_eq!((listed.size, value.as_deref()), (2, Some(&b"on"[..])));
-    // The half event is told anew by whoever it asks next.
+    // The half event is told again by whoever it asks next.
     assert!(matches!(events.next().await.unwrap().unwrap().change, Change::Disconnected { .. }));
     let reset = events.next().await.unwrap().unwrap();
     assert_eq!(

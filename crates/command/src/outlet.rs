@@ -99,7 +99,7 @@ pub fn is_read_once(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|there| !there.is_file() && !there.is_dir())
 }
 
-/// Whether a path is `-`, or leads to what stdout is: opened anew, a file there would lose what was written to it.
+/// Whether a path is `-`, or leads to what stdout is: opened again, a file there would lose what was written to it.
 pub fn is_stdout(path: &Path) -> bool {
     let stdout = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
     path == Path::new("-")

@@ -52,7 +52,7 @@ pub const ROUND_MAX: Duration = Duration::from_secs(30);
 pub struct FoundingSettings {
     /// What it sends to seeds: its id, name and addresses, and whether it may found.
     pub request: JoinRequest,
-    /// Addresses or DNS names with port, resolved anew by the driver at each attempt.
+    /// Addresses or DNS names with port, resolved again by the driver at each attempt.
     pub seeds: Vec<String>,
     /// The id of the cluster, should this node found it: random, from the system's source.
     pub cluster: ClusterId,

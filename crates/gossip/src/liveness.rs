@@ -592,7 +592,7 @@ fn open(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketRefused> {
 // Whom connections reach. Where heartbeats do not get through, connections say who answers.
 //
 // A member that heartbeats call down answers all the same while connections stand both ways: it has welcomed this node,
-// and has found the way here itself. When heartbeats end, connections count only if they are made anew: what still
+// and has found the way here itself. When heartbeats end, connections count only if they are made again: what still
 // stands may be all that is left of a machine that is gone.
 //
 // Heartbeats could also travel as frames, and would find a silent machine sooner; but a member of an earlier version closes the

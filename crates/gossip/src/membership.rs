@@ -369,7 +369,7 @@ impl Membership {
         members_version(&self.adds, &self.removes, &self.leaving)
     }
 
-    /// The same, with the stamps of all members' contacts: each incarnation of a member stamps its own anew. Equal ones mean
+    /// The same, with the stamps of all members' contacts: each incarnation of a member stamps its own again. Equal ones mean
     /// that the same members are known in the same incarnations.
     pub fn incarnations_version(&self) -> MembershipVersion {
         incarnations_version(self.version(), &self.contacts)

@@ -172,7 +172,7 @@ impl Promises {
     }
 
     /// Drops what an evictor has promised itself, but for the targets whose eviction it is still about. It counts on no attempt
-    /// that it has given up, and asks for the next one anew; meanwhile it must not refuse a target that came back. True when
+    /// that it has given up, and asks for the next one again; meanwhile it must not refuse a target that came back. True when
     /// some were dropped; forgetting to write that to disk is harmless.
     pub fn give_up(&mut self, evictor: NodeId, about: impl Fn(NodeId) -> bool) -> bool {
         let before = self.len();
@@ -231,7 +231,7 @@ impl Tally {
     }
 }
 
-/// An evictor's side: collects the answers to one ask. In memory only; a new attempt asks anew.
+/// An evictor's side: collects the answers to one ask. In memory only; a new attempt asks again.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     ask: Ask,

@@ -128,7 +128,7 @@ rules! {
     /// Acts where it is said who answers.
     H44 = "a member that connections reach answers, though no heartbeat gets through",
     /// Acts where a node is let in.
-    H45 = "who belongs to the cluster already is told who else does, and never let in anew",
+    H45 = "who belongs to the cluster already is told who else does, and never let in again",
     /// Acts where members answer for a client.
     H46 = "a member that was removed since it answered counts for nothing",
     /// Acts where the expiry horizon is reckoned.

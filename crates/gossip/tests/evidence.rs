@@ -55,7 +55,7 @@ fn every_member_knows_when_each_two_were_last_proven_identical() {
     let behind = status(&cluster, 1).members.iter().find(|member| member.id == id(4)).unwrap().holds_ms;
     assert!(behind <= Some(cut), "{behind:?}");
 
-    // Who starts anew knows it as before, from its disk and from the others.
+    // Who starts again knows it as before, from its disk and from the others.
     cluster.stop(id(1));
     cluster.restart(id(1));
     cluster.run(Duration::from_secs(40));
@@ -114,7 +114,7 @@ fn nobody_claims_that_all_hold_the_same_while_who_has_joined_is_empty() {
             assert_eq!(status(&cluster, at).converged_ms, None, "as {at} knows it");
         }
     }
-    // Nor by who starts anew.
+    // Nor by who starts again.
     cluster.stop(id(1));
     cluster.restart(id(1));
     cluster.run(Duration::from_secs(30));

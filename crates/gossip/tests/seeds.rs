@@ -1,7 +1,7 @@
 //! The seeds of the fuzz target `decoders`, `fuzz/seeds/decoders/`: what real members send and keep, and run here like any
 //! other test.
 //!
-//! After a change of what is sent or kept, `SEEDS=write cargo test -p mangrove-gossip seeds` writes them anew. Other
+//! After a change of what is sent or kept, `SEEDS=write cargo test -p mangrove-gossip seeds` writes them again. Other
 //! files may lie beside them: what a fuzzer has found goes there and is run from then on.
 
 #[path = "support/fuzzed.rs"]

@@ -170,7 +170,7 @@ fn a_rumor_brings_nothing_back_that_was_forgotten() {
         }
         cluster.run(Duration::from_millis(20));
         assert_eq!(cluster.nodes[&id(1)].store.root(), root);
-        assert_eq!(cluster.get(id(1), &k).is_some(), on_disk, "a purged tombstone is not taken anew");
+        assert_eq!(cluster.get(id(1), &k).is_some(), on_disk, "a purged tombstone is not taken again");
         assert_eq!(status(&cluster, 1).forgetting.resurrections_blocked, blocked + 1);
     }
     // What the same rumor has that is new is taken.

@@ -263,7 +263,7 @@ pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool)
 pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
     let detail = match reason {
         ResetReason::OtherLife => {
-            "The last event was of another node, or of this one before it was started anew. List again, then go on here."
+            "The last event was of another node, or of this one before it was restarted. List again, then go on here."
         }
         ResetReason::TooOld => {
             "The last event is older than what this node remembers. List again, then go on here."

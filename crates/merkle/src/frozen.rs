@@ -10,7 +10,7 @@ use crate::view::Opening;
 /// An entry of a frozen view: its token, its key, its digest.
 pub type FrozenEntry = (u64, Box<[u8]>, u128);
 
-/// Why a frozen view cannot answer. A session that meets it ends and claims nothing; the next one freezes anew.
+/// Why a frozen view cannot answer. A session that meets it ends and claims nothing; the next one freezes again.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ViewLost {
     /// More changed since the freezing than the view may remember.

@@ -1,6 +1,6 @@
 //! The seeds of the fuzz targets, `fuzz/seeds/`: made by real sessions, and run here like any other test.
 //!
-//! After a change of what is sent, `SEEDS=write cargo test -p mangrove-merkle seeds` writes them anew. Other files
+//! After a change of what is sent, `SEEDS=write cargo test -p mangrove-merkle seeds` writes them again. Other files
 //! may lie beside them: what a fuzzer has found goes there and is run from then on.
 
 #[path = "support/fuzzed.rs"]
@@ -123,7 +123,7 @@ fn run_all(target: &str, made: &Seeds, run: fn(&[u8])) {
     for (name, seed) in made {
         assert!(seed.len() <= SEED_BYTES_MAX, "{name}: {} bytes", seed.len());
         let file = fs::read(folder.join(name)).unwrap_or_default();
-        assert!(file == *seed, "{target}/{name} is not what a session makes: SEEDS=write writes it anew");
+        assert!(file == *seed, "{target}/{name} is not what a session makes: SEEDS=write writes it again");
     }
     let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path()).collect();
     files.sort();

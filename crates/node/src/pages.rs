@@ -52,7 +52,7 @@ pub(crate) fn hold(name: &str, wanted: &str) {
     let differs = there.lines().zip(wanted.lines()).position(|(one, other)| one != other);
     assert!(
         there == wanted,
-        "docs/{name} differs from what the program says, first in line {}: write it anew with \
+        "docs/{name} differs from what the program says, first in line {}: write it again with \
          UPDATE_DOCS=1 cargo test -p mangrove --lib, and read the difference",
         differs.map_or_else(|| there.lines().count().min(wanted.lines().count()) + 1, |line| line + 1)
     );

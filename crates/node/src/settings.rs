@@ -95,7 +95,7 @@ pub struct Settings {
     pub gossip: SocketAddr,
     /// `host:port` under which other nodes reach `gossip`, where it differs from the bound address.
     pub advertise: Option<String>,
-    /// Seeds as `host:port`, to be resolved anew on every attempt. May name this node itself.
+    /// Seeds as `host:port`, to be resolved again on every attempt. May name this node itself.
     pub join: Vec<String>,
     /// Whether it may found a cluster where it has seeds, and the data directory is empty.
     pub found: Found,

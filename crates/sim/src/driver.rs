@@ -65,7 +65,7 @@ impl World {
         }
     }
 
-    /// Sets a host's timer anew.
+    /// Sets a host's timer again.
     pub(crate) fn rewake(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };

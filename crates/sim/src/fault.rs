@@ -446,7 +446,7 @@ impl World {
         self.ends_after(time, fault);
     }
 
-    /// Somebody has looked: there is room, and a node whose store has stopped, or that ended by itself, is started anew.
+    /// Somebody has looked: there is room, and a node whose store has stopped, or that ended by itself, is started again.
     pub(crate) fn disk_is_well(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.flush_fails = false;

@@ -54,7 +54,7 @@ impl World {
     pub(crate) fn be_member(&mut self, id: HostId, mut meta: Meta, on_data: bool) {
         let (now, rules) = (self.now, self.config.rules);
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // Noted before the engine's folder is made anew.
+        // Noted before the engine's folder is made again.
         if host.disk.engine.is_none()
             && let Err(why) = note_lost(&mut meta, rules, |record| self.save(id, record))
         {

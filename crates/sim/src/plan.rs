@@ -307,7 +307,7 @@ fn two_at_once(count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fa
     faults
 }
 
-/// Within seconds some disks are put back, each to a backup of its own time, and other nodes start anew; and clocks are
+/// Within seconds some disks are put back, each to a backup of its own time, and other nodes start again; and clocks are
 /// wrong: as after a bad day of a whole site.
 fn all_at_once(hosts: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let mut shuffled: Vec<HostId> = (1..=hosts).map(HostId).collect();

@@ -327,7 +327,7 @@ impl World {
     }
 }
 
-/// The name under which others have a machine as a seed. It is resolved anew each time.
+/// The name under which others have a machine as a seed. It is resolved again each time.
 pub(crate) fn seed_name(host: HostId) -> String {
     format!("{host}.example:7711")
 }

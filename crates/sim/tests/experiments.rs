@@ -94,7 +94,7 @@ fn four_servers_have_the_file_after_a_few_rounds_whatever_the_seed() {
 }
 
 /// The rumor of the paper, by its section 1.4: all contacts of a round happen at once, and a useful one begins the count of
-/// useless ones anew. The share never reached, and the rumors a site.
+/// useless ones again. The share never reached, and the rumors a site.
 fn epidemic_of_1987(k: u8, rng: &mut StdRng) -> (f64, f64) {
     let sites = 1_000;
     let mut heard = vec![None; sites];

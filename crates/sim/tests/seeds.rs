@@ -86,7 +86,7 @@ const FOUND: &[(u64, &str)] = &[
     (910_037_900, "a backup from when it was alone, and a record lost"),
     (910_045_541, "a restored node is proven by one that does not know the watermark"),
     (910_055_511, "all are put back, one after another"),
-    (920_000_723, "a founder that lost its disk founds anew while it is cut off"),
+    (920_000_723, "a founder that lost its disk founds again while it is cut off"),
     (920_009_004, "one that is behind has moved, and has forgotten the only one that looks for it"),
     (930_008_689, "two that know of each other only by their seeds, and all others are gone"),
     (930_014_447, "the only member of a cluster lost its records"),
@@ -121,7 +121,7 @@ const FOUND: &[(u64, &str)] = &[
         "an expired write of a slow clock, after all disks were put back, and a token from before",
     ),
     (2_444, "a tree that grows over a record that has rotted"),
-    (2_100_039_515, "a founder that lost its disk founds anew, and one of the two that are left leaves"),
+    (2_100_039_515, "a founder that lost its disk founds again, and one of the two that are left leaves"),
     (80_017_688, "a sponsor's disk is put back to before an addition"),
     (2_217_453_406_528_481, "one that has left is put back, takes a delete, and starts again"),
 ];

@@ -80,7 +80,7 @@ impl Places {
     }
 }
 
-/// Makes a mark anew: one that was there may be of an earlier directory.
+/// Makes a mark again: one that was there may be of an earlier directory.
 fn put(mark: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     gone(fs::remove_file(mark))?;
     make(mark)

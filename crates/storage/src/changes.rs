@@ -172,7 +172,7 @@ impl SharedLog {
         self.lock().log.last
     }
 
-    /// Numbers begin anew.
+    /// Numbers begin again.
     pub(crate) fn clear(&self) {
         self.lock().log = Log::default();
     }

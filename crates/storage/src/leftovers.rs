@@ -25,7 +25,7 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
     }
     let conf = dir.join("conf");
     match fs::read(&conf) {
-        // Written anew where it is not there.
+        // Written again where it is not there.
         Ok(bytes) if bytes.len() < CONF.len() && CONF.starts_with(&bytes) => fs::remove_file(&conf)?,
         _ => {}
     }

@@ -6,7 +6,7 @@
 //! * [`Store`]: entries by token and key, names of live keys, and the tree over all of it, changed in one
 //!   critical section. Frozen views for sessions. A failed write or flush, or a damaged record, stops all
 //!   writing for good and says why; nothing is ever answered as if it had not happened. After damaged records a store can
-//!   be opened anew in the same engine, without them: [`Store::open_healing`].
+//!   be opened again in the same engine, without them: [`Store::open_healing`].
 //! * [`Flusher`]: group commit.
 //! * [`Changes`]: which keys changed lately, for whoever follows the store.
 //! * [`Quarantine`]: what a node that was behind alone still had.

@@ -91,7 +91,7 @@ pub(crate) fn settle(dir: &Path) -> io::Result<()> {
     gone(fs::remove_dir_all(beside(dir, MAKING)?))
 }
 
-/// Makes an engine of what it can be made of anew, and reads all of it.
+/// Makes an engine of what it can be made of again, and reads all of it.
 fn mended<E: OnDisk>(dir: &Path, making: &Path, options: &EngineOptions, why: &str) -> Result<(), Unopened> {
     let refused = |error: io::Error| Unopened::Refused(EngineError::io(DOING, &error));
     gone(fs::remove_dir_all(making)).map_err(refused)?;

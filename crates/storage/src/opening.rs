@@ -67,7 +67,7 @@ pub struct OpenedEngine<E> {
 pub(crate) trait OnDisk: Engine + Sized + 'static {
     const KIND: EngineKind;
 
-    /// How many bytes there are in this folder, about, that an engine can be made of anew; none if there is nothing.
+    /// How many bytes there are in this folder, about, that an engine can be made of again; none if there is nothing.
     fn bytes_to_mend(dir: &Path) -> Option<u64>;
 
     /// Copies them to a folder that is empty.

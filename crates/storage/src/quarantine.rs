@@ -80,7 +80,7 @@ pub struct Quarantine {
 
 impl Quarantine {
     /// Opens the file of a member of this cluster, or makes it. One that is damaged, or of another cluster, is moved to a
-    /// name beside it that is free, for a person to look at, and begun anew; it is never deleted.
+    /// name beside it that is free, for a person to look at, and begun again; it is never deleted.
     ///
     /// # Errors
     /// The file system refused.
@@ -126,7 +126,7 @@ impl Quarantine {
     /// Appends these; they are durable when this returns.
     ///
     /// # Errors
-    /// The file system refused; open the file anew before the next try, since a part may have been written that could not
+    /// The file system refused; open the file again before the next try, since a part may have been written that could not
     /// be taken back.
     pub fn append(&mut self, at_ms: u64, entries: &[(Key, Entry)]) -> Result<(), QuarantineError> {
         let mut out = Vec::new();

@@ -42,7 +42,7 @@ use crate::{leftovers, opening};
 
 /// Of sled's log, in bytes. Pages up to a quarter of it stay in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
-/// How often a read starts anew because the value was replaced under it.
+/// How often a read starts again because the value was replaced under it.
 const READ_TRIES_MAX: u32 = 64;
 /// The key of the number of flushes.
 const FLUSHES: &[u8] = b"flushes";

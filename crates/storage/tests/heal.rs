@@ -1,4 +1,4 @@
-//! A store that meets a damaged record stops, and is opened anew without it: what is left is in step, what is gone is
+//! A store that meets a damaged record stops, and is opened again without it: what is left is in step, what is gone is
 //! kept for people, and nothing of it happens behind anybody's back.
 
 use std::sync::Arc;

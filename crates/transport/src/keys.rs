@@ -193,7 +193,7 @@ impl Keys {
             .with_client_cert_verifier(Arc::clone(&callers))
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(unfit())?;
-        // Each connection proves both sides anew, by what is accepted then.
+        // Each connection proves both sides again, by what is accepted then.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)

@@ -155,7 +155,7 @@ impl Transport {
     }
 
     /// Proves this node by other keys from now on, and others, too. Connections stay, but for those whose other side proved
-    /// itself by what is accepted no more: they end, and are made anew. Without effect on a transport that began without keys.
+    /// itself by what is accepted no more: they end, and are made again. Without effect on a transport that began without keys.
     pub fn set_keys(&self, keys: Keys) {
         self.shared.set_keys(keys);
     }
@@ -166,7 +166,7 @@ impl Transport {
         self.shared.keys()
     }
 
-    /// Says where a peer is reached, as `host:port`; the name is resolved anew for each connection.
+    /// Says where a peer is reached, as `host:port`; the name is resolved again for each connection.
     /// A connection that stands is kept; one being tried is tried at the new address at once.
     pub fn set_contact(&self, peer: NodeId, address: &str) {
         if self.shared.closing.is_cancelled() {

@@ -58,7 +58,7 @@ pub struct Limits {
     pub datagrams_out_max: usize,
     /// Most names whose addresses are kept for datagrams.
     pub names_max: usize,
-    /// Age from which a name is resolved anew when it is next used.
+    /// Age from which a name is resolved again when it is next used.
     pub name_fresh: Duration,
     /// Each frame and datagram is held back this long before it is written; for tests and benchmarks.
     pub send_delay: Duration,

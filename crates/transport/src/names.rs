@@ -1,4 +1,4 @@
-//! The addresses behind names, for datagrams: kept for a while, resolved anew in the background. Of several addresses of a name
+//! The addresses behind names, for datagrams: kept for a while, resolved again in the background. Of several addresses of a name
 //! the peer may listen on one alone, and only what comes from there shows which.
 
 use std::collections::BTreeMap;
@@ -116,7 +116,7 @@ impl Names {
         }
     }
 
-    /// Sending to this name failed: resolve it anew when it is next used.
+    /// Sending to this name failed: resolve it again when it is next used.
     pub(super) fn failed(&mut self, address: &str) {
         if let Some(name) = self.names.get_mut(address) {
             name.resolved = None;

@@ -524,7 +524,7 @@ impl Core {
             AbortReason::Busy => self.try_again(peer, env),
             AbortReason::Overlong => self.schedule.soon(peer, env.now.mono),
             AbortReason::ViewLost => self.repairs.back_off(peer, env.now.mono, false),
-            // Its next incarnation begins anew.
+            // Its next incarnation begins again.
             AbortReason::Stopped | AbortReason::Protocol | AbortReason::TimedOut | AbortReason::Unequal => {
                 self.repairs.back_off(peer, env.now.mono, true);
             }

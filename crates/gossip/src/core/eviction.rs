@@ -17,7 +17,7 @@ use crate::wire::Frame;
 
 /// Members that have not answered are asked again after this time.
 const ASKED_AGAIN: Duration = Duration::from_millis(500);
-/// An eviction without enough promises is given up after this time; who still wants it begins anew.
+/// An eviction without enough promises is given up after this time; who still wants it begins again.
 const GIVEN_UP: Duration = Duration::from_secs(5);
 
 /// The evictions this node has under way, by target.

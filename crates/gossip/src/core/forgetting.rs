@@ -183,7 +183,7 @@ impl Core {
         self.forgetting.members = members;
         self.forgetting.known.keep_members(&self.meta.membership);
         self.meta.stability.vector.keep_known(&self.meta.membership);
-        // Everyone publishes anew, who was put back to a backup with earlier times than were told.
+        // Everyone publishes again, who was put back to a backup with earlier times than were told.
         self.forgetting.told.clear();
         self.alone_is_not_behind(self.meta.stability.alone.is_none());
         if !self.config.rules.hold(Rule::H13) {
@@ -206,7 +206,7 @@ impl Core {
         }
     }
 
-    /// What is held of members that have begun an incarnation since is looked at anew.
+    /// What is held of members that have begun an incarnation since is looked at again.
     pub(super) fn incarnations_began(&mut self, before: &Membership, env: Env<'_>) {
         if !self.config.rules.hold(Rule::H26) {
             return;

@@ -24,7 +24,7 @@ pub(super) const TRIED_MAX: usize = 64;
 
 /// A request waits for so long at most: with time to connect, less than [`crate::driver::seeds::ASKED_FOR`].
 const WAITS_FOR: Duration = Duration::from_secs(2);
-/// Meanwhile it is decided anew this often.
+/// Meanwhile it is decided again this often.
 const DECIDED_EVERY: Duration = Duration::from_millis(20);
 /// So many wait at a time. Others are answered as things stand.
 pub(super) const WAITING_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub(super) const REFUSED_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct Joining {
     waiting: Vec<Asked>,
-    /// When they are decided anew.
+    /// When they are decided again.
     due: Duration,
     /// Who asks for the name of a member that answers.
     refused: BTreeMap<NodeId, Refused>,
@@ -178,7 +178,7 @@ impl Core {
             return self.joined();
         }
         // A member that asks where the others are merges what it is told, and tells this node in turn how it was let in, if that
-        // is not known here. Were it let in anew, what it holds would count as written after that (H45). Were it told nothing by
+        // is not known here. Were it let in again, what it holds would count as written after that (H45). Were it told nothing by
         // those that are behind, two of them that have moved at one time would never find each other; nor would one that is
         // behind, was put back and has moved be found by whom it has forgotten.
         let is_known = self.meta.membership.contains(request.node);

@@ -604,7 +604,7 @@ impl Core {
         self.meta.membership.members().filter(move |id| *id != me)
     }
 
-    /// The other members that answer, ascending. Listed anew only once somebody came or went.
+    /// The other members that answer, ascending. Listed again only once somebody came or went.
     pub(super) fn live(&self) -> Arc<[NodeId]> {
         let list = || self.others().filter(|id| self.liveness.state(*id) != LivenessState::Down).collect();
         Arc::clone(self.live.get_or_init(list))
@@ -701,7 +701,7 @@ impl Core {
         for late in late {
             let at = env.time.tick(env.now.wall_ms).unwrap_or(watermark);
             tracing::warn!(member = %self.meta.membership.shown_name(late),
-                "was let in by a member that was cut off for too long; it is removed, and must join anew");
+                "was let in by a member that was cut off for too long; it is removed, and must join again");
             if let Err(error) = self.meta.membership.remove(late, Removal { at, by: me }) {
                 tracing::warn!(%error, "not removed");
             }

@@ -1,4 +1,4 @@
-//! What people and programs see of a member: a snapshot, made anew when something changed.
+//! What people and programs see of a member: a snapshot, made again when something changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

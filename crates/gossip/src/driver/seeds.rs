@@ -10,7 +10,7 @@
 //! | a seed is of another cluster, otherwise | a person is told, and the node goes on |
 //!
 //! A node does not end for the sake of a cluster that will itself give way, nor of a stray: a seed at the address of one of this
-//! cluster's own members, alone in its cluster. That member has lost its disk and founded anew while the others were down. Nor does
+//! cluster's own members, alone in its cluster. That member has lost its disk and founded again while the others were down. Nor does
 //! it end where one seed says nothing: that one may be of this cluster. A node that is among its own seeds does not count as one.
 
 use std::time::Duration;

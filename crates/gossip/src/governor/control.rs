@@ -32,7 +32,7 @@ const IDLE_OVER: f64 = 0.99;
 /// Weight of a new sample in what requests take now, and in what they take without repair.
 const NOW_WEIGHT: f64 = 0.4;
 const BASELINE_WEIGHT: f64 = 0.15;
-/// Repair pauses to measure the baseline anew when the last measure is this old.
+/// Repair pauses to measure the baseline again when the last measure is this old.
 const BASELINE_FRESH: Duration = Duration::from_secs(10);
 /// Without any measure yet, a pause that brought none is tried again after this long.
 const BASELINE_RETRY: Duration = Duration::from_secs(3);

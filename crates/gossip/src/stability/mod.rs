@@ -316,7 +316,7 @@ mod horizon_tests {
             assert_eq!(beyond(&mut clock, WALL_MS, secs, YEAR_MS), 0);
         }
         assert_eq!(beyond(&mut clock, WALL_MS, 80, 0), 0);
-        // Another one begins to count anew.
+        // Another one begins to count again.
         assert_eq!(beyond(&mut clock, WALL_MS, 600, YEAR_MS), 0);
         assert_eq!(beyond(&mut clock, WALL_MS, 1_199, YEAR_MS), 0);
         assert_eq!(beyond(&mut clock, WALL_MS, 1_200, YEAR_MS), YEAR_MS, "it has stood for ten minutes");

@@ -88,7 +88,7 @@ impl Decoder {
             Field::Large => self.count::<P30>(cells),
         }
         self.cells.extend_from_slice(cells);
-        // With more cells to go by, each gets its chances anew.
+        // With more cells to go by, each gets its chances again.
         self.marks.iter_mut().for_each(|mark| mark.peels = 0);
         self.marks.resize(self.cells.len(), Mark::default());
         self.looked_at = 0;

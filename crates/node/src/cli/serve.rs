@@ -89,7 +89,7 @@ fn stop_with_stdin(shutdown: CancellationToken) {
     });
 }
 
-// SIGHUP, which a node does not die of. It is what administrators send to have files read anew, and what a process is sent whose
+// SIGHUP, which a node does not die of. It is what administrators send to have files read again, and what a process is sent whose
 // terminal is closed: there the node stops, as people expect, unless it was started by `nohup`.
 
 /// SIGHUP, from the moment this is made on.
@@ -113,7 +113,7 @@ impl Hangups {
                 return;
             }
             tracing::info!(
-                "SIGHUP: there is nothing to do; secrets and certificates are read anew whenever their files change, and other \
+                "SIGHUP: there is nothing to do; secrets and certificates are read again whenever their files change, and other \
                  settings at the next start"
             );
         }

@@ -78,7 +78,7 @@ impl Node {
             Ok(Opened { store: Arc::new(store), meta: opening.meta, began_ms })
         });
         let Some(opened) = shutdown.run_until_cancelled(opened).await else {
-            tracing::info!("told to stop before the store was open; the next start begins with that anew");
+            tracing::info!("told to stop before the store was open; the next start begins with that again");
             return Ok(None);
         };
         opened.map_err(|error| Fatal::Failed(format!("the store could not be opened: {error}")))?.map(Some)
@@ -99,7 +99,7 @@ impl Opening {
     /// to be filled by the others; if there are none it stays, and the store takes no writes.
     fn open(&mut self) -> Result<Store, Fatal> {
         let kind = self.kind()?;
-        // Noted before the engine makes its folder anew: a node killed in between must not forget that it is behind.
+        // Noted before the engine makes its folder again: a node killed in between must not forget that it is behind.
         if !self.files.has_engine() {
             // Who has just joined, or founded, had none.
             if self.meta.caught_up && self.meta.counts_losses() {

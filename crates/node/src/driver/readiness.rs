@@ -70,7 +70,7 @@ fn why_behind(status: &Status, damage: Option<String>) -> String {
     said
 }
 
-// What somebody should look into although this node serves: made anew at each request, so that each warning ends with its
+// What somebody should look into although this node serves: made again at each request, so that each warning ends with its
 // cause.
 
 impl NodeState {

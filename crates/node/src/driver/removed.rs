@@ -20,7 +20,7 @@ pub(super) fn told_again(meta: Option<&Meta>) {
         tracing::error!(
             by = %meta.membership.shown_name(removal.by),
             at = %http_api::rfc3339(removal.at.millis()).unwrap_or_default(),
-            "this node was removed from the cluster; it serves nothing any more, its data is kept: to join anew it needs \
+            "this node was removed from the cluster; it serves nothing any more, its data is kept: to join again it needs \
              an empty data directory"
         );
     }
@@ -37,7 +37,7 @@ fn removed(status: &Status, quarantine_bytes: u64) -> String {
             " Values that no other member is known to have are in its file quarantine (mangrove quarantine list)."
         }
     };
-    format!("{REMOVED} Its data directory is kept; start it with an empty one to join anew.{kept}")
+    format!("{REMOVED} Its data directory is kept; start it with an empty one to join again.{kept}")
 }
 
 /// That not everything is in the file yet that belongs there, as sentences behind others; empty once it is.
@@ -79,6 +79,6 @@ mod tests {
         );
         status.unsearched = false;
         assert!(removed(&status, 600).ends_with("are in its file quarantine (mangrove quarantine list)."));
-        assert!(removed(&status, 0).ends_with("start it with an empty one to join anew."));
+        assert!(removed(&status, 0).ends_with("start it with an empty one to join again."));
     }
 }

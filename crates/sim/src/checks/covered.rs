@@ -83,7 +83,7 @@ impl World {
     /// Whether a write was taken by a member that was removed, or all others have lost what they had of it, and it is with
     /// no member: the removed one's disk is kept for people to look at, and the others go on without it. Or whether its
     /// member's disk was lost, and the only one left that has it is a node which that member had let in, and nobody else has
-    /// heard of: it must join anew (H32).
+    /// heard of: it must join again (H32).
     pub(crate) fn is_unreplicated(&self, membership: &Membership, dot: Dot, written: &Written) -> bool {
         // Where ids are forgotten, those that somebody has removed.
         let is_forgotten = |of| {

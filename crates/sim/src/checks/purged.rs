@@ -1,5 +1,5 @@
 //! Once a tombstone is off any disk, no member that is not behind holds or takes what it replaced; and whoever has taken
-//! one off its disk does not take it in anew, or it would go round for ever.
+//! one off its disk does not take it in again, or it would go round for ever.
 
 use model::{ClusterId, Context, Dot, Entry, Hlc, Key, Sibling};
 

@@ -115,7 +115,7 @@ impl World {
         Ok(if nobody_knows { Unity::ButForThoseThatWait } else { Unity::Whole })
     }
 
-    /// Whether all have ended since their seeds are of another cluster: a founder whose disk was lost has founded anew while it
+    /// Whether all have ended since their seeds are of another cluster: a founder whose disk was lost has founded again while it
     /// was cut off.
     fn are_of_two_clusters(&self) -> bool {
         let of = |host: &Host| host.given_up.as_ref().and(host.record()).map(|record| record.cluster);

@@ -22,7 +22,7 @@ impl World {
         self.judge("tree", found.map_err(|why| format!("{host}: {why}")));
     }
 
-    /// Reads everything anew and compares.
+    /// Reads everything again and compares.
     pub(crate) fn check_store(&mut self, host: HostId) {
         if self.is_rotten(host, None) {
             return;
@@ -75,7 +75,7 @@ impl World {
     }
 }
 
-/// Adds up what was seen anew: what is in the tree follows from the entries and the marks.
+/// Adds up what was seen again: what is in the tree follows from the entries and the marks.
 fn add_up(member: &mut Member) {
     let watermark = member.store.marks().watermark;
     member.seen.root = merkle::RangeDigest::default();

@@ -101,7 +101,7 @@ impl World {
             let newer = history.held.partition_point(|holding| holding.from <= from);
             let held = history.held.iter().skip(newer).take_while(|holding| holding.from <= upto);
             for holding in held.filter(|holding| holding.until.is_none_or(|until| upto < until)) {
-                // An engine that is made anew has nothing to look at.
+                // An engine that is made again has nothing to look at.
                 let Some(h) = self.hosts.get(&host).filter(|h| h.disk.engine.is_some()) else { return };
                 let entry = entry_on_disk(h, &holding.key);
                 // A record that rots is nobody's fault before it is found.

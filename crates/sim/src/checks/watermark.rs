@@ -43,7 +43,7 @@ impl World {
         let last = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let between = (Bound::Excluded(last(from)), Bound::Included(last(to)));
         for (dot, written) in self.ledger.dots.range(between) {
-            // Nothing is said of who was let in by a member that is cut off: when it is met it must join anew (H32).
+            // Nothing is said of who was let in by a member that is cut off: when it is met it must join again (H32).
             let unheard_of = record.membership.added(written.node).is_none();
             if !written.acknowledged
                 || written.is_excused()

@@ -41,7 +41,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::H45,
         story: "A member that is cut off lets a node in, and is removed. The new node asks one of the others, its seed, where the \
-                members are. Were it let in anew, what it wrote before would count as written since.",
+                members are. Were it let in again, what it wrote before would count as written since.",
         setting: forgetting,
         play: a_node_let_in_too_late_asks_the_others,
     },

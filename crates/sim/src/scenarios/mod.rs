@@ -299,7 +299,7 @@ impl World {
         frames.any(|(_, bytes)| gossip::wire::decode(bytes).is_ok_and(|frame| is_so(&frame)))
     }
 
-    /// From now on members begin sessions by themselves: they are started anew.
+    /// From now on members begin sessions by themselves: they are started again.
     fn meet_by_themselves(&mut self) -> Result<(), Violation> {
         self.config.sessions.enabled = true;
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {

@@ -300,7 +300,7 @@ impl Tally {
 // without its record is harmless, for whoever follows a row looks at the record.
 //
 // An entry has one row in the index of expiries, for what of it expires next. When that sibling leaves, the entry is written
-// anew, and its next row with it.
+// again, and its next row with it.
 
 /// The spaces that are indexes.
 const INDEXES: [Space; 2] = [Space::Expiry, Space::Tombstones];

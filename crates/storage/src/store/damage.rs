@@ -1,5 +1,5 @@
 //! What becomes of damaged records. A store that meets one stops; where that is all, and the engine itself has done all
-//! that it was asked to, its engine can be opened anew without the damaged records, for others to fill.
+//! that it was asked to, its engine can be opened again without the damaged records, for others to fill.
 //!
 //! The tree is not mended instead: which digest it has of a record whose head is damaged is not known. And where one record is
 //! damaged others may be, so the next opening verifies them all.

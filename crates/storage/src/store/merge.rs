@@ -245,7 +245,7 @@ fn section_len(batch: &[(Key, Entry)]) -> usize {
     batch.iter().take(ROWS_A_SECTION).take_while(fits).count()
 }
 
-/// What is known of the records behind the place that was read last. Where a node is filled anew, one question
+/// What is known of the records behind the place that was read last. Where a node is filled again, one question
 /// spares hundreds of reads; where keys are found or lie far apart, it is seldom asked.
 #[derive(Default)]
 struct Ahead {

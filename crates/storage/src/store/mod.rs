@@ -84,7 +84,7 @@ pub struct Updated {
 ///
 /// A write puts a live key's name and the rows of indexes before its entry, and removes those that it no longer needs
 /// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
-/// large merge are written later, or made anew by the next opening.
+/// large merge are written later, or made again by the next opening.
 ///
 /// Tree, sketch and count are a function of the entries and of how far [`Store::advance`] has come, and of nothing
 /// else: a tombstone whose context lies at or under the watermark is in the engine, but not in them.
@@ -327,7 +327,7 @@ impl Held {
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
     /// Nothing is written any more, for good: an engine failed, or a record is damaged. Reads go on
-    /// where they can. Only a store that is opened anew changes that: see [`super::Store::give_up`].
+    /// where they can. Only a store that is opened again changes that: see [`super::Store::give_up`].
     #[error("the store has stopped writing: {0}")]
     Stopped(Arc<str>),
     /// It has been noted what the store holds ([`super::Store::note_clean_stop`]): nothing is written behind that.

@@ -2,7 +2,7 @@
 //!
 //! A repair brings keys in token order, so their names fall all over the index: writing a name takes as long as writing its record. So
 //! the names of a large merge wait here, where listings find them, and are written later, in their own order. No flush waits for them:
-//! they follow from the records, and an opening after a crash makes the missing ones anew.
+//! they follow from the records, and an opening after a crash makes the missing ones again.
 
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};

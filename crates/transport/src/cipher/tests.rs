@@ -88,7 +88,7 @@ fn nothing_counts_twice_or_late_or_for_another() {
     let opened = b.cipher.open(&held_back, a.at, later).unwrap();
     assert!(opened.said.is_none() && opened.late);
     assert_eq!(b.cipher.open(&held_back, a.at, later), Err(Bad::Replayed), "it is answered once");
-    // Nor does it count after the receiver has started anew and remembers nothing.
+    // Nor does it count after the receiver has started again and remembers nothing.
     let mut b = node(2, 9, now);
     assert!(b.cipher.open(&kept, a.at, now).unwrap().said.is_none());
 }
