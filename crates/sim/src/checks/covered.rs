@@ -112,14 +112,15 @@ impl World {
         elsewhere && !any(&counts, &holds)
     }
 
-    /// Whether a watermark may have passed this time without the node: it was let in by a member that the others have removed, or
+    /// Whether a watermark has passed this time without the node: it was let in by a member that the others have removed, or
     /// by one that was let in so. That ends when it has caught up with such a watermark, or with one above its addition.
     pub(super) fn is_orphan(&self, node: &Meta, at: Hlc) -> bool {
         let (membership, watermark) = (&node.membership, node.stability.watermark);
         let added = |id| membership.added(id).filter(|add| add.at > watermark);
         // A founder is its own introducer.
         let mut adds = successors(added(node.node), |add| added(add.introducer)).take(membership.ids());
-        (watermark < at || !node.caught_up) && adds.any(|add| self.ledger.removed.contains(&add.introducer))
+        let is_passed = self.watermark_of(node.cluster) >= at && (watermark < at || !node.caught_up);
+        is_passed && adds.any(|add| self.ledger.removed.contains(&add.introducer))
     }
 }
 

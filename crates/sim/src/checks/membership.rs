@@ -44,7 +44,8 @@ impl World {
         };
         self.note_all_behind(before, now);
         self.check_watermark(host, before, now);
-        if proven || (now.caught_up && !before.caught_up) {
+        let orphan_has_heard = self.is_orphan(before, now.stability.watermark);
+        if proven || (now.caught_up && !before.caught_up) || orphan_has_heard {
             self.check_all_returned(host);
         }
         let own = now.node;
