@@ -70,6 +70,17 @@ fn anti_entropy_off_and_rumors_alone_reach_all_live_nodes() {
     converges_with(&["--anti-entropy", "off"]);
 }
 
+/// Its rumor waits for the disk, and the goodbye by datagram does not.
+#[test]
+fn a_write_just_before_a_clean_stop_reaches_the_others() {
+    let mut cluster = Cluster::start(3, &["--durability", "interval"]);
+    cluster.wait_proven(jiff::Timestamp::now());
+    let value = "v".repeat(100_000);
+    cluster.api(2).put("last", value.clone());
+    cluster.nodes[2].stop();
+    cluster.wait_everywhere("last", Some(&value));
+}
+
 /// Writes, overwrites and deletes at all nodes in turn, until all of it is everywhere.
 fn converges_with(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, flags);

@@ -371,10 +371,12 @@ impl Core {
                     // Perhaps heartbeats alone do not get through: a new connection shows it.
                     self.retry_down_at = env.now.mono;
                 }
+                // A goodbye by datagram may have overtaken its last writes. The one on the connection comes after them.
+                let disconnect = (!known.said_goodbye).then_some(Action::Disconnect { peer, forget: false });
                 self.end_sessions_with(peer, env);
                 self.asked_for.remove(&peer);
                 self.schedule.not_wanted(peer);
-                self.out.push_back(Action::Disconnect { peer, forget: false });
+                self.out.extend(disconnect);
             }
             LivenessState::Suspect => tracing::debug!(member = %membership.shown_name(peer), "suspected"),
             _ => {}
@@ -462,6 +464,7 @@ impl Core {
         self.goodbye_heard(from);
         self.liveness.declare_down(env.now, from);
         self.end_sessions_with(from, env);
+        self.out.push_back(Action::Disconnect { peer: from, forget: false });
     }
 
     /// It comes by datagram and on the connection: the first one is news.

@@ -52,9 +52,11 @@ impl News {
         }
     }
 
-    /// All that waits, for a protocol that stops.
-    pub fn rest(&self) -> Vec<Key> {
-        std::mem::take(&mut self.lock())
+    /// The newest that wait, for a protocol that stops.
+    pub fn last(&self) -> Vec<Key> {
+        let mut keys = self.lock();
+        let older = keys.len().saturating_sub(KEYS_TOGETHER_MAX);
+        keys.split_off(older)
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Key>> {

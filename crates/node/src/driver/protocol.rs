@@ -118,7 +118,7 @@ impl Protocol {
             }
             self.handle(event, &mut work)?;
         }
-        self.handle(Event::Wrote { keys: member.news.rest() }, &mut work)?;
+        self.handle(Event::Wrote { keys: member.news.last() }, &mut work)?;
         self.handle(Event::Stop, &mut work)?;
         Ok(Back { inbox, left: self.left })
     }
