@@ -265,7 +265,7 @@ async fn failed(
     shared.count_unproven(&error);
     let not_ready =
         matches!(&error, DialError::Refused { refusal, .. } if refusal.code == RefusalCode::NotReady);
-    let may_say = attempts.may_say();
+    let may_say = !matches!(error, DialError::Isolated) && attempts.may_say();
     if may_say && not_ready {
         // It starts, most often.
         tracing::info!(peer = %peer.id, address, "a peer cannot take a connection yet: {error}");
