@@ -29,15 +29,16 @@ fn started() -> Cluster {
 #[track_caller]
 fn gives_way(node: &mut Node, to: SocketAddr) {
     assert_eq!(node.wait_end().code(), Some(2));
-    let said = format!("n2 runs already, at {to}");
+    let said = format!("copies of each other: n2 runs already, at {to}");
     assert!(node.log().contains(&said), "{said}: {}", node.log());
 }
 
 /// What is written at the one that goes on comes to all.
 #[track_caller]
 fn goes_on(cluster: &Cluster, node: &Node) {
-    node.api().put("after", "y");
-    cluster.wait_everywhere("after", Some("y"));
+    let key = format!("after/{}", Timestamp::now().as_nanosecond());
+    node.api().put(&key, "y");
+    cluster.wait_everywhere(&key, Some("y"));
     cluster.wait_everywhere("before", Some("x"));
     for other in [&cluster.nodes[0], &cluster.nodes[2]] {
         other.wait_view("the one that goes on", |view| {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use gossip::core::{CoreConfig, Event, ReplyId, Serving};
+use gossip::core::{Action, CoreConfig, Env, Event, ReplyId, Serving};
 use gossip::founding::{JoinRequest, WireVersions};
 use gossip::session::{Opened, SessionFrame};
 use gossip::wire::{Frame, WIRE_VERSION};
@@ -387,4 +387,29 @@ fn whatever_happens_replicas_become_identical_and_nothing_acknowledged_is_lost()
             }
         }
     }
+}
+
+/// Two copies of one node: this member took the second for the first one's successor. That ended, and the first calls again.
+#[test]
+fn an_earlier_incarnation_that_calls_from_another_address_is_dialed_there() {
+    let mut cluster = Cluster::new(2, 1, sessions_only());
+    cluster.run(secs(3));
+    let (peer, first) = (id(2), cluster.nodes[&id(2)].incarnation);
+    let calls = |incarnation, at: &str| Event::Connected {
+        peer,
+        incarnation,
+        address: Some(at.into()),
+        forgets: true,
+    };
+    cluster.event(id(1), calls(model::WriterId(first.0 + 1_000), "second.example:7711"));
+    let now = cluster.now(id(1));
+    let node = cluster.nodes.get_mut(&id(1)).unwrap();
+    let env = Env { now, store: &node.store, time: &node.clock };
+    let actions = node.core.handle(calls(first, "first.example:7711"), env);
+    let is_there = |action: &Action| matches!(action, Action::Contact { address, .. } if address == "first.example:7711");
+    assert!(actions.iter().any(is_there), "{actions:?}");
+    assert!(
+        actions.iter().any(|action| matches!(action, Action::Send { to, .. } if *to == peer)),
+        "{actions:?}"
+    );
 }

@@ -246,17 +246,22 @@ impl Core {
     /// A member that is down at the address known here, and asks from another one, is tried there: it may know that this node
     /// was removed, and tells such a one nothing of itself.
     fn try_where_asked_from(&mut self, request: &JoinRequest, env: Env<'_>) {
+        if self.liveness.state(request.node) == LivenessState::Down {
+            self.try_at(request.node, &request.gossip, env);
+        }
+    }
+
+    /// Dials a member for a while at another address than the membership's.
+    pub(super) fn try_at(&mut self, peer: NodeId, address: &str, env: Env<'_>) {
         let tried = &self.tried_elsewhere;
-        if tried.contains_key(&request.node) || tried.len() >= TRIED_MAX {
+        if tried.contains_key(&peer) || tried.len() >= TRIED_MAX {
             return;
         }
-        let known = self.meta.membership.contact(request.node).is_some_and(|at| at.gossip == request.gossip);
-        let is_down = self.liveness.state(request.node) == LivenessState::Down;
-        if !known && is_down && check_address(&request.gossip).is_ok() {
-            let address = request.gossip.clone();
-            self.out.push_back(Action::Contact { peer: request.node, address });
-            self.tried_elsewhere.insert(request.node, env.now.mono);
-            self.tell_or_name_membership(request.node);
+        let known = self.meta.membership.contact(peer).is_some_and(|at| at.gossip == address);
+        if !known && check_address(address).is_ok() {
+            self.out.push_back(Action::Contact { peer, address: address.to_owned() });
+            self.tried_elsewhere.insert(peer, env.now.mono);
+            self.tell_or_name_membership(peer);
         }
     }
 

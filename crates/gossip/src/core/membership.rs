@@ -402,9 +402,9 @@ impl Core {
             return;
         }
         let known = self.peers.entry(peer).or_default();
-        if known.left == Some(incarnation) && address.is_some() {
-            // A connection of an earlier incarnation that was looked at late. Incarnations never come back.
-            return;
+        if let Some(address) = address.filter(|_| known.left == Some(incarnation)) {
+            // A connection of an earlier incarnation that was looked at late; or of two copies of a node the later one has ended.
+            return self.try_at(peer, &address, env);
         }
         // What has just answered when this node dialed it does live: if that is the incarnation before, then it was the
         // connection of the other one that came late.

@@ -149,7 +149,7 @@ impl Cluster {
         cluster
     }
 
-    fn now(&self, at: NodeId) -> Now {
+    pub fn now(&self, at: NodeId) -> Now {
         let wrong = self.wrong.get(&at).copied().unwrap_or(0);
         let wall_ms = (START_MS + self.now.as_millis() as u64).saturating_add_signed(wrong);
         Now { mono: self.now, wall_ms }

@@ -56,7 +56,9 @@ impl Node {
             if let Some(refusal) = self.transport.give_way(refusing).await {
                 break refusal;
             }
-            tracing::warn!("a member had another process in this one's place, and has none now: going on");
+            tracing::warn!(
+                "a member had another process in this one's place, and did not say so again: going on"
+            );
         };
         // Nobody would count on this disk.
         let _ = timeout(CLOSED_WITHIN, member.writes.close()).await;
