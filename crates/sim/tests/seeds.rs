@@ -159,6 +159,7 @@ const FOUND_BY_SEVERAL: &[(u64, &str)] = &[
 const FOUND_WITHOUT_FORGETTING: &[(u64, &str)] = &[
     (3_147_437_017_079_309, "of two that a newcomer knows one was removed, and the other may not let it in"),
     (3_975_184_186_141_413, "a long value on its way as a slow link gets well"),
+    (1_798_270_231_662_339, "two clusters have let the same nodes in, and one counts a member of the other"),
 ];
 
 #[test]

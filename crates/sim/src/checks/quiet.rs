@@ -181,7 +181,10 @@ impl World {
             let owners = meta.membership.all_by_name(&host.settings.name);
             // Who has promised to remove this one promises it nothing. Where who was promised has lost its disk since, that
             // stays so until a person asks another.
-            let may_promise = members().filter(|other| !other.promises.has_promised_to_remove(meta.node));
+            // Nor does one that was let in by two clusters, and is of the other.
+            let may_promise = members().filter(|other| {
+                other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
+            });
             let may_promise: BTreeSet<NodeId> = may_promise.map(|other| other.node).collect();
             // Of all, and of those whose addition everybody knows (H33).
             let watermark = meta.stability.watermark;
