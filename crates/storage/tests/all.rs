@@ -23,6 +23,7 @@ mod openings;
 mod power_cuts;
 mod scrub;
 mod shortages;
+mod side_by_side;
 mod sled_values;
 mod stops;
 mod store_model;

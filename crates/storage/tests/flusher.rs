@@ -1,70 +1,15 @@
 //! Group commit: nothing that was acknowledged is lost, and one flush serves many.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use model::Key;
-use storage::{
-    Batch, Engine, EngineError, Flusher, MemoryEngine, Part, Seq, Space, Store, StoreError, Visit, VisitKey,
-};
+use storage::{Flusher, Seq, Space, Store, StoreError};
 
+use crate::common::slow::slow;
 use crate::common::*;
-
-/// A memory engine whose flushes take a while, as a disk's do.
-struct Slow {
-    inner: MemoryEngine,
-    flush: Duration,
-    /// Whether the disk has not kept up. Nobody is to wait for it then.
-    behind: AtomicBool,
-}
-
-impl Engine for Slow {
-    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.inner.get(space, key)
-    }
-    fn range(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        part: Part,
-        visit: Visit<'_>,
-    ) -> Result<(), EngineError> {
-        self.inner.range(space, from, to, part, visit)
-    }
-    fn keys_back(
-        &self,
-        space: Space,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-        visit: VisitKey<'_>,
-    ) -> Result<(), EngineError> {
-        self.inner.keys_back(space, from, to, visit)
-    }
-    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        self.inner.apply(batch)
-    }
-    fn flush(&self) -> Result<(), EngineError> {
-        std::thread::sleep(self.flush);
-        self.inner.flush()
-    }
-    fn keeps_up(&self) -> bool {
-        !self.behind.load(Ordering::Relaxed)
-    }
-    fn catch_up(&self) {
-        assert!(self.keeps_up(), "somebody waits for the disk");
-    }
-}
-
-fn slow(flush: Duration) -> (Arc<Slow>, Arc<Store>) {
-    let engine = Arc::new(Slow { inner: MemoryEngine::new(), flush, behind: AtomicBool::new(false) });
-    let store = Arc::new(open(engine.clone()));
-    (engine, store)
-}
 
 fn wait(flusher: &Flusher, seq: Seq) -> Result<(), StoreError> {
     let (tell, told) = mpsc::channel();

@@ -226,6 +226,7 @@ impl Store {
         self.waiting_names.remove(section.names(false));
         for change in &section.changes {
             let (before, after) = (change.was.in_tree(), change.is.in_tree());
+            self.versions.wrote(change.token);
             state.tree.change(change.token, before, after);
             state.tally.leave(change.was);
             state.tally.enter(change.is);

@@ -9,12 +9,11 @@ use model::{Entry, Hlc, Key, Merged};
 use super::record;
 use crate::engine::{Part, Space};
 use crate::store::change::{Section, Was};
-use crate::store::{Held, Purged, Seq, Store, StoreError};
+use crate::store::{Held, Purged, Seq, Store, StoreError, Version};
 
-/// Entries merged in one critical section at most. A client's write may have to wait for one section: for about
-/// 2 ms on the engine on disk.
+/// Entries merged in one critical section at most. A client's write may have to wait for one section.
 const ROWS_A_SECTION: usize = 128;
-/// Bytes of entries merged in one critical section, about, unless a single one has more.
+/// Bytes of entries merged in one critical section, about, unless a single one has more; and of the records that are read before it.
 const BYTES_A_SECTION: usize = 256 << 10;
 /// The names of a batch with so many entries wait in memory: see `names`.
 const NAMES_WAIT_FROM: usize = 256;
@@ -114,13 +113,13 @@ impl Store {
     ) -> Result<usize, StoreError> {
         let mut section = Section::with_room(incoming.len());
         section.names_wait = names_wait;
-        let (mut ahead, mut clashes) = (Ahead::default(), 0);
+        let of_keys: Vec<_> = incoming.chunk_by(|a, b| a.at == b.at).collect();
+        let (mut before, mut clashes) = (self.read_before(&of_keys)?.into_iter(), 0);
         let mut state = self.lock_to_write()?;
         let horizon = self.marks().horizon;
-        let mut keys = incoming.chunk_by(|a, b| a.at == b.at).peekable();
-        while let Some(of_key) = keys.next() {
+        for of_key in of_keys {
             let Some(first) = of_key.first() else { continue };
-            let held = self.read_ascending(&mut ahead, (first.key, &first.at), keys.peek().is_some())?;
+            let held = self.held_now((first.key, first.token, &first.at), before.next())?;
             clashes += self.merge_key(held, of_key, (horizon, &state.purged), &mut section, changed);
         }
         if section.changes.is_empty() {
@@ -130,6 +129,25 @@ impl Store {
         drop(state);
         self.write_surplus_names()?;
         Ok(clashes)
+    }
+
+    /// What is held of the first of these keys, or of all, read outside of the critical section.
+    fn read_before(&self, of_keys: &[&[Incoming<'_>]]) -> Result<Vec<(Version, Held)>, StoreError> {
+        self.refuse_if_stopped()?;
+        let keys = of_keys.iter().filter_map(|of_key| of_key.first());
+        // All of them first: one read may say that many keys are absent.
+        let versions: Vec<Version> = keys.clone().map(|first| self.versions.of(first.token)).collect();
+        let (mut read, mut ahead, mut bytes) = (Vec::with_capacity(versions.len()), Ahead::default(), 0);
+        for (first, version) in keys.zip(versions) {
+            let held =
+                self.read_ascending(&mut ahead, (first.key, &first.at), read.len() + 1 < of_keys.len())?;
+            bytes += held.record_len;
+            read.push((version, held));
+            if bytes >= BYTES_A_SECTION {
+                break;
+            }
+        }
+        Ok(read)
     }
 
     /// Merges all that came for one key into what is held.
@@ -200,7 +218,7 @@ impl Store {
         (entry, Some(digest))
     }
 
-    /// Reads a record in the critical section, where each key read lies behind the one before. `more`: others follow.
+    /// Reads a record, where each key read lies behind the one before. `more`: others follow.
     fn read_ascending(
         &self,
         ahead: &mut Ahead,

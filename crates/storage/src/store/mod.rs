@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `change` | what a write changes, and how tree, counts, views and indexes move along: the one critical section |
 //! | `merge` | many entries in one critical section |
+//! | `versions` | whether a record is still what was read before that section |
 //! | `record` | how an entry lies in the engine |
 //! | `damage` | stopping, and taking damaged records out |
 //! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
@@ -24,6 +25,7 @@ mod pass;
 mod purge;
 mod record;
 mod scrub;
+mod versions;
 mod views;
 
 use std::collections::BTreeMap;
@@ -43,6 +45,7 @@ use names::WaitingNames;
 pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
 pub use scrub::Scrubbed;
 use thiserror::Error;
+use versions::{Version, Versions};
 pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 
 use crate::changes::{Changes, SharedLog};
@@ -79,8 +82,8 @@ pub struct Updated {
 
 /// Entries and names in an engine, and the tree over them in memory.
 ///
-/// One mutex is the critical section of every write: read, decide, write, update the tree and every
-/// open view. Reads of single keys do not take it. Nothing is durable before a flush: see [`Seq`].
+/// One mutex is the critical section of every write: decide, hand the record to the engine, update the tree and every
+/// open view. Reads of single keys do not take it, and a write reads what it replaces before it does. Nothing is durable before a flush: see [`Seq`].
 ///
 /// A write puts a live key's name and the rows of indexes before its entry, and removes those that it no longer needs
 /// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
@@ -92,6 +95,7 @@ pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
     state: Mutex<State>,
+    versions: Versions,
     written: AtomicU64,
     durable: AtomicU64,
     rest: Rest,
@@ -148,10 +152,12 @@ impl Store {
         key: &Key,
         decide: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
     ) -> Result<Updated, UpdateError<E>> {
-        let mut state = self.lock_to_write()?;
+        self.refuse_if_stopped()?;
         let token = key.token().0;
         let at = record::entry_key(token, key.as_bytes());
-        let held = self.read(key, &at)?;
+        let before = (self.versions.of(token), self.read(key, &at)?);
+        let mut state = self.lock_to_write()?;
+        let held = self.held_now((key, token, &at), Some(before))?;
         let was = Was::of(&held, &at, &state.purged);
         let unchanged = |entry| Updated { entry, seq: self.counted(), changed: false };
         let Some(next) = decide(held.entry).map_err(UpdateError::Decision)? else {
@@ -294,6 +300,18 @@ impl Store {
             StoreError::Corrupt { key: key.clone(), why }
         })?;
         Ok(Held { digest: Some(digest), entry, record_len: record.len() })
+    }
+
+    /// In the critical section: the record as it was read `before`, or as it is now if it may have changed since.
+    fn held_now(
+        &self,
+        (key, token, at): (&Key, u64, &[u8]),
+        before: Option<(Version, Held)>,
+    ) -> Result<Held, StoreError> {
+        match before {
+            Some((version, held)) if version == self.versions.of(token) => Ok(held),
+            _ => self.read(key, at),
+        }
     }
 
     /// Writes `next` where `was` is, unless they are the same, and moves everything along with it.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
-use super::{SharedMarks, Tally, Waiting, change, names, record};
+use super::{SharedMarks, Tally, Versions, Waiting, change, names, record};
 use crate::checksum::{self, Checksum};
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, Loss, SetAside, take_out};
@@ -159,6 +159,7 @@ impl Store {
         let store = Store {
             engine,
             digest_key,
+            versions: Versions::new(),
             state: Mutex::new(State {
                 tree,
                 tally,

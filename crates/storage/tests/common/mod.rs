@@ -1,5 +1,7 @@
 //! What the tests of the store share.
 
+pub mod slow;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
