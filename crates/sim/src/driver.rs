@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gossip::core::{Action, Env, Event};
 use gossip::driver::merges::{action_waits, event_waits};
-use gossip::driver::requests::NEWS_EVERY;
+use gossip::driver::news::{NEWS_EVERY, News};
 use gossip::driver::store;
 use gossip::meta::Meta;
 use rand::RngExt;
@@ -262,7 +262,7 @@ impl World {
         if member.is_durable(seq) {
             return self.release(id, waiter);
         }
-        member.flusher.waiting.push((seq, waiter));
+        member.flusher.waiting.push(seq, waiter);
         self.want_flush(id, seq);
     }
 
@@ -296,19 +296,21 @@ impl World {
     pub(crate) fn gather_news(&mut self, id: HostId, key: model::Key) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.news.push(key);
-        if member.news.len() == 1 {
+        if member.news.push(key) {
             let at = now.max(member.news_last + NEWS_EVERY);
             self.event_queue.push(at, Due::News { host: id, run });
         }
     }
 
     /// The core learns of clients' writes.
-    pub(crate) fn news(&mut self, id: HostId) {
-        let now = self.now;
+    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut News) -> Vec<model::Key>) {
+        let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.news_last = now;
-        let keys = std::mem::take(&mut member.news);
+        let keys = take(&mut member.news);
+        if !member.news.is_empty() {
+            self.event_queue.push(now + NEWS_EVERY, Due::News { host: id, run });
+        }
         self.tell(id, Event::Wrote { keys });
     }
 
@@ -359,13 +361,9 @@ impl World {
         }
         member.engine.flush_first(writes);
         member.flusher.durable = upto;
-        let (ready, waiting) =
-            std::mem::take(&mut member.flusher.waiting).into_iter().partition(|(seq, _)| *seq <= upto);
-        member.flusher.waiting = waiting;
-        let wanted = member.flusher.wanted;
-        let ready: Vec<(Seq, Waiter)> = ready;
+        let (ready, wanted) = (member.flusher.waiting.release(Some(upto)), member.flusher.wanted);
         self.trace.number(self.now, id, "flushed", upto.0);
-        ready.into_iter().for_each(|(_, waiter)| self.release(id, waiter));
+        ready.for_each(|waiter| self.release(id, waiter));
         self.pump_all(id);
         self.want_flush(id, wanted);
     }
@@ -374,7 +372,7 @@ impl World {
     pub(crate) fn disk_failed(&mut self, id: HostId, reason: &str) {
         self.trace.say(self.now, || format!("{id} store stopped: {reason}"));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.flusher.waiting.clear();
+        drop(member.flusher.waiting.release(None));
         let durable = member.flusher.durable;
         let stuck = |out: &Out| out.queue.last_after().is_some_and(|after| after > durable);
         let peers: Vec<_> = member.outs.iter().filter(|(_, out)| stuck(out)).map(|(peer, _)| *peer).collect();

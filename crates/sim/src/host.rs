@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
+use gossip::driver::news::News;
 use gossip::driver::outgoing::{Backoff, Queue};
 use gossip::founding::{Founding, SeedResult, WireVersions};
 use gossip::meta::Meta;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Key, NodeId, TokenKey, WriterId};
 use rand::rngs::StdRng;
-use storage::{MemoryEngine, Seq, Store};
+use storage::{MemoryEngine, Seq, Store, Waiters};
 
 use crate::client::Copies;
 use crate::clock::{NodeClock, WallClock};
@@ -116,7 +117,7 @@ pub(crate) struct Member {
     pub(crate) flusher: Flusher,
     pub(crate) outs: BTreeMap<NodeId, Out>,
     pub(crate) accepted: BTreeMap<NodeId, LinkId>,
-    pub(crate) news: Vec<Key>,
+    pub(crate) news: News,
     pub(crate) news_last: Duration,
     /// Merges that run beside the core, each with its number.
     pub(crate) merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
@@ -136,7 +137,7 @@ pub(crate) struct Flusher {
     /// The flush under way: up to where, and how many single writes.
     pub(crate) running: Option<(Seq, usize)>,
     pub(crate) wanted: Seq,
-    pub(crate) waiting: Vec<(Seq, Waiter)>,
+    pub(crate) waiting: Waiters<Waiter>,
     /// A flush that nobody waits for is on its way.
     pub(crate) idle: bool,
 }

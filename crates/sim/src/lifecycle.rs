@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::clock::Now;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, Time};
+use gossip::driver::news::News;
 use gossip::driver::opening::{first_stamp, note_lost, open_store};
 use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
 use gossip::founding::{
@@ -97,7 +98,7 @@ impl World {
             flusher: Flusher::default(),
             outs: Default::default(),
             accepted: Default::default(),
-            news: Vec::new(),
+            news: Default::default(),
             news_last: Duration::ZERO,
             merges: Vec::new(),
             replies: Default::default(),
@@ -198,7 +199,7 @@ impl World {
         }
         self.trace.say(self.now, || format!("{id} stops"));
         self.flush_now(id);
-        self.news(id);
+        self.news(id, News::take_last);
         self.tell(id, Event::Stop);
         self.flush_now(id);
         self.pump_all(id);

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
+use gossip::driver::news::News;
 use gossip::founding::WireVersions;
 use gossip::membership::Contact;
 use gossip::rules::Rules;
@@ -304,7 +305,7 @@ impl World {
             Due::Flushed { host, run } if run == self.run_of(host) => self.flushed(host),
             Due::IdleFlush { host, run } if run == self.run_of(host) => self.idle_flush(host),
             Due::Merged { host, run, op } if run == self.run_of(host) => self.end_merge(host, op),
-            Due::News { host, run } if run == self.run_of(host) => self.news(host),
+            Due::News { host, run } if run == self.run_of(host) => self.news(host, News::take),
             Due::Dial { host, run, peer } if run == self.run_of(host) => self.dial(host, peer),
             Due::DialFailed { host, run, peer, refused } if run == self.run_of(host) => {
                 self.dial_failed(host, peer, refused);

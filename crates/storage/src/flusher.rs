@@ -35,8 +35,37 @@ struct Shared {
 
 #[derive(Default)]
 struct State {
-    waiting: BTreeMap<Seq, Vec<WhenDurable>>,
+    waiting: Waiters<WhenDurable>,
     ending: bool,
+}
+
+/// Who waits for which write to be durable.
+#[derive(Debug)]
+pub struct Waiters<T>(BTreeMap<Seq, Vec<T>>);
+
+impl<T> Default for Waiters<T> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<T> Waiters<T> {
+    /// Whether nobody waits: then no flush is urgent.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// One more waits for the write of this number.
+    pub fn push(&mut self, seq: Seq, waiter: T) {
+        self.0.entry(seq).or_default().push(waiter);
+    }
+
+    /// Takes out those whose writes are `durable` after a flush, in the order of their writes. After a flush that failed: all.
+    pub fn release(&mut self, durable: Option<Seq>) -> impl Iterator<Item = T> + use<T> {
+        let later = durable.map(|Seq(durable)| self.0.split_off(&Seq(durable.saturating_add(1))));
+        std::mem::replace(&mut self.0, later.unwrap_or_default()).into_values().flatten()
+    }
 }
 
 impl Flusher {
@@ -77,7 +106,7 @@ impl Flusher {
         }
         // The thread sleeps only while nobody waits, and each ring is a call into the system.
         let is_first = state.waiting.is_empty();
-        state.waiting.entry(seq).or_default().push(then);
+        state.waiting.push(seq, then);
         drop(state);
         if is_first {
             self.shared.bell.notify_one();
@@ -141,17 +170,9 @@ impl Shared {
 
     /// Tells those whose writes are durable; after an error, all.
     fn release(&self, flushed: Result<Seq, StoreError>) {
-        let mut state = self.lock();
-        let released = match &flushed {
-            Ok(Seq(durable)) => {
-                let later = state.waiting.split_off(&Seq(durable.saturating_add(1)));
-                std::mem::replace(&mut state.waiting, later)
-            }
-            Err(_) => std::mem::take(&mut state.waiting),
-        };
-        drop(state);
+        let released = self.lock().waiting.release(flushed.as_ref().ok().copied());
         let result = flushed.map(|_| ());
-        for then in released.into_values().flatten() {
+        for then in released {
             let result = result.clone();
             // One waiter's panic must not leave the others waiting.
             if catch_unwind(AssertUnwindSafe(|| then(result))).is_err() {

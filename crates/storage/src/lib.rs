@@ -65,7 +65,7 @@ pub use convert::{Converted, convert};
 pub use data_dir::{DataDir, DirError};
 pub use engine::{Batch, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Visit, VisitKey, Write};
 pub use fjall::FjallEngine;
-pub use flusher::{FLUSH_AT_LATEST, Flusher, WhenDurable};
+pub use flusher::{FLUSH_AT_LATEST, Flusher, Waiters, WhenDurable};
 pub use kind::EngineKind;
 pub use loss::{MovedAside, forget_losses, moved_aside};
 pub use memory::MemoryEngine;

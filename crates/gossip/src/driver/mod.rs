@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`connections`] | which of two connections with a peer stays |
 //! | [`merges`] | merges that run beside the core, and what must wait for them |
+//! | [`news`] | clients' writes on their way to the core |
 //! | [`opening`] | how a member begins, on what its disk holds |
 //! | [`outgoing`] | frames that wait for a peer, and pauses between attempts to connect |
 //! | [`requests`] | whether a member serves clients, how many take part in a request, and how a write is made |
@@ -13,6 +14,7 @@
 
 pub mod connections;
 pub mod merges;
+pub mod news;
 pub mod opening;
 pub mod outgoing;
 pub mod requests;

@@ -18,9 +18,6 @@ use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
-/// The core hears of clients' writes no sooner than this after the last time. A round of rumors is no sooner after the last, either.
-pub const NEWS_EVERY: Duration = Duration::from_millis(2);
-
 /// What a client wants of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Intent {

@@ -22,7 +22,7 @@ use super::drill::Drills;
 use super::files::NodeFiles;
 use super::history::History;
 use super::measures::Measuring;
-use super::news::News;
+use super::news::SharedNews;
 use super::replies::Replies;
 use super::requests::Requests;
 use super::scrub::Scrubbing;
@@ -58,7 +58,7 @@ pub struct ActiveMember {
     /// The protocol's mailbox.
     pub events: mpsc::Sender<Event>,
     /// What clients have written and the protocol is to tell on.
-    pub news: News,
+    pub news: SharedNews,
     /// The protocol's time.
     pub line: Timeline,
     /// What people see.

@@ -302,7 +302,7 @@ impl Node {
             clock: Arc::new(clock),
             transport: self.transport.clone(),
             events,
-            news: news::News::default(),
+            news: news::SharedNews::default(),
             line: Timeline::start(),
             status: seen,
             writes: Writes::default(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use gossip::core::{Action, Core, Env, Event, ReplyId, Status};
 use gossip::driver::merges::{action_waits, event_waits};
-use gossip::driver::requests::NEWS_EVERY;
+use gossip::driver::news::NEWS_EVERY;
 use gossip::driver::store;
 use gossip::wire::{self, Frame};
 use model::{Entry, Key};
