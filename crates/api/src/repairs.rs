@@ -199,6 +199,21 @@ pub enum RepairOutcome {
     Unknown,
 }
 
+impl RepairOutcome {
+    /// The word for it, as the API has it; `?` for one of a later version.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Identical => "identical",
+            Self::More => "more",
+            Self::Busy => "busy",
+            Self::Aborted => "aborted",
+            Self::Failed => "failed",
+            Self::Unknown => "?",
+        }
+    }
+}
+
 /// How fast repair may go.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = GovernorView))]

@@ -3,9 +3,9 @@
 use std::fmt::Write;
 use std::time::Duration;
 
+use api::{RepairOutcome, RepairSession};
 use bytes::Bytes;
 use gossip::core::CoreConfig;
-use gossip::session::{Outcome, Report};
 use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 
 use crate::support::{Cluster, Traffic, id, key, sessions_only};
@@ -41,11 +41,11 @@ fn two(rows: &[(Key, Entry)], second: usize) -> Cluster {
 }
 
 /// Runs until the first session is over, and gives what its initiator says of it. Both sides agree on what it cost.
-fn session(cluster: &mut Cluster) -> Report {
+fn session(cluster: &mut Cluster) -> RepairSession {
     cluster.traffic = Traffic::default();
     let of = |cluster: &Cluster, member: u64| {
         let status = cluster.nodes[&id(member)].status.clone().unwrap();
-        status.repairs.into_iter().find(|report| report.outcome == Some(Outcome::Identical))
+        status.repairs.into_iter().find(|report| report.outcome == Some(RepairOutcome::Identical))
     };
     let reports = loop {
         cluster.run(Duration::from_millis(1));
@@ -66,7 +66,7 @@ fn session(cluster: &mut Cluster) -> Report {
     reports.into_iter().find(|report| report.initiated).unwrap()
 }
 
-fn total(report: &Report) -> u64 {
+fn total(report: &RepairSession) -> u64 {
     report.bytes_sent + report.bytes_received
 }
 
@@ -80,7 +80,7 @@ enum Shape {
 }
 
 /// The session that repairs so many of [`KEYS`] with 128-byte values.
-fn repair(differ: usize, shape: Shape) -> Report {
+fn repair(differ: usize, shape: Shape) -> RepairSession {
     let value = "v".repeat(128);
     let mut cluster = two(&rows(KEYS, &value), KEYS);
     for i in 0..differ {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gossip::core::{Event, ReplyId, Status};
 use gossip::founding::{JoinRequest, WireVersions};
 use gossip::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pack_wants};
-use gossip::session::{AbortReason, Close, Names, Open, Opened, Outcome, SessionFrame, SessionId, Stability};
+use gossip::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 use gossip::wire::{Frame, WIRE_VERSION};
 use merkle::{Opening, RangeDigest};
 use model::{Context, Delta, Dot, Entry, Expiry, Hlc, Key, Sibling, Summary, WriterId};
@@ -134,7 +134,7 @@ fn unchanged(rows: usize, count: u64, what: &str, frames: Vec<SessionFrame>) {
     assert_eq!(stage.cluster.nodes[&id(1)].store.root(), before, "{what}");
     assert!(stage.heard().contains(&SessionFrame::Abort(AbortReason::Protocol)), "{what}: it is told");
     let report = stage.status().repairs[0].clone();
-    assert!(matches!(report.outcome, Some(Outcome::Failed(_))), "{what}: {report:?}");
+    assert_eq!(report.outcome, Some(api::RepairOutcome::Failed), "{what}: {report:?}");
     // It is left alone: its next opening is not answered with a session.
     stage.open(count);
     assert!(stage.heard().contains(&SessionFrame::Opened(Opened::Busy)), "{what}: backed off");

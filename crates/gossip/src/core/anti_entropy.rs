@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use api::RepairTotals;
+use api::{RepairOutcome, RepairPhase, RepairSession, RepairTotals};
 use model::NodeId;
 use rand::RngExt;
 use storage::Seq;
@@ -12,8 +12,8 @@ use super::{Action, Core, Env, Op};
 use crate::quorum::KeyAnswer;
 use crate::rules::Rule;
 use crate::session::{
-    AbortReason, Allowance, Begin, Ending, Failure, Open, Opened, Outcome, Report, Session, SessionEnv,
-    SessionFrame, SessionId, SessionPhase, Step, Way,
+    AbortReason, Allowance, Begin, Ending, Failure, Open, Opened, Session, SessionEnv, SessionFrame,
+    SessionId, Step, Way,
 };
 use crate::stability::Terms;
 use crate::wire::{self, Frame};
@@ -533,34 +533,37 @@ impl Core {
 
     /// Counts a session that has ended, and keeps its report if it tells anything.
     fn remember(&mut self, session: &Session, ending: &Ending, env: Env<'_>) {
-        let outcome = match ending {
-            Ending::Identical => Outcome::Identical,
-            Ending::More => Outcome::More,
-            Ending::Busy | Ending::Aborted(AbortReason::Busy) => Outcome::Busy,
+        let (outcome, failure) = match ending {
+            Ending::Identical => (RepairOutcome::Identical, None),
+            Ending::More => (RepairOutcome::More, None),
+            Ending::Withheld => {
+                let why = "both sides are behind: of some keys neither can say whether they were deleted";
+                (RepairOutcome::More, Some(why.to_owned()))
+            }
+            Ending::Busy | Ending::Aborted(AbortReason::Busy) => (RepairOutcome::Busy, None),
             Ending::Aborted(reason) => {
                 self.repairs.failed(format!("peer_{}", reason.kind()));
-                Outcome::Aborted(*reason)
+                (RepairOutcome::Aborted, Some(reason.to_string()))
             }
             Ending::Failed(failure) => {
                 self.repairs.failed(failure.kind().to_owned());
-                Outcome::Failed(failure.to_string())
+                (RepairOutcome::Failed, Some(failure.to_string()))
             }
-            Ending::Withheld => Outcome::Withheld,
             Ending::MembershipFirst(_) | Ending::MarksFirst => return,
         };
-        let check = outcome == Outcome::Identical && session.tally().searches == 0;
+        let check = outcome == RepairOutcome::Identical && session.tally().searches == 0;
         self.repairs.checks += u64::from(check);
-        if matches!(outcome, Outcome::Identical | Outcome::More | Outcome::Withheld) {
+        if matches!(outcome, RepairOutcome::Identical | RepairOutcome::More) {
             self.repairs.went_well(session.peer());
             self.met = env.now.mono;
         }
         // Who repairs with somebody else takes rumors all the while; not so perhaps one with whom sessions fail.
-        if outcome == Outcome::Busy && !self.repairs.has_failed(session.peer()) {
+        if outcome == RepairOutcome::Busy && !self.repairs.has_failed(session.peer()) {
             self.met = env.now.mono;
         }
         let report = session.report(env.now.mono);
-        self.repairs.count(&report, &outcome);
-        if outcome == Outcome::Busy {
+        self.repairs.count(&report, outcome);
+        if outcome == RepairOutcome::Busy {
             return;
         }
         if matches!(ending, Ending::Failed(Failure::PeerGone)) && session.is_opening() {
@@ -574,9 +577,10 @@ impl Core {
         if check && !asked_for {
             return;
         }
-        self.repairs.ended(Report {
-            phase: SessionPhase::Ended,
+        self.repairs.ended(RepairSession {
+            phase: RepairPhase::Ended,
             outcome: Some(outcome),
+            failure,
             remaining_ms: None,
             ..report
         });
@@ -655,10 +659,10 @@ struct Lately {
 #[derive(Debug, Default)]
 pub struct Repairs {
     /// The latest first.
-    ended: VecDeque<Report>,
+    ended: VecDeque<RepairSession>,
     /// Sessions that found equal roots.
     pub checks: u64,
-    /// Sessions that have ended, by [`Outcome::kind`].
+    /// Sessions that have ended, by [`RepairOutcome::name`].
     pub outcomes: BTreeMap<&'static str, u64>,
     /// Sessions that failed, by reason.
     pub failures: BTreeMap<String, u64>,
@@ -669,8 +673,8 @@ pub struct Repairs {
 
 impl Repairs {
     /// Counts what a session did that has ended so.
-    pub fn count(&mut self, report: &Report, outcome: &Outcome) {
-        *self.outcomes.entry(outcome.kind()).or_default() += 1;
+    pub fn count(&mut self, report: &RepairSession, outcome: RepairOutcome) {
+        *self.outcomes.entry(outcome.name()).or_default() += 1;
         let totals = &mut self.totals;
         totals.sessions += 1;
         totals.found += report.found;
@@ -681,7 +685,7 @@ impl Repairs {
     }
 
     /// Keeps the report of a session that has ended.
-    pub fn ended(&mut self, report: Report) {
+    pub fn ended(&mut self, report: RepairSession) {
         self.ended.push_front(report);
         self.ended.truncate(ENDED_MAX);
     }
@@ -697,7 +701,7 @@ impl Repairs {
     }
 
     /// The reports of ended sessions, the latest first.
-    pub fn reports(&self) -> impl Iterator<Item = &Report> {
+    pub fn reports(&self) -> impl Iterator<Item = &RepairSession> {
         self.ended.iter()
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::RepairTotals;
+use api::{RepairSession, RepairTotals};
 use model::{ClusterId, Hlc, NodeId};
 
 use super::{Core, Known, LeavingStatus, anti_entropy, joining, quorum, rumors};
@@ -12,7 +12,7 @@ use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion, Removal};
 use crate::rumor::{AWAITED_MAX, PENDING_KEYS_MAX};
-use crate::session::{Report, Session, Tally};
+use crate::session::{Session, Tally};
 use crate::stability::{Cause, Evidence, Pair, Waits};
 
 /// Whether this node answers clients.
@@ -140,7 +140,7 @@ pub struct Status {
     pub governor: GovernorStatus,
     /// Sessions: the running ones, then the last 64 that ended, the latest first. Those whose roots were equal are
     /// only counted, unless they were asked for.
-    pub repairs: Vec<Report>,
+    pub repairs: Vec<RepairSession>,
     /// Sessions that found equal roots, since the start.
     pub checks: u64,
     /// Sessions that have ended since the start, by outcome.
@@ -280,13 +280,13 @@ impl Core {
             serving: self.serving(),
             membership: self.meta.membership.version(),
             agreed_ms: vouches.then(|| agreed_ms(&members, self.meta.node)).flatten(),
+            repairs: self.reports(&members, now),
             members,
             met: self.met(),
             pairs: evidence.pairs,
             converged_ms: Some(self.meta.converged_ms).filter(|at| *at > 0),
             removed: Arc::clone(&names.removed),
             governor: self.governor.status(now),
-            repairs: self.reports(now),
             checks: self.repairs.checks,
             session_outcomes: self.repairs.outcomes.clone(),
             session_failures: self.repairs.failures.clone(),
@@ -342,12 +342,17 @@ impl Core {
         }
     }
 
-    fn reports(&self, now: Duration) -> Vec<Report> {
-        let mut running: Vec<Report> =
+    fn reports(&self, members: &[MemberStatus], now: Duration) -> Vec<RepairSession> {
+        let mut running: Vec<RepairSession> =
             self.sessions.values().filter(|s| !s.is_check()).map(|s| s.report(now)).collect();
         running.sort_by_key(|report| report.started_ms);
-        running.extend(self.repairs.reports().cloned());
-        running
+        let named = |report: RepairSession| {
+            let peer = members.iter().find(|member| member.id == report.peer_id);
+            // One that is no member any more has no name.
+            let peer = peer.map_or_else(|| report.peer_id.to_string(), |peer| peer.name.clone());
+            RepairSession { peer, ..report }
+        };
+        running.into_iter().chain(self.repairs.reports().cloned()).map(named).collect()
     }
 
     fn serving(&self) -> Serving {

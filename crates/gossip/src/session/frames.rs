@@ -20,6 +20,20 @@ pub struct SessionId {
     pub number: u64,
 }
 
+impl SessionId {
+    /// The id that is shown as this text.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (initiator, number) = text.split_once('-')?;
+        Some(Self { initiator: initiator.parse().ok()?, number: u64::from_str_radix(number, 16).ok()? })
+    }
+}
+
+impl fmt::Display for SessionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:016x}", self.initiator, self.number)
+    }
+}
+
 /// A session's messages, in the order in which they first occur.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SessionFrame {

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use api::{RepairMethod, RepairPhase, RepairSession};
 use merkle::{FindMessage, Finder, Frozen, Method, Next, Opening, Prefer, RangeDigest, Width};
 use model::{Entry, Key, NodeId};
 use storage::{Seq, Store, View, ViewId};
@@ -13,7 +14,7 @@ use super::exchange::Exchange;
 use super::flow::{Allowance, Flow};
 use super::frames::{Close, Open, Opened, SessionFrame, SessionId, Stability};
 use super::incoming::Incoming;
-use super::report::{Account, Report, SessionMethod, SessionPhase, Way};
+use super::report::{Account, Way};
 use super::{Ending, Failure, Found, Step, Tally};
 use crate::clock::Now;
 use crate::membership::MembershipVersion;
@@ -252,7 +253,7 @@ impl Session {
     }
 
     /// Notes how it finds what differs, and why in that way.
-    fn chosen(&mut self, method: SessionMethod, reason: String, estimate: u64) {
+    fn chosen(&mut self, method: RepairMethod, reason: String, estimate: u64) {
         let report = self.account.edit();
         if report.method == Some(method) && report.reason == reason {
             return;
@@ -335,16 +336,16 @@ impl Session {
     }
 
     /// What people are told of it.
-    pub fn report(&self, now: Duration) -> Report {
+    pub fn report(&self, now: Duration) -> RepairSession {
         let (phase, left) = match &self.phase {
-            Phase::Opening => (SessionPhase::Opening, None),
-            Phase::Finding(_) => (SessionPhase::Finding, None),
-            Phase::Exchanging(exchange) => (SessionPhase::Exchanging, self.left(exchange)),
-            Phase::Closing => (SessionPhase::Closing, None),
+            Phase::Opening => (RepairPhase::Opening, None),
+            Phase::Finding(_) => (RepairPhase::Finding, None),
+            Phase::Exchanging(exchange) => (RepairPhase::Exchanging, self.left(exchange)),
+            Phase::Closing => (RepairPhase::Closing, None),
         };
         let Tally { named, sent, received, ideal, .. } = self.tally;
         let report = self.account.report(phase, left, sent + received, now);
-        Report { found: named, sent, received, bytes_ideal: ideal, ..report }
+        RepairSession { found: named, sent, received, bytes_ideal: ideal, ..report }
     }
 
     /// Entries still to be exchanged: what this side knows of, or what a side that holds nothing was told.
@@ -393,7 +394,7 @@ impl Session {
         if self.is_bulk() {
             self.tally.searches = 1;
             let reason = "one side holds next to nothing: it is sent everything in order".into();
-            self.chosen(SessionMethod::Bulk, reason, self.mine.root.count.abs_diff(self.theirs.root.count));
+            self.chosen(RepairMethod::Bulk, reason, self.mine.root.count.abs_diff(self.theirs.root.count));
             self.phase = Phase::Exchanging(self.bulk(&env.store.view(self.view))?);
             if self.mine.root.count < self.theirs.root.count {
                 env.store.release(self.view);
@@ -474,8 +475,8 @@ impl Session {
         };
         if let Some(choice) = finder.choice() {
             let method = match choice.method {
-                Method::Tree => SessionMethod::Tree,
-                Method::Sketch => SessionMethod::Sketch,
+                Method::Tree => RepairMethod::Tree,
+                Method::Sketch => RepairMethod::Sketch,
             };
             self.chosen(method, choice.reason.to_string(), choice.estimate);
         }

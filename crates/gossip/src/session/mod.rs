@@ -59,7 +59,7 @@ pub use flow::Allowance;
 pub use frames::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 pub use machine::{Begin, Session, SessionEnv};
 pub use merkle::Prefer;
-pub use report::{Account, Outcome, Report, SessionMethod, SessionPhase, Way};
+pub use report::{Account, Way};
 pub use table::{Schedule, SessionConfig};
 
 /// An entry of the frozen view that differs from the other side's, or is missing there.

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use api::{Governor, RepairBegun, RepairOutcome, RepairSession, Repairs};
-use gossip::core::{Event, Serving, Status};
+use api::{Governor, RepairBegun, Repairs};
+use gossip::core::{Event, Serving};
 use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
-use gossip::session::{Outcome, Report};
 use http_api::ServiceError;
 
 use super::clock::wall_ms;
@@ -31,7 +30,7 @@ impl NodeState {
         if let Some(member) = self.member() {
             let status = member.status.borrow();
             view.node = status.name.clone();
-            view.repairs = status.repairs.iter().map(|report| session(report, &status)).collect();
+            view.repairs = status.repairs.clone();
             view.checks = status.checks;
             view.outcomes =
                 status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
@@ -73,54 +72,6 @@ impl ActiveMember {
             return Err(ServiceError::MemberDown { name });
         }
         Ok(RepairBegun { peer: name, peer_id: member.id, since_ms: wall_ms() })
-    }
-}
-
-fn session(report: &Report, status: &Status) -> RepairSession {
-    let name =
-        status.members.iter().find(|member| member.id == report.peer).map(|member| member.name.clone());
-    let (outcome, failure) = report.outcome.as_ref().map(outcome).unzip();
-    RepairSession {
-        id: format!("{}-{:016x}", report.id.initiator, report.id.number),
-        // One that is no member any more has no name.
-        peer: name.unwrap_or_else(|| report.peer.to_string()),
-        peer_id: report.peer,
-        initiated: report.initiated,
-        started_ms: report.started_ms,
-        elapsed_ms: report.elapsed_ms,
-        elapsed_us: report.elapsed_us,
-        phase: report.phase,
-        outcome,
-        failure: failure.flatten(),
-        method: report.method,
-        reason: report.reason.clone(),
-        estimate: report.estimate,
-        found: report.found,
-        sent: report.sent,
-        received: report.received,
-        bytes_sent: report.bytes_sent,
-        bytes_received: report.bytes_received,
-        bytes_find: report.bytes_find,
-        bytes_names: report.bytes_names,
-        bytes_ideal: report.bytes_ideal,
-        round_trips: report.round_trips,
-        frames: report.frames,
-        rate_bytes_per_second: report.rate_bytes_per_second,
-        remaining_ms: report.remaining_ms,
-    }
-}
-
-fn outcome(outcome: &Outcome) -> (RepairOutcome, Option<String>) {
-    match outcome {
-        Outcome::Identical => (RepairOutcome::Identical, None),
-        Outcome::More => (RepairOutcome::More, None),
-        Outcome::Withheld => {
-            let why = "both sides are behind: of some keys neither can say whether they were deleted";
-            (RepairOutcome::More, Some(why.to_owned()))
-        }
-        Outcome::Busy => (RepairOutcome::Busy, None),
-        Outcome::Aborted(reason) => (RepairOutcome::Aborted, Some(reason.to_string())),
-        Outcome::Failed(reason) => (RepairOutcome::Failed, Some(reason.clone())),
     }
 }
 

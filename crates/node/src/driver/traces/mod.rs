@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use api::{RepairOutcome, RepairSession};
 use gossip::core::Status as Node;
 use gossip::quorum::{Ask, KeyAsk};
-use gossip::session::{Outcome, Report, SessionId};
+use gossip::session::SessionId;
 use gossip::wire::Frame;
 use http_api::TracedRequest;
 use model::{NodeId, SpanRef, TraceParent};
@@ -235,26 +236,25 @@ pub fn follow(traces: &Arc<Traces>, member: &ActiveMember) {
 }
 
 /// The repairs that have ended and were not `seen` so. Only the latest 64 are remembered by a node, and so they are here.
-fn ended(node: &Node, seen: &mut BTreeSet<SessionId>) -> Vec<Span> {
-    let ended = || node.repairs.iter().filter_map(|report| Some((report, report.outcome.as_ref()?)));
+fn ended(node: &Node, seen: &mut BTreeSet<String>) -> Vec<Span> {
+    let ended = || node.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
     let news = ended().filter(|(report, _)| !seen.contains(&report.id));
-    let spans = news.filter_map(|(report, outcome)| span(report, outcome, node)).collect();
-    *seen = ended().map(|(report, _)| report.id).collect();
+    let spans = news.filter_map(|(report, outcome)| span(report, outcome)).collect();
+    *seen = ended().map(|(report, _)| report.id.clone()).collect();
     spans
 }
 
-fn span(report: &Report, outcome: &Outcome, node: &Node) -> Option<Span> {
-    let id = report.id;
+fn span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
+    let id = SessionId::parse(&report.id)?;
     let trace = NonZeroU128::new((u128::from(id.initiator.0) << 64) | u128::from(id.number))?;
     let first = SpanRef { trace, span: NonZeroU64::new(id.number)? };
     let (kind, own, above) = match report.initiated {
         true => (Kind::Client, first, None),
         false => (Kind::Server, under(first), Some(first)),
     };
-    let peer = node.members.iter().find(|member| member.id == report.peer);
     let mut attributes = vec![
-        text("mangrove.peer", peer.map_or_else(|| report.peer.to_string(), |peer| peer.name.clone())),
-        text("mangrove.repair.outcome", outcome.kind()),
+        text("mangrove.peer", report.peer.clone()),
+        text("mangrove.repair.outcome", outcome.name()),
         number("mangrove.repair.keys", report.found),
         number("mangrove.repair.entries_sent", report.sent),
         number("mangrove.repair.entries_received", report.received),
@@ -263,7 +263,11 @@ fn span(report: &Report, outcome: &Outcome, node: &Node) -> Option<Span> {
         number("mangrove.repair.round_trips", u64::from(report.round_trips)),
     ];
     attributes.extend(report.method.map(|method| text("mangrove.repair.method", method.to_string())));
-    let failed = matches!(outcome, Outcome::Aborted(_) | Outcome::Failed(_));
+    let failed = report.failure.as_ref().and_then(|why| match outcome {
+        RepairOutcome::Aborted => Some(format!("ended by the peer: {why}")),
+        RepairOutcome::Failed => Some(format!("failed: {why}")),
+        _ => None,
+    });
     Some(Span {
         name: "repair".into(),
         kind,
@@ -272,14 +276,16 @@ fn span(report: &Report, outcome: &Outcome, node: &Node) -> Option<Span> {
         began: SystemTime::UNIX_EPOCH + Duration::from_millis(report.started_ms),
         took: Duration::from_micros(report.elapsed_us),
         attributes,
-        failed: failed.then(|| outcome.to_string()),
+        failed,
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use api::RepairPhase;
+    use gossip::clock::Now;
     use gossip::quorum::KeyAnswer;
-    use gossip::session::SessionPhase;
+    use gossip::session::Account;
     use model::{Hlc, Key, NodeId};
     use tokio::sync::mpsc::{Receiver, channel};
 
@@ -355,33 +361,11 @@ mod tests {
         assert_eq!(traces.measured(), SpansMeasured { sent: 0, lost: 1 });
     }
 
-    fn report(number: u64, initiated: bool, outcome: Option<Outcome>) -> Report {
-        let (initiator, peer) = if initiated { (NodeId(1), NodeId(2)) } else { (NodeId(2), NodeId(2)) };
-        Report {
-            id: SessionId { initiator, number },
-            peer,
-            initiated,
-            started_ms: 1_000,
-            elapsed_ms: 2,
-            elapsed_us: 2_500,
-            phase: SessionPhase::Ended,
-            outcome,
-            method: None,
-            reason: String::new(),
-            estimate: 0,
-            found: 3,
-            sent: 2,
-            received: 1,
-            bytes_sent: 0,
-            bytes_received: 0,
-            bytes_find: 0,
-            bytes_names: 0,
-            bytes_ideal: 0,
-            round_trips: 2,
-            rate_bytes_per_second: 0,
-            remaining_ms: None,
-            frames: 9,
-        }
+    fn report(number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
+        let id = SessionId { initiator: NodeId(1), number };
+        let peer = if initiated { NodeId(2) } else { NodeId(1) };
+        let account = Account::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
+        RepairSession { outcome, ..account.report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500)) }
     }
 
     #[test]
@@ -390,19 +374,17 @@ mod tests {
         let mut seen = BTreeSet::new();
         node.repairs = vec![report(7, true, None)];
         assert!(ended(&node, &mut seen).is_empty(), "it still runs");
-        node.repairs = vec![report(7, true, Some(Outcome::Identical))];
+        node.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
         let begun = ended(&node, &mut seen).pop().unwrap();
         assert!(ended(&node, &mut seen).is_empty(), "told before");
         assert_eq!((begun.above, begun.took), (None, Duration::from_micros(2_500)));
 
         // As the other side has it.
-        let taken = Report { initiated: false, peer: NodeId(1), ..report(7, true, None) };
-        let failed = Outcome::Failed("gone".into());
-        node.repairs =
-            vec![Report { outcome: Some(failed), ..taken }, report(7, true, Some(Outcome::Identical))];
+        let taken = report(7, false, Some(RepairOutcome::Failed));
+        node.repairs = vec![RepairSession { failure: Some("gone".into()), ..taken }];
         seen.clear();
         let joined = ended(&node, &mut seen).remove(0);
         assert_eq!((joined.above, joined.own.trace), (Some(begun.own), begun.own.trace));
-        assert!(joined.failed.is_some());
+        assert_eq!(joined.failed.as_deref(), Some("failed: gone"));
     }
 }
