@@ -131,7 +131,7 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
         Find "find" = SessionFrame::Find(find),
         Names "names" = SessionFrame::Names(Names { packed: pack_names(&names), last: true, cut: false }),
         Wants "wants" = SessionFrame::Wants(pack_wants(&wants)),
-        Data "data" = SessionFrame::Data(pack_data(&data).0),
+        Data "data" = SessionFrame::Data(pack_data(&data).0.into()),
         Piece "a piece" = SessionFrame::Piece { left: 70_000, bytes: Bytes::from_static(b"piece") },
         Taken "taken" = SessionFrame::Taken { names: 3, data: 1 << 20 },
         Close "close" = SessionFrame::Close(Close { remainder, cut: true }),

@@ -79,6 +79,15 @@ pub enum Frame {
 }
 
 impl Frame {
+    /// The same frame, with its data unpacked if it has any: work that the core is spared then.
+    #[must_use]
+    pub fn unpacked(mut self) -> Self {
+        if let Self::Session { body: SessionFrame::Data(data), .. } = &mut self {
+            data.unpack();
+        }
+        self
+    }
+
     /// Whether the sender goes on as well where this is lost: then it is dropped where there is no room for it. Any other
     /// frame ends its connection, for what follows rests on it.
     pub fn may_be_lost(&self) -> bool {

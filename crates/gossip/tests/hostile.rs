@@ -40,7 +40,7 @@ fn item(place: Place) -> Item {
 }
 
 fn data(items: &[Item]) -> SessionFrame {
-    SessionFrame::Data(pack_data(items).0)
+    SessionFrame::Data(pack_data(items).0.into())
 }
 
 fn keyed(rows: impl IntoIterator<Item = usize>) -> SessionFrame {
@@ -147,11 +147,10 @@ fn unchanged(rows: usize, count: u64, what: &str, frames: Vec<SessionFrame>) {
 #[test]
 fn a_joiner_that_breaks_the_rules_is_stopped() {
     let wrong_hash = {
-        let SessionFrame::Data(bytes) = keyed([0]) else { unreachable!() };
-        let mut bytes = bytes.to_vec();
+        let mut bytes = pack_data(&[item(Place::Key(strange(0).0))]).0.to_vec();
         let at = bytes.windows(7).rposition(|w| w == b"strange").unwrap();
         bytes[at] ^= 1;
-        SessionFrame::Data(bytes.into())
+        SessionFrame::Data(Bytes::from(bytes).into())
     };
     let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
         ("a want that names nothing", vec![wants(2)]),
@@ -163,7 +162,7 @@ fn a_joiner_that_breaks_the_rules_is_stopped() {
         ("names from a joiner", vec![names(&[1], true)]),
         ("more entries than it holds", vec![keyed(0..129)]),
         ("a value that is not its hash", vec![wrong_hash]),
-        ("bytes that are no data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]))]),
+        ("bytes that are no data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]).into())]),
         ("bytes that are no wants", vec![SessionFrame::Wants(Bytes::from_static(&[0xff; 40]))]),
         ("credit for what was not sent", vec![SessionFrame::Taken { names: 9, data: 0 }]),
         ("credit beyond the window", vec![SessionFrame::Taken { names: 0, data: 4 << 20 }]),

@@ -628,7 +628,7 @@ impl World {
             return;
         }
         self.count.frames += 1;
-        match wire::decode(&bytes) {
+        match wire::decode(&bytes).map(Frame::unpacked) {
             Ok(frame) => {
                 self.trace.bytes(now, to, "frame", &bytes);
                 if let Some(watch) = self.watch.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {

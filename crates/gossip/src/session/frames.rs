@@ -8,6 +8,7 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::Marks;
 
+use super::packed::{Item, Malformed, unpack_data};
 use crate::membership::{Membership, MembershipVersion};
 use crate::stability::{Said, SaidVector, in_steps};
 
@@ -47,8 +48,8 @@ pub enum SessionFrame {
     Names(Names),
     /// Of which names the sender lacks something: packed, see `packed`.
     Wants(Bytes),
-    /// What the receiver lacks: packed.
-    Data(Bytes),
+    /// What the receiver lacks.
+    Data(Data),
     /// A piece of a [`SessionFrame::Data`] that is too large for a frame.
     Piece {
         /// How many bytes are still to come after these.
@@ -80,9 +81,35 @@ impl SessionFrame {
     /// The bytes of data in it, which count against credit; 0 where it is no data.
     pub fn data_bytes(&self) -> u64 {
         match self {
-            Self::Data(bytes) | Self::Piece { bytes, .. } => bytes.len() as u64,
+            Self::Data(Data { bytes, .. }) | Self::Piece { bytes, .. } => bytes.len() as u64,
             _ => 0,
         }
+    }
+}
+
+/// Entries as they travel: packed, see `packed`. Any thread may unpack them, which verifies each value, before the session takes them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Data {
+    bytes: Bytes,
+    #[serde(skip)]
+    items: Option<Result<Vec<Item>, Malformed>>,
+}
+
+impl From<Bytes> for Data {
+    fn from(bytes: Bytes) -> Self {
+        Self { bytes, items: None }
+    }
+}
+
+impl Data {
+    /// Does the work of [`Data::into_items`] now.
+    pub(crate) fn unpack(&mut self) {
+        self.items = Some(unpack_data(self.bytes.clone()));
+    }
+
+    pub(super) fn into_items(self) -> Result<Vec<Item>, Malformed> {
+        self.items.unwrap_or_else(|| unpack_data(self.bytes))
     }
 }
 

@@ -12,7 +12,7 @@ use tracing::field::Empty;
 
 use super::exchange::Exchange;
 use super::flow::{Allowance, Flow};
-use super::frames::{Close, Open, Opened, SessionFrame, SessionId, Stability};
+use super::frames::{Close, Data, Open, Opened, SessionFrame, SessionId, Stability};
 use super::incoming::Incoming;
 use super::report::{Account, Way};
 use super::{Ending, Failure, Found, Step, Tally};
@@ -20,7 +20,7 @@ use crate::clock::Now;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 use crate::session::exchange::{Came, ExchangeEnv, Joiner, Namer, Own, Pumped};
-use crate::session::packed::{unpack_data, unpack_wants};
+use crate::session::packed::unpack_wants;
 use crate::stability::{Judge, Terms, Vector};
 
 #[derive(Debug)]
@@ -591,6 +591,7 @@ impl Session {
     }
 
     fn take(&mut self, frame: SessionFrame, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+        let length = frame.data_bytes();
         match frame {
             SessionFrame::Open(_) => Err(Failure::Protocol("a second opening")),
             SessionFrame::Opened(opened) => self.opened(opened, env),
@@ -613,19 +614,17 @@ impl Session {
                 self.flow.taken(names, data)?;
                 self.pump(env)
             }
-            SessionFrame::Data(bytes) => {
+            SessionFrame::Data(data) => {
                 if self.incoming.is_open() {
                     return Err(Failure::Protocol("data between pieces"));
                 }
-                let length = bytes.len() as u64;
                 self.flow.data_came(length)?;
-                self.data(bytes, length, env)
+                self.data(data, length, env)
             }
             SessionFrame::Piece { left, bytes } => {
-                let length = bytes.len() as u64;
                 self.flow.data_came(length)?;
                 match self.incoming.piece(left, &bytes)? {
-                    Some(whole) => self.data(whole, length, env),
+                    Some(whole) => self.data(whole.into(), length, env),
                     None => {
                         self.flow.data_done(length);
                         self.pump(env)
@@ -673,7 +672,7 @@ impl Session {
     }
 
     /// Data of so many bytes of credit.
-    fn data(&mut self, packed: bytes::Bytes, credit: u64, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn data(&mut self, data: Data, credit: u64, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
         let view = env.store.view(self.view);
         let Phase::Exchanging(exchange) = &mut self.phase else {
             return Err(Failure::Protocol("data outside an exchange"));
@@ -681,7 +680,7 @@ impl Session {
         if self.peer_close.is_some() {
             return Err(Failure::Protocol("data after the close"));
         }
-        let items = unpack_data(packed).map_err(Failure::Form)?;
+        let items = data.into_items().map_err(Failure::Form)?;
         let came: Vec<Came> = exchange.data(items, &view, self.judge, &mut self.tally)?;
         // Who held nothing holds nothing alone: a joiner need not look.
         let alone = match self.mine.root.is_zero() {

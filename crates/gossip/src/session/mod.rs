@@ -56,7 +56,7 @@ use thiserror::Error;
 use crate::membership::Membership;
 
 pub use flow::Allowance;
-pub use frames::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
+pub use frames::{AbortReason, Close, Data, Names, Open, Opened, SessionFrame, SessionId, Stability};
 pub use machine::{Begin, Session, SessionEnv};
 pub use merkle::Prefer;
 pub use report::{Account, Way};

@@ -3,6 +3,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | `files` | the data directory |
+//! | `arrivals` | what the transport brings, decoded and unpacked beside the protocol's thread |
 //! | `at_disk` | the store on the threads that answer clients |
 //! | `batch` | batches of clients' operations |
 //! | `clock` | the clock and its reservation |
@@ -47,6 +48,7 @@
 //! | `tree` | what the node holds in a range, as keyed hashes |
 //! | `watches` | whoever follows keys is told what changes |
 
+mod arrivals;
 mod at_disk;
 mod batch;
 mod bootstrap;

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Incoming, JoinReply, OutFrame, RefusalCode, SendError, Transport, WIRE_FORGETS, Way};
 
+use super::arrivals::{Arrival, Arrivals};
 use super::files::NodeFiles;
 use super::member::{ActiveMember, NodeState};
 use super::merges::Merges;
@@ -69,7 +70,7 @@ impl Protocol {
     pub async fn run(
         mut self,
         first: Vec<Action>,
-        mut inbox: Inbox,
+        inbox: Inbox,
         mut events: mpsc::Receiver<Event>,
         stop: CancellationToken,
     ) -> Result<Back, String> {
@@ -81,6 +82,7 @@ impl Protocol {
         let mut window_ends = Instant::now() + WINDOW;
         let member = Arc::clone(&self.member);
         let mut news_from = Instant::now();
+        let mut arrivals = Arrivals::new(inbox);
         let mut told_unmet = Told::default();
         while !self.left {
             let wake = self.core.next_wake().map(|at| self.member.line.instant(at));
@@ -102,12 +104,9 @@ impl Protocol {
                     window_ends = Instant::now() + if quick { WINDOW } else { 4 * WINDOW };
                     Event::Foreground(window)
                 }
-                incoming = inbox.recv() => match incoming {
-                    None => return Err("the transport ended".into()),
-                    Some(incoming) => match self.translate(incoming) {
-                        Some(event) => event,
-                        None => continue,
-                    },
+                arrival = arrivals.next() => match self.translate(arrival?) {
+                    Some(event) => event,
+                    None => continue,
                 },
             };
             // Where a request to join waits the core wakes soon.
@@ -120,7 +119,7 @@ impl Protocol {
         }
         self.handle(Event::Wrote { keys: member.news.last() }, &mut work)?;
         self.handle(Event::Stop, &mut work)?;
-        Ok(Back { inbox, left: self.left })
+        Ok(Back { inbox: arrivals.into_inbox(), left: self.left })
     }
 
     fn handle(&mut self, event: Event, work: &mut Work) -> Result<(), String> {
@@ -246,7 +245,23 @@ impl Protocol {
     }
 
     /// What the transport tells, in the core's terms.
-    fn translate(&mut self, incoming: Incoming) -> Option<Event> {
+    fn translate(&mut self, arrival: Arrival) -> Option<Event> {
+        match arrival {
+            Arrival::Frame { peer, incarnation, frame: Ok(frame) } => {
+                if let Some(traces) = &self.node_state.traces {
+                    self.traced.came(peer, &frame, traces);
+                }
+                Some(Event::Frame { from: peer, incarnation, frame })
+            }
+            Arrival::Frame { peer, frame: Err(error), .. } => {
+                self.transport.bad_frame(peer, &error.to_string());
+                None
+            }
+            Arrival::Other(incoming) => self.translate_other(incoming),
+        }
+    }
+
+    fn translate_other(&mut self, incoming: Incoming) -> Option<Event> {
         match incoming {
             Incoming::Accepted { peer, incarnation, contact, wire, .. } => {
                 let forgets = wire >= WIRE_FORGETS;
@@ -256,18 +271,8 @@ impl Protocol {
                 self.member.refusals.taken(peer);
                 Some(Event::Connected { peer, incarnation, address: None, forgets: wire >= WIRE_FORGETS })
             }
-            Incoming::Frame { peer, incarnation, bytes } => match wire::decode(&bytes) {
-                Ok(frame) => {
-                    if let Some(traces) = &self.node_state.traces {
-                        self.traced.came(peer, &frame, traces);
-                    }
-                    Some(Event::Frame { from: peer, incarnation, frame })
-                }
-                Err(error) => {
-                    self.transport.bad_frame(peer, &error.to_string());
-                    None
-                }
-            },
+            // It comes as an arrival of its own.
+            Incoming::Frame { .. } => None,
             Incoming::Disconnected { peer, way, why, .. } => {
                 tracing::debug!(%peer, ?way, %why, "connection ended");
                 Some(Event::Disconnected { peer, dialed: way == Way::Out })

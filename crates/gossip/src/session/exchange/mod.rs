@@ -289,7 +289,7 @@ impl Outbox {
         env.tally.ideal += (sibling_bytes + std::mem::take(&mut self.key_bytes)) as u64;
         self.weight = 0;
         if bytes.len() <= PIECE_BYTES + FRAME_BYTES {
-            return self.frames.push_back(SessionFrame::Data(bytes));
+            return self.frames.push_back(SessionFrame::Data(bytes.into()));
         }
         let mut rest = bytes;
         while !rest.is_empty() {
