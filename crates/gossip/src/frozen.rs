@@ -13,7 +13,7 @@ use model::{
     WriterId,
 };
 
-use crate::founding::{ClusterFacts, JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
+use crate::bootstrap::{ClusterFacts, JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
 use crate::membership::{Add, Contact, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
 use crate::promise::{Answer, Ask, Promises, Refusal, Verdict};

@@ -16,7 +16,7 @@
 //! | `quorum` | questions about one key, for clients of other members |
 //! | [`ranges`] | what a member holds in a range of tokens, for people |
 //! | [`membership`] | who belongs |
-//! | [`founding`] | how a node without a cluster comes to one |
+//! | [`bootstrap`] | how a node without a cluster comes to one |
 //! | [`governor`] | how fast repair may go |
 //! | [`stability`] | what every member is known to hold, and what may be forgotten |
 //! | [`promise`] | removing a member that is down, by promises |
@@ -25,11 +25,11 @@
 //! | [`meta`] | what a node must remember of itself and its cluster |
 //! | [`wire`] | what members send one another |
 
+pub mod bootstrap;
 pub mod clock;
 pub mod coordinator;
 pub mod core;
 pub mod driver;
-pub mod founding;
 #[cfg(test)]
 mod frozen;
 pub mod governor;

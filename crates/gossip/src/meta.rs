@@ -6,7 +6,7 @@ use model::{ClusterId, DigestKey, Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::founding::JoinRequest;
+use crate::bootstrap::JoinRequest;
 use crate::membership::{Membership, MembershipError};
 use crate::promise::Promises;
 use crate::rules::{Rule, Rules};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Action, CoreConfig, Env, Event, ReplyId, Serving};
-use gossip::founding::{JoinRequest, WireVersions};
 use gossip::session::{Opened, SessionFrame};
 use gossip::wire::{Frame, WIRE_VERSION};
 use rand::RngExt;

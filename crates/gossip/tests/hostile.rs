@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::core::{Event, ReplyId, Status};
-use gossip::founding::{JoinRequest, WireVersions};
 use gossip::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pack_wants};
 use gossip::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 use gossip::wire::{Frame, WIRE_VERSION};

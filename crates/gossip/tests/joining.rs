@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use gossip::bootstrap::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
 use gossip::core::{CoreConfig, Event, ReplyId};
-use gossip::founding::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
 use gossip::wire::WIRE_VERSION;
 
 use crate::support::{Cluster, id};

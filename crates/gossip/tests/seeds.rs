@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fuzzed::{KINDS, decoders, token};
+use gossip::bootstrap::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
 use gossip::core::{CoreConfig, Event, ReadWanted, ReplyId};
-use gossip::founding::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
 use gossip::quorum::{Alike, Ask, KeyAsk};
 use gossip::ranges::{RangeAsk, RangeWanted};
 use gossip::wire::{self, Frame};

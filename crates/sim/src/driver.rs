@@ -50,9 +50,9 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         match &mut host.state {
             State::Down => {}
-            State::Bootstrap(bootstrap) => {
-                if bootstrap.wake.is_some_and(|at| at <= now) {
-                    bootstrap.wake = None;
+            State::Bootstrap(newcomer) => {
+                if newcomer.wake.is_some_and(|at| at <= now) {
+                    newcomer.wake = None;
                     self.look(id);
                 }
             }
@@ -72,8 +72,8 @@ impl World {
         let run = host.run;
         let (wake, at) = match &mut host.state {
             State::Down => return,
-            State::Bootstrap(bootstrap) => {
-                (&mut bootstrap.wake, bootstrap.founding.next_wake().map(|at| bootstrap.since + at))
+            State::Bootstrap(newcomer) => {
+                (&mut newcomer.wake, newcomer.bootstrap.next_wake().map(|at| newcomer.since + at))
             }
             State::Member(member) => (&mut member.wake, member.core.next_wake().map(|at| member.since + at)),
         };

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use gossip::bootstrap::WireVersions;
 use gossip::core::{Event, ReplyId};
-use gossip::founding::WireVersions;
 use gossip::wire::WIRE_VERSION;
 use model::Key;
 

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::bootstrap::{Bootstrap, SeedResult, WireVersions};
 use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
 use gossip::driver::news::News;
 use gossip::driver::outgoing::{Backoff, Queue};
-use gossip::founding::{Founding, SeedResult, WireVersions};
 use gossip::meta::Meta;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Key, NodeId, TokenKey, WriterId};
 use rand::rngs::StdRng;
@@ -88,13 +88,13 @@ pub(crate) struct Host {
 /// What the node on a machine is.
 pub(crate) enum State {
     Down,
-    Bootstrap(Box<Bootstrap>),
+    Bootstrap(Box<Newcomer>),
     Member(Box<Member>),
 }
 
 /// A node without a cluster.
-pub(crate) struct Bootstrap {
-    pub(crate) founding: Founding,
+pub(crate) struct Newcomer {
+    pub(crate) bootstrap: Bootstrap,
     pub(crate) since: Duration,
     pub(crate) wake: Option<Duration>,
 }

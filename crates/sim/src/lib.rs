@@ -1,4 +1,4 @@
-//! A deterministic simulator of whole clusters. It drives the very core, founding and store that ship, in one thread, over
+//! A deterministic simulator of whole clusters. It drives the very core, bootstrap and store that ship, in one thread, over
 //! a simulated network, disks, clocks and clients, injects faults, and checks after each step what must always hold.
 //!
 //! Everything that happens follows from one seed: the same seed gives the same events, byte for byte.

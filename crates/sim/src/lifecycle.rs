@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::{
+    Bootstrap, BootstrapSettings, BootstrapStep, ClusterFacts, JoinAnswer, JoinRequest, SeedResult,
+};
 use gossip::clock::Now;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, Time};
 use gossip::driver::news::News;
 use gossip::driver::opening::{first_stamp, note_lost, open_store};
 use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
-use gossip::founding::{
-    ClusterFacts, Founding, FoundingSettings, FoundingStep, JoinAnswer, JoinRequest, SeedResult,
-};
 use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
@@ -22,7 +22,7 @@ use storage::{Loss, MemoryEngine, Store};
 
 use crate::clock::NodeClock;
 use crate::disk::Kept;
-use crate::host::{Bootstrap, Flusher, Host, HostId, Member, Seen, State};
+use crate::host::{Flusher, Host, HostId, Member, Newcomer, Seen, State};
 use crate::world::{Due, World, contact, http_address};
 
 impl World {
@@ -280,7 +280,7 @@ impl World {
 }
 
 // How a node comes to a cluster: looking for one, being asked, and checking its seeds as a member. What the program's
-// driver does around [`gossip::founding`].
+// driver does around [`gossip::bootstrap`].
 
 /// A seed that nobody listens at says so after this time.
 const REFUSED_AFTER: Duration = Duration::from_millis(1);
@@ -316,7 +316,7 @@ impl World {
             // As if it were made of the cluster's name.
             cluster = [1; 16];
         }
-        let settings = FoundingSettings {
+        let settings = BootstrapSettings {
             request,
             seeds: host.settings.seeds.clone(),
             cluster: ClusterId(cluster),
@@ -324,8 +324,8 @@ impl World {
             together: false,
         };
         let zero = Now { mono: Duration::ZERO, wall_ms: host.wall.ms(now) };
-        let founding = Founding::new(zero, settings, host.rng.random());
-        host.state = State::Bootstrap(Box::new(Bootstrap { founding, since: now, wake: None }));
+        let bootstrap = Bootstrap::new(zero, settings, host.rng.random());
+        host.state = State::Bootstrap(Box::new(Newcomer { bootstrap, since: now, wake: None }));
         self.look(id);
     }
 
@@ -346,26 +346,26 @@ impl World {
 
     /// Does what is due of the bootstrap.
     pub(crate) fn look(&mut self, id: HostId) {
-        self.with_founding(id, |founding, now| founding.wake(now));
+        self.with_bootstrap(id, |bootstrap, now| bootstrap.wake(now));
     }
 
-    fn with_founding(&mut self, id: HostId, act: impl FnOnce(&mut Founding, Now) -> Vec<FoundingStep>) {
+    fn with_bootstrap(&mut self, id: HostId, act: impl FnOnce(&mut Bootstrap, Now) -> Vec<BootstrapStep>) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let wall_ms = host.wall.ms(now);
-        let State::Bootstrap(bootstrap) = &mut host.state else { return };
-        let at = Now { mono: now.saturating_sub(bootstrap.since), wall_ms };
-        let steps = act(&mut bootstrap.founding, at);
-        let request = bootstrap.founding.request().clone();
+        let State::Bootstrap(newcomer) = &mut host.state else { return };
+        let at = Now { mono: now.saturating_sub(newcomer.since), wall_ms };
+        let steps = act(&mut newcomer.bootstrap, at);
+        let request = newcomer.bootstrap.request().clone();
         for step in steps {
             match step {
-                FoundingStep::Dial { attempt, seed } => {
+                BootstrapStep::Dial { attempt, seed } => {
                     self.ask(id, &seed, request.encode().into(), Why::Bootstrap { attempt });
                 }
-                FoundingStep::Founded { cluster, digest_key } => {
+                BootstrapStep::Founded { cluster, digest_key } => {
                     return self.found(id, &request, cluster, digest_key);
                 }
-                FoundingStep::Joined { cluster, digest_key, membership } => {
+                BootstrapStep::Joined { cluster, digest_key, membership } => {
                     return self.joined(id, Meta::joined(&request, cluster, digest_key, *membership));
                 }
             }
@@ -422,9 +422,9 @@ impl World {
         let wall_ms = host.wall.ms(now);
         match &mut host.state {
             State::Down => self.event_queue.push(now + REFUSED_AFTER, Due::AskTimeout { ask }),
-            State::Bootstrap(bootstrap) => {
-                let at = Now { mono: now.saturating_sub(bootstrap.since), wall_ms };
-                let answer = JoinAnswer::to(&request, |request| bootstrap.founding.asked(at, request));
+            State::Bootstrap(newcomer) => {
+                let at = Now { mono: now.saturating_sub(newcomer.since), wall_ms };
+                let answer = JoinAnswer::to(&request, |request| newcomer.bootstrap.asked(at, request));
                 self.answer(ask, to, answer.encode().into());
             }
             State::Member(member) => {
@@ -475,7 +475,7 @@ impl World {
         }
         match why {
             Why::Bootstrap { attempt } => {
-                self.with_founding(host, |founding, now| founding.result(now, attempt, result));
+                self.with_bootstrap(host, |bootstrap, now| bootstrap.result(now, attempt, result));
             }
             Why::SeedCheck { seed, on_data } => self.seed_answered(host, seed, result, on_data),
         }

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::WireVersions;
 use gossip::core::Event;
 use gossip::driver::connections::Connection;
 use gossip::driver::outgoing::{
     CONNECT_TIME_MAX, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QUEUE_WAIT_MAX, QueueFull, SILENCE_MAX,
 };
-use gossip::founding::WireVersions;
 use gossip::rules::Rule;
 use gossip::wire::{self, Frame};
 use model::{ClusterId, NodeId, WriterId};

@@ -6,10 +6,10 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::WireVersions;
 use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::driver::news::News;
-use gossip::founding::WireVersions;
 use gossip::membership::Contact;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;

@@ -13,7 +13,9 @@ use bytes::Bytes;
 use model::NodeId;
 
 use super::{Action, Core, Env, ReplyId};
-use crate::founding::{ClusterFacts, JoinAnswer, JoinDecision, JoinRefusal, JoinRequest, admit, decide_join};
+use crate::bootstrap::{
+    ClusterFacts, JoinAnswer, JoinDecision, JoinRefusal, JoinRequest, admit, decide_join,
+};
 use crate::liveness::{LivenessState, Seen};
 use crate::membership::{Contact, Membership, check_address};
 use crate::promise::Tally;

@@ -48,10 +48,10 @@ pub use status::{
 };
 use storage::{Seq, Store};
 
+use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
 pub use crate::core::leaving::Known;
 pub use crate::core::status::Bounded;
-use crate::founding::WireVersions;
 use crate::governor::{Governor, GovernorConfig};
 use crate::liveness::{Liveness, LivenessConfig};
 use crate::membership::{Contact, IDS_MAX, MembershipVersion};

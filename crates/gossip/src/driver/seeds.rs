@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use model::{ClusterId, NodeId};
 
+use crate::bootstrap::{ClusterFacts, JoinAnswer, JoinRefusal, SeedResult, should_dissolve};
 use crate::core::{MemberStatus, Serving, Status};
-use crate::founding::{ClusterFacts, JoinAnswer, JoinRefusal, SeedResult, should_dissolve};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
 

@@ -3,7 +3,7 @@
 //!
 //! It stands by itself, for `fuzz/` takes it in without the rest of these tests.
 
-use gossip::founding::{JoinAnswer, JoinRequest};
+use gossip::bootstrap::{JoinAnswer, JoinRequest};
 use gossip::meta::Meta;
 use gossip::quorum::Alike;
 use gossip::wire;

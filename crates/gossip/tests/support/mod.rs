@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::JoinAnswer;
 use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
 use gossip::core::{Action, Answered, Core, CoreConfig, Env, Event, Status, Time};
-use gossip::founding::JoinAnswer;
 use gossip::membership::{Add, Contact, Membership};
 use gossip::meta::Meta;
 use gossip::stability::{Kept, take_out};

@@ -1,94 +1,70 @@
-//! A node without a cluster looks for one: the driver of [`gossip::founding`].
+//! A node without a cluster looks for one: the driver of [`gossip::bootstrap`].
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use gossip::bootstrap::{Bootstrap, BootstrapSettings, BootstrapStep, JoinAnswer, SeedResult};
 use gossip::driver::seeds::ASKED_FOR;
-use gossip::founding::{Founding, FoundingSettings, FoundingStep, JoinAnswer, JoinRequest, SeedResult};
 use gossip::meta::Meta;
 use model::{ClusterId, DigestKey};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Incoming, Transport};
 
-use super::clock::SharedClock;
-use super::member::NodeState;
-use super::{Timeline, random_bytes};
+use super::{Node, Timeline, random_bytes};
 use crate::exit::Fatal;
+use crate::settings::Found;
 
 /// Nodes that start together find each other within this time. Until then the log is told nothing of seeds that are not there yet.
 const QUIET_FOR: Duration = Duration::from_secs(2);
-
-/// What it needs.
-pub struct Bootstrap<'a> {
-    /// Who asks.
-    pub request: JoinRequest,
-    /// Whom to ask.
-    pub seeds: Vec<String>,
-    /// Says why the node is not ready.
-    pub node_state: &'a Arc<NodeState>,
-    /// Carries requests and answers.
-    pub transport: &'a Transport,
-    /// Whether it founds only with all its seeds there.
-    pub together: bool,
-    /// The node's clock, for a founder's first timestamp.
-    pub clock: &'a Arc<SharedClock>,
-}
 
 /// Looks until the node has founded a cluster or was let into one; then the record of the new member.
 ///
 /// # Errors
 /// The clock cannot be used.
-pub async fn find_cluster(bootstrap: Bootstrap<'_>, inbox: &mut Inbox) -> Result<Meta, Fatal> {
+pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, Fatal> {
     let line = Timeline::start();
-    let settings = FoundingSettings {
-        request: bootstrap.request.clone(),
-        seeds: bootstrap.seeds.clone(),
+    let settings = BootstrapSettings {
+        request: node.request.clone(),
+        seeds: node.settings.join.clone(),
         cluster: ClusterId(random_bytes()),
         digest_key: DigestKey(random_bytes()),
-        together: bootstrap.together,
+        together: node.settings.found == Found::Together,
     };
-    let mut founding = Founding::new(line.now(), settings, rand::random());
+    let mut bootstrap = Bootstrap::new(line.now(), settings, rand::random());
     let mut asked: JoinSet<(u64, SeedResult)> = JoinSet::new();
     let mut told = BTreeMap::new();
     loop {
-        let due = founding.next_wake().map_or_else(|| Instant::now() + ASKED_FOR, |at| line.instant(at));
+        let due = bootstrap.next_wake().map_or_else(|| Instant::now() + ASKED_FOR, |at| line.instant(at));
         let steps = tokio::select! {
-            () = sleep_until(due) => founding.wake(line.now()),
-            Some(Ok((attempt, result))) = asked.join_next() => founding.result(line.now(), attempt, result),
-            incoming = inbox.recv() => { answer(incoming, &mut founding, &line); Vec::new() }
+            () = sleep_until(due) => bootstrap.wake(line.now()),
+            Some(Ok((attempt, result))) = asked.join_next() => bootstrap.result(line.now(), attempt, result),
+            incoming = inbox.recv() => { answer(incoming, &mut bootstrap, &line); Vec::new() }
         };
         for step in steps {
             match step {
-                FoundingStep::Dial { attempt, seed } => {
-                    let (transport, request) =
-                        (bootstrap.transport.clone(), Bytes::from(bootstrap.request.encode()));
+                BootstrapStep::Dial { attempt, seed } => {
+                    let (transport, request) = (node.transport.clone(), Bytes::from(node.request.encode()));
                     asked.spawn(async move { (attempt, ask(&transport, &seed, request).await) });
                 }
-                FoundingStep::Founded { cluster, digest_key } => {
-                    return found(&bootstrap, cluster, digest_key);
+                BootstrapStep::Founded { cluster, digest_key } => {
+                    return found(node, cluster, digest_key);
                 }
-                FoundingStep::Joined { cluster, digest_key, membership } => {
-                    return Ok(Meta::joined(&bootstrap.request, cluster, digest_key, *membership));
+                BootstrapStep::Joined { cluster, digest_key, membership } => {
+                    return Ok(Meta::joined(&node.request, cluster, digest_key, *membership));
                 }
             }
         }
-        report(&founding, &line, &bootstrap, &mut told);
+        report(&bootstrap, &line, node, &mut told);
     }
 }
 
 /// Says what is waited for, to clients always and to the log when it changes.
-fn report(
-    founding: &Founding,
-    line: &Timeline,
-    bootstrap: &Bootstrap<'_>,
-    told: &mut BTreeMap<String, String>,
-) {
+fn report(bootstrap: &Bootstrap, line: &Timeline, node: &Node, told: &mut BTreeMap<String, String>) {
     let now = line.now();
-    let report = founding.report(now);
-    bootstrap.node_state.set_starting(report.to_string());
+    let report = bootstrap.report(now);
+    node.node_state.set_starting(report.to_string());
     if report.rounds > 0 {
         news(report.seeds, now.mono, told).for_each(|(seed, said)| tracing::info!(%seed, "{said}"));
     }
@@ -114,17 +90,17 @@ pub(super) async fn ask(transport: &Transport, seed: &str, request: Bytes) -> Se
 }
 
 /// Another node asks this one, which has no cluster either.
-fn answer(incoming: Option<Incoming>, founding: &mut Founding, line: &Timeline) {
+fn answer(incoming: Option<Incoming>, bootstrap: &mut Bootstrap, line: &Timeline) {
     let Some(Incoming::JoinAsked { request, reply, .. }) = incoming else { return };
-    let answer = JoinAnswer::to(&request, |request| founding.asked(line.now(), request));
+    let answer = JoinAnswer::to(&request, |request| bootstrap.asked(line.now(), request));
     reply.send(answer.encode().into());
 }
 
-fn found(bootstrap: &Bootstrap<'_>, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, Fatal> {
+fn found(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, Fatal> {
     let failed = |why: String| Fatal::Failed(format!("the cluster could not be founded: {why}"));
-    let clock = bootstrap.clock;
+    let clock = &node.clock;
     let at = clock.tick().ok_or_else(|| failed(clock.failure().unwrap_or_default()))?;
-    let meta = Meta::founded(&bootstrap.request, cluster, digest_key, at);
+    let meta = Meta::founded(&node.request, cluster, digest_key, at);
     let meta = meta.map_err(|error| failed(error.to_string()))?;
     tracing::info!(%cluster, "founded a cluster");
     Ok(meta)

@@ -100,10 +100,10 @@ use std::time::Duration;
 
 use clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
 use files::NodeFiles;
+use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::coordinator::WriteLimits;
 use gossip::core::{Core, CoreConfig, Env};
 use gossip::driver::opening::first_stamp;
-use gossip::founding::{JoinRequest, WireVersions};
 use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
 use gossip::session::{Prefer, SessionConfig};
@@ -234,7 +234,7 @@ impl Node {
                 None => {
                     let found = tokio::select! {
                         () = shutdown.cancelled() => return Ok(()),
-                        found = bootstrap::find_cluster(self.bootstrap(), inbox) => found?,
+                        found = bootstrap::find_cluster(self, inbox) => found?,
                     };
                     self.save(&found)?;
                     found
@@ -253,17 +253,6 @@ impl Node {
             }
             // Which cluster it is of was settled at the start.
             with_data = false;
-        }
-    }
-
-    fn bootstrap(&self) -> bootstrap::Bootstrap<'_> {
-        bootstrap::Bootstrap {
-            request: self.request.clone(),
-            seeds: self.settings.join.clone(),
-            node_state: &self.node_state,
-            transport: &self.transport,
-            together: self.settings.found == Found::Together,
-            clock: &self.clock,
         }
     }
 

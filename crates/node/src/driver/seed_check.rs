@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gossip::bootstrap::{ClusterFacts, JoinRequest, SeedResult};
 use gossip::core::Event;
 use gossip::driver::seeds::{ASKED_EVERY, Round, Verdict, wants_seeds};
-use gossip::founding::{ClusterFacts, JoinRequest, SeedResult};
 use model::ClusterId;
 use tokio::task::JoinSet;
 

@@ -15,7 +15,7 @@ pub struct Net {
 }
 
 enum Node {
-    Looking(Box<Founding>),
+    Looking(Box<Bootstrap>),
     Member(ClusterId, Box<Membership>),
 }
 
@@ -66,15 +66,15 @@ impl Net {
                 // At least node 1 may found; with it, at random, others.
                 let may_found = node == 1 || self.rng.random();
                 let settings = settings(node, &seeds, may_found);
-                let founding = Founding::new(now, settings, self.rng.random());
-                self.nodes.insert(node, Node::Looking(Box::new(founding)));
+                let bootstrap = Bootstrap::new(now, settings, self.rng.random());
+                self.nodes.insert(node, Node::Looking(Box::new(bootstrap)));
                 self.after(now.mono, Event::Wake(node));
             }
-            Event::Wake(node) => self.step(now, node, |founding| founding.wake(now)),
+            Event::Wake(node) => self.step(now, node, |bootstrap| bootstrap.wake(now)),
             Event::Asked { from, to, attempt, request } => {
                 let result = match self.nodes.get_mut(&to) {
                     None => unreachable(),
-                    Some(Node::Looking(founding)) => SeedResult::Answered(founding.asked(now, &request)),
+                    Some(Node::Looking(bootstrap)) => SeedResult::Answered(bootstrap.asked(now, &request)),
                     Some(Node::Member(cluster, membership)) => {
                         admit(membership, NodeId(to), Hlc::new(1, 0), &request).unwrap();
                         let digest_key = DigestKey([0; 32]);
@@ -86,7 +86,7 @@ impl Net {
                 self.after(now.mono + delay, Event::Result { to: from, attempt, result });
             }
             Event::Result { to, attempt, result } => {
-                self.step(now, to, |founding| founding.result(now, attempt, result));
+                self.step(now, to, |bootstrap| bootstrap.result(now, attempt, result));
             }
             Event::OnDisk(node, cluster, membership) => {
                 self.nodes.insert(node, Node::Member(cluster, membership));
@@ -94,25 +94,25 @@ impl Net {
         }
     }
 
-    fn step(&mut self, now: Now, node: u64, act: impl FnOnce(&mut Founding) -> Vec<FoundingStep>) {
-        let Some(Node::Looking(founding)) = self.nodes.get_mut(&node) else { return };
-        let steps = act(founding);
-        let wake = founding.next_wake();
-        let request = founding.request().clone();
+    fn step(&mut self, now: Now, node: u64, act: impl FnOnce(&mut Bootstrap) -> Vec<BootstrapStep>) {
+        let Some(Node::Looking(bootstrap)) = self.nodes.get_mut(&node) else { return };
+        let steps = act(bootstrap);
+        let wake = bootstrap.next_wake();
+        let request = bootstrap.request().clone();
         for step in steps {
             let delay = self.delay();
             let event = match step {
-                FoundingStep::Dial { attempt, seed } => {
+                BootstrapStep::Dial { attempt, seed } => {
                     Event::Asked { from: node, to: seed.parse().unwrap(), attempt, request: request.clone() }
                 }
-                FoundingStep::Founded { cluster, .. } => {
+                BootstrapStep::Founded { cluster, .. } => {
                     self.founded.push(node);
                     let membership = Membership::found(NodeId(node), "n", contact(1)).unwrap();
                     let slow_disk = Duration::from_millis(self.rng.random_range(0..8_000));
                     self.after(now.mono + slow_disk, Event::OnDisk(node, cluster, Box::new(membership)));
                     continue;
                 }
-                FoundingStep::Joined { cluster, membership, .. } => Event::OnDisk(node, cluster, membership),
+                BootstrapStep::Joined { cluster, membership, .. } => Event::OnDisk(node, cluster, membership),
             };
             self.after(now.mono + delay, event);
         }

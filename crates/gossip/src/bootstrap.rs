@@ -49,7 +49,7 @@ pub const ROUND_MAX: Duration = Duration::from_secs(30);
 
 /// What a node is told by its settings and made at its first start.
 #[derive(Clone, Debug)]
-pub struct FoundingSettings {
+pub struct BootstrapSettings {
     /// What it sends to seeds: its id, name and addresses, and whether it may found.
     pub request: JoinRequest,
     /// Addresses or DNS names with port, resolved again by the driver at each attempt.
@@ -64,8 +64,8 @@ pub struct FoundingSettings {
 
 /// What the driver has to do.
 #[derive(Clone, Debug, PartialEq)]
-pub enum FoundingStep {
-    /// Resolve and ask this seed, and report with [`Founding::result`], also when nothing answers. A time
+pub enum BootstrapStep {
+    /// Resolve and ask this seed, and report with [`Bootstrap::result`], also when nothing answers. A time
     /// limit of a few seconds is the driver's.
     Dial {
         /// To be named in the result.
@@ -127,7 +127,7 @@ enum Seed {
 
 /// Why a node is not ready yet, in words for people: one line a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundingReport {
+pub struct BootstrapReport {
     /// Full rounds of asking so far.
     pub rounds: u64,
     /// Each seed and what it said last.
@@ -138,8 +138,8 @@ pub struct FoundingReport {
 
 /// A node looking for its cluster.
 #[derive(Debug)]
-pub struct Founding {
-    settings: FoundingSettings,
+pub struct Bootstrap {
+    settings: BootstrapSettings,
     rng: StdRng,
     started: Duration,
     seeds: Vec<(String, Seed)>,
@@ -155,9 +155,9 @@ pub struct Founding {
     done: bool,
 }
 
-impl Founding {
-    /// Starts looking; call [`Founding::wake`] next.
-    pub fn new(now: Now, settings: FoundingSettings, seed: u64) -> Self {
+impl Bootstrap {
+    /// Starts looking; call [`Bootstrap::wake`] next.
+    pub fn new(now: Now, settings: BootstrapSettings, seed: u64) -> Self {
         let seeds = settings.seeds.iter().map(|seed| (seed.clone(), Seed::Unasked)).collect();
         Self {
             settings,
@@ -174,7 +174,7 @@ impl Founding {
         }
     }
 
-    /// When to call [`Founding::wake`] next; never once it has founded or joined.
+    /// When to call [`Bootstrap::wake`] next; never once it has founded or joined.
     pub fn next_wake(&self) -> Option<Duration> {
         (!self.done).then_some(self.due)
     }
@@ -190,7 +190,7 @@ impl Founding {
     }
 
     /// Does what is due.
-    pub fn wake(&mut self, now: Now) -> Vec<FoundingStep> {
+    pub fn wake(&mut self, now: Now) -> Vec<BootstrapStep> {
         if self.done || now.mono < self.due {
             return Vec::new();
         }
@@ -208,7 +208,7 @@ impl Founding {
         self.attempts += self.seeds.len() as u64;
         let dials: Vec<_> = (first..).zip(self.seeds.iter().enumerate()).collect();
         self.open = dials.iter().map(|(attempt, (place, _))| (*attempt, *place)).collect();
-        let dial = |(attempt, (_, (seed, _))): (u64, (usize, &(String, _)))| FoundingStep::Dial {
+        let dial = |(attempt, (_, (seed, _))): (u64, (usize, &(String, _)))| BootstrapStep::Dial {
             attempt,
             seed: seed.clone(),
         };
@@ -216,7 +216,7 @@ impl Founding {
     }
 
     /// An attempt ended. Being let in counts however late it comes, everything else only in its round.
-    pub fn result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<FoundingStep> {
+    pub fn result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<BootstrapStep> {
         if self.done || attempt == 0 || attempt > self.attempts {
             return Vec::new();
         }
@@ -224,7 +224,7 @@ impl Founding {
             SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, membership }) => {
                 if membership.contains(self.settings.request.node) {
                     self.done = true;
-                    return vec![FoundingStep::Joined { cluster, digest_key, membership }];
+                    return vec![BootstrapStep::Joined { cluster, digest_key, membership }];
                 }
                 Seed::BadAnswer
             }
@@ -254,15 +254,15 @@ impl Founding {
     }
 
     /// Why the node is not ready, for its 503 answers.
-    pub fn report(&self, now: Now) -> FoundingReport {
-        FoundingReport {
+    pub fn report(&self, now: Now) -> BootstrapReport {
+        BootstrapReport {
             rounds: self.rounds,
             seeds: self.seeds.iter().map(|(seed, seen)| (seed.clone(), seen.to_string())).collect(),
             waits_for: self.settings.request.may_found.then(|| self.rival(now)).flatten(),
         }
     }
 
-    fn end_round(&mut self, now: Now) -> Vec<FoundingStep> {
+    fn end_round(&mut self, now: Now) -> Vec<BootstrapStep> {
         self.rounds += 1;
         // The grace is for seeds that do not answer; where all say that they have no cluster, there is none.
         let all_say_none =
@@ -284,9 +284,12 @@ impl Founding {
         Vec::new()
     }
 
-    fn found(&mut self) -> FoundingStep {
+    fn found(&mut self) -> BootstrapStep {
         self.done = true;
-        FoundingStep::Founded { cluster: self.settings.cluster, digest_key: self.settings.digest_key.clone() }
+        BootstrapStep::Founded {
+            cluster: self.settings.cluster,
+            digest_key: self.settings.digest_key.clone(),
+        }
     }
 
     fn pause(&mut self, now: Now) {
@@ -330,7 +333,7 @@ impl fmt::Display for Seed {
     }
 }
 
-impl fmt::Display for FoundingReport {
+impl fmt::Display for BootstrapReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "not joined yet, asked {} times", self.rounds)?;
         for (seed, said) in &self.seeds {

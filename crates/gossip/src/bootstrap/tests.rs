@@ -23,8 +23,8 @@ fn request(node: u64, name: &str, may_found: bool) -> JoinRequest {
     }
 }
 
-fn settings(node: u64, seeds: &[&str], may_found: bool) -> FoundingSettings {
-    FoundingSettings {
+fn settings(node: u64, seeds: &[&str], may_found: bool) -> BootstrapSettings {
+    BootstrapSettings {
         request: request(node, &format!("n{node}"), may_found),
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         cluster: ClusterId([node as u8; 16]),
@@ -43,17 +43,17 @@ fn unreachable() -> SeedResult {
 
 /// Runs with every seed answering the same, until done or `end_ms`; says when it ended, and with what.
 fn run(
-    founding: &mut Founding,
+    bootstrap: &mut Bootstrap,
     end_ms: u64,
     answer: impl Fn(&str) -> SeedResult,
-) -> (u64, Option<FoundingStep>) {
-    while let Some(due) = founding.next_wake().filter(|due| due.as_millis() as u64 <= end_ms) {
+) -> (u64, Option<BootstrapStep>) {
+    while let Some(due) = bootstrap.next_wake().filter(|due| due.as_millis() as u64 <= end_ms) {
         let now = Now { mono: due, wall_ms: 0 };
-        for step in founding.wake(now) {
-            let FoundingStep::Dial { attempt, seed } = step else {
+        for step in bootstrap.wake(now) {
+            let BootstrapStep::Dial { attempt, seed } = step else {
                 return (due.as_millis() as u64, Some(step));
             };
-            if let Some(step) = founding.result(now, attempt, answer(&seed)).pop() {
+            if let Some(step) = bootstrap.result(now, attempt, answer(&seed)).pop() {
                 return (due.as_millis() as u64, Some(step));
             }
         }
@@ -64,21 +64,21 @@ fn run(
 #[test]
 fn without_seeds_a_node_founds_at_once() {
     for may_found in [false, true] {
-        let mut founding = Founding::new(at(5), settings(1, &[], may_found), 1);
-        let steps = founding.wake(at(5));
+        let mut bootstrap = Bootstrap::new(at(5), settings(1, &[], may_found), 1);
+        let steps = bootstrap.wake(at(5));
         let (cluster, digest_key) = (ClusterId([1; 16]), DigestKey([1; 32]));
-        assert_eq!(steps, [FoundingStep::Founded { cluster, digest_key }]);
-        assert_eq!(founding.next_wake(), None);
-        assert!(founding.is_done());
+        assert_eq!(steps, [BootstrapStep::Founded { cluster, digest_key }]);
+        assert_eq!(bootstrap.next_wake(), None);
+        assert!(bootstrap.is_done());
     }
 }
 
 #[test]
 fn with_seeds_a_node_asks_for_ever() {
-    let mut founding = Founding::new(at(0), settings(1, &["b:7711", "c:7711"], false), 1);
-    let (_, step) = run(&mut founding, 600_000, |_| unreachable());
+    let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], false), 1);
+    let (_, step) = run(&mut bootstrap, 600_000, |_| unreachable());
     assert_eq!(step, None);
-    let report = founding.report(at(600_000));
+    let report = bootstrap.report(at(600_000));
     assert!((240..=420).contains(&report.rounds), "{} rounds in ten minutes", report.rounds);
     let line = report.to_string();
     assert!(
@@ -92,9 +92,9 @@ fn with_seeds_a_node_asks_for_ever() {
 #[test]
 fn a_founder_waits_a_short_grace_and_founds() {
     for seed in 0..50 {
-        let mut founding = Founding::new(at(0), settings(1, &["b:7711"], true), seed);
-        let (ms, step) = run(&mut founding, 60_000, |_| unreachable());
-        assert!(matches!(step, Some(FoundingStep::Founded { .. })));
+        let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), seed);
+        let (ms, step) = run(&mut bootstrap, 60_000, |_| unreachable());
+        assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
         assert!((3_000..6_000).contains(&ms), "after {ms} ms");
     }
 }
@@ -102,52 +102,52 @@ fn a_founder_waits_a_short_grace_and_founds() {
 #[test]
 fn a_founder_does_not_found_where_a_member_answers() {
     let refused = |_: &str| SeedResult::Answered(JoinAnswer::Refused(JoinRefusal::NotReady));
-    let mut founding = Founding::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
+    let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let one_is = |seed: &str| if seed == "b:7711" { refused(seed) } else { unreachable() };
-    assert_eq!(run(&mut founding, 60_000, one_is).1, None);
-    let (_, step) = run(&mut founding, 120_000, |_| unreachable());
-    assert!(matches!(step, Some(FoundingStep::Founded { .. })));
+    assert_eq!(run(&mut bootstrap, 60_000, one_is).1, None);
+    let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
     // It may have lost its disk, and have an old secret: a second cluster would take writes that nobody merges.
-    let mut founding = Founding::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
+    let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
         "b:7711" => SeedResult::Unwilling("b:7711 is not trusted".to_owned()),
         _ => unreachable(),
     };
-    assert_eq!(run(&mut founding, 60_000, untrusted).1, None);
-    assert!(founding.report(at(60_000)).to_string().contains("is there, but does not talk"));
+    assert_eq!(run(&mut bootstrap, 60_000, untrusted).1, None);
+    assert!(bootstrap.report(at(60_000)).to_string().contains("is there, but does not talk"));
 }
 
 #[test]
 fn a_founder_that_founds_together_waits_for_all_seeds() {
     let together =
-        || FoundingSettings { together: true, ..settings(1, &["a:7711", "b:7711", "c:7711"], true) };
+        || BootstrapSettings { together: true, ..settings(1, &["a:7711", "b:7711", "c:7711"], true) };
     let none = |node| SeedResult::Answered(JoinAnswer::NotJoinedYet { node: NodeId(node), may_found: false });
-    let mut founding = Founding::new(at(0), together(), 1);
+    let mut bootstrap = Bootstrap::new(at(0), together(), 1);
     let one_is_away = |seed: &str| match seed {
         "a:7711" => none(1),
         "b:7711" => none(2),
         _ => unreachable(),
     };
-    assert_eq!(run(&mut founding, 600_000, one_is_away).1, None);
+    assert_eq!(run(&mut bootstrap, 600_000, one_is_away).1, None);
     let refused = |_: &str| SeedResult::Answered(JoinAnswer::Refused(JoinRefusal::NotReady));
-    assert_eq!(run(&mut founding, 700_000, refused).1, None);
-    let (ms, step) = run(&mut founding, 800_000, |seed| none(if seed == "a:7711" { 1 } else { 2 }));
-    assert!(matches!(step, Some(FoundingStep::Founded { .. })) && ms < 710_000, "{ms}");
+    assert_eq!(run(&mut bootstrap, 700_000, refused).1, None);
+    let (ms, step) = run(&mut bootstrap, 800_000, |seed| none(if seed == "a:7711" { 1 } else { 2 }));
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 710_000, "{ms}");
     // It is not enough that it reaches itself: by one name for all of them each would found alone.
-    assert_eq!(run(&mut Founding::new(at(0), together(), 1), 60_000, |_| none(1)).1, None);
+    assert_eq!(run(&mut Bootstrap::new(at(0), together(), 1), 60_000, |_| none(1)).1, None);
     // Where all are there it takes no grace.
-    let (ms, step) = run(&mut Founding::new(at(0), together(), 1), 60_000, |_| none(2));
-    assert!(matches!(step, Some(FoundingStep::Founded { .. })) && ms < 3_000, "{ms}");
+    let (ms, step) = run(&mut Bootstrap::new(at(0), together(), 1), 60_000, |_| none(2));
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 3_000, "{ms}");
 }
 
 #[test]
 fn an_attempt_that_is_never_reported_founds_nothing() {
-    let mut founding = Founding::new(at(0), settings(1, &["b:7711"], true), 1);
+    let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
     for ms in 0..300 {
-        let steps = founding.wake(at(ms * 1_000));
-        assert!(steps.iter().all(|step| matches!(step, FoundingStep::Dial { .. })));
+        let steps = bootstrap.wake(at(ms * 1_000));
+        assert!(steps.iter().all(|step| matches!(step, BootstrapStep::Dial { .. })));
     }
-    assert_eq!(founding.report(at(0)).rounds, 0);
+    assert_eq!(bootstrap.report(at(0)).rounds, 0);
 }
 
 #[test]
@@ -155,27 +155,27 @@ fn a_founder_waits_for_one_of_a_smaller_id_while_it_is_seen() {
     let other = |node| {
         move |_: &str| SeedResult::Answered(JoinAnswer::NotJoinedYet { node: NodeId(node), may_found: true })
     };
-    let mut founding = Founding::new(at(0), settings(5, &["b:7711"], true), 1);
-    assert_eq!(run(&mut founding, 60_000, other(3)).1, None);
-    assert_eq!(founding.report(at(60_000)).waits_for, Some(NodeId(3)));
-    let (ms, step) = run(&mut founding, 120_000, |_| unreachable());
-    assert!(matches!(step, Some(FoundingStep::Founded { .. })) && ms >= 63_000, "{ms}");
+    let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
+    assert_eq!(run(&mut bootstrap, 60_000, other(3)).1, None);
+    assert_eq!(bootstrap.report(at(60_000)).waits_for, Some(NodeId(3)));
+    let (ms, step) = run(&mut bootstrap, 120_000, |_| unreachable());
+    assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms >= 63_000, "{ms}");
     for node in [5, 7] {
-        let mut founding = Founding::new(at(0), settings(5, &["b:7711"], true), 1);
-        let (ms, step) = run(&mut founding, 60_000, other(node));
-        assert!(matches!(step, Some(FoundingStep::Founded { .. })) && ms < 6_000, "{ms}");
+        let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
+        let (ms, step) = run(&mut bootstrap, 60_000, other(node));
+        assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 6_000, "{ms}");
     }
 }
 
 #[test]
 fn a_request_shows_a_rival_too() {
-    let mut founding = Founding::new(at(0), settings(5, &["b:7711"], true), 1);
-    run(&mut founding, 1_000, |_| unreachable());
+    let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
+    run(&mut bootstrap, 1_000, |_| unreachable());
     let own = JoinAnswer::NotJoinedYet { node: NodeId(5), may_found: true };
-    assert_eq!(founding.asked(at(1_000), &request(3, "c", true)), own);
-    let (ms, _) = run(&mut founding, 60_000, |_| unreachable());
+    assert_eq!(bootstrap.asked(at(1_000), &request(3, "c", true)), own);
+    let (ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
     assert!(ms > 7_000, "{ms}");
-    assert_eq!(founding.asked(at(ms), &request(3, "c", true)), JoinAnswer::Refused(JoinRefusal::NotReady));
+    assert_eq!(bootstrap.asked(at(ms), &request(3, "c", true)), JoinAnswer::Refused(JoinRefusal::NotReady));
 }
 
 fn contact(ms: u64) -> Contact {
@@ -192,16 +192,16 @@ fn being_let_in_ends_it_however_late() {
             JoinAnswer::Joined { cluster: ClusterId([9; 16]), digest_key: DigestKey([9; 32]), membership };
         SeedResult::Answered(joined)
     };
-    let mut founding = Founding::new(at(0), settings(1, &["b:7711"], true), 1);
-    founding.wake(at(0));
-    assert_eq!(founding.result(at(1), 1, answer(&membership)), []);
-    assert!(founding.report(at(1)).to_string().contains("this node is not in"));
-    founding.wake(founding.next_wake().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
-    admit(&mut membership, NodeId(9), Hlc::new(5, 0), founding.request()).unwrap();
-    assert_eq!(founding.result(at(900), 77, answer(&membership)), []);
-    let steps = founding.result(at(900), 1, answer(&membership));
-    assert!(matches!(&steps[..], [FoundingStep::Joined { cluster: ClusterId([9, ..]), .. }]));
-    assert_eq!((founding.next_wake(), founding.result(at(901), 2, unreachable())), (None, vec![]));
+    let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
+    bootstrap.wake(at(0));
+    assert_eq!(bootstrap.result(at(1), 1, answer(&membership)), []);
+    assert!(bootstrap.report(at(1)).to_string().contains("this node is not in"));
+    bootstrap.wake(bootstrap.next_wake().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
+    admit(&mut membership, NodeId(9), Hlc::new(5, 0), bootstrap.request()).unwrap();
+    assert_eq!(bootstrap.result(at(900), 77, answer(&membership)), []);
+    let steps = bootstrap.result(at(900), 1, answer(&membership));
+    assert!(matches!(&steps[..], [BootstrapStep::Joined { cluster: ClusterId([9, ..]), .. }]));
+    assert_eq!((bootstrap.next_wake(), bootstrap.result(at(901), 2, unreachable())), (None, vec![]));
 }
 
 #[test]
