@@ -14,13 +14,11 @@
 //! | `key` | [`Key`], [`Token`], percent-encoding |
 //! | `time` | [`Hlc`], [`Dot`], [`Expiry`] |
 //! | `context` | [`Context`]: floor and greatest timestamp per writer |
-//! | `entry` | [`Sibling`], [`Entry`], merge |
-//! | `delta` | what one replica must send another so that both hold the same entry |
+//! | `entry` | [`Sibling`], [`Entry`], merge; what one replica must send another so that both hold the same entry |
 //! | `canonical` | the bytes that are hashed, written by hand |
 //! | `stored` | the form in which an entry is kept on disk |
 //! | `export` | the form of an export: entries on their way to a file, and back |
-//! | `seen` | what a client has seen, and how much of that a node may act on |
-//! | `context_token` | that as a client carries it, bound by a MAC |
+//! | `context_token` | what a client has seen, how much of that a node may act on, and the token that carries it, bound by a MAC |
 //! | `options` | how many members are to take part in a read or a write, and its conditions |
 //! | `text` | text files as people save them |
 //! | `trace` | where something hangs in a trace |
@@ -29,7 +27,6 @@
 pub mod canonical;
 mod context;
 pub mod context_token;
-mod delta;
 mod entry;
 mod export;
 #[cfg(test)]
@@ -38,23 +35,20 @@ pub mod hex;
 mod ids;
 mod key;
 mod options;
-mod seen;
 pub mod stored;
 pub mod text;
 mod time;
 mod trace;
 
 pub use context::Context;
-pub use context_token::{TokenError, TokenKey};
-pub use delta::{Delta, DeltaSibling, MissingSibling, Summary};
-pub use entry::{Entry, EntryError, Merged, Sibling};
+pub use context_token::{Seen, TokenError, TokenKey};
+pub use entry::{Delta, DeltaSibling, Entry, EntryError, Merged, MissingSibling, Sibling, Summary};
 pub use export::{
     ExportDamage, ExportEnd, ExportHead, ExportItem, ExportReader, ExportWriter, Exported, RANGES, ShownHash,
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
 pub use options::{Conditions, HowMany, HowManyError, Tags, TagsError};
-pub use seen::Seen;
 pub use stored::FormError;
 pub use time::{Dot, Expiry, Hlc};
 pub use trace::{NoTraceParent, SpanRef, TraceParent};
