@@ -449,3 +449,21 @@ pub struct Evicted<Time = String> {
     /// What may be lost by that, as a sentence.
     pub detail: String,
 }
+
+#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Health {
+    pub healthy: bool,
+}
+
+#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct Ready<W = Warning> {
+    pub ready: bool,
+    /// What somebody should look into all the same; left out where there is nothing.
+    #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schema(value_type = Vec<Warning>))]
+    pub warnings: Vec<W>,
+}

@@ -6,7 +6,6 @@
 //!
 //! JSON has a moment as RFC 3339, and so has a client. A node counts with moments until it sends them: so `Time` is its own type there.
 
-mod batch;
 mod cluster;
 pub mod format;
 mod kv;
@@ -14,28 +13,27 @@ mod list;
 pub mod operations;
 mod problem;
 mod repairs;
-mod short;
 pub mod text;
 mod tokens;
 mod transfer;
 mod tree;
 
-pub use batch::{Content, ResultView, ResultsView};
 pub use cluster::{
-    AgreementView, ClusterView, DamageView, Evicted, Forgetting, Leave, LeaveState, Liveness, MemberView,
-    NodeView, PairView, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy, Warning, WarningType,
+    AgreementView, ClusterView, DamageView, Evicted, Forgetting, Health, Leave, LeaveState, Liveness,
+    MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy,
+    Warning, WarningType,
 };
 pub use kv::{Interruption, KeyForm, Sibling, SiblingsView};
 pub use list::{
-    DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView, RangeDeleted, RowView,
-    Show,
+    CountView, DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView,
+    RangeDeleted, RowView, Show,
 };
+pub use operations::{Content, ResultView, ResultsView};
 pub use problem::{PROBLEM_TYPE_PREFIX, Problem};
 pub use repairs::{
     Brake, Drills, Governor, RepairBegun, RepairMethod, RepairOutcome, RepairPhase, RepairSession,
     RepairTotals, Repairs,
 };
-pub use short::{CountView, Health, Ready, TokensView};
-pub use tokens::{AccessToken, NewAccessToken};
+pub use tokens::{AccessToken, NewAccessToken, TokensView};
 pub use transfer::{CHANGES_MAX, Changed, Imported, Refused};
 pub use tree::{TreeEntry, TreePart, TreeRange};

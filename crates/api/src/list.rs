@@ -4,7 +4,7 @@ use bytes::Bytes;
 use model::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::{CountView, text};
+use crate::text;
 
 /// A range of keys, in key order. [`KeyRange::default`] is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -163,4 +163,11 @@ pub struct DeletedView {
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
+}
+
+#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct CountView {
+    pub count: u64,
 }

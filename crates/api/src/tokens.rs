@@ -41,3 +41,11 @@ impl<Time: fmt::Debug> fmt::Debug for NewAccessToken<Time> {
         formatter.debug_struct("NewAccessToken").field("view", &self.view).finish_non_exhaustive()
     }
 }
+
+#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct TokensView<Time = String> {
+    #[cfg_attr(feature = "schema", schema(value_type = Vec<AccessToken>))]
+    pub tokens: Vec<AccessToken<Time>>,
+}

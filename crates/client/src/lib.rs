@@ -24,7 +24,7 @@
 //! | `send`, `endpoint` | which endpoint is asked, and when the next one is |
 //! | `http` | HTTP as the client speaks it |
 //! | `kv` | one key |
-//! | `list`, `range`, `batch` | many keys |
+//! | `list`, `batch` | many keys |
 //! | `watch` | what changes |
 //! | `transfer` | exports and imports |
 //! | `cluster`, `tokens` | for operators |
@@ -36,7 +36,6 @@ mod error;
 pub mod http;
 mod kv;
 mod list;
-mod range;
 mod send;
 mod tokens;
 mod transfer;
@@ -58,9 +57,8 @@ pub use kv::{
     BatchOptions, DeleteOptions, Deleted, Head, Headed, PutOptions, Read, ReadOptions, Siblings, Value,
     Written,
 };
-pub use list::Page;
+pub use list::{Listing, Page, Row};
 pub use model::{HowMany, Tags};
-pub use range::{Listing, Row};
 pub use send::{Client, ClientOptions};
 pub use tokens::{AccessToken, AccessTokenOptions, NewAccessToken};
 pub use transfer::ImportOptions;

@@ -1,6 +1,8 @@
-//! Listing keys.
+//! Many keys at once: listings of every shape, counts, and the deletion of a range.
 
-use api::Listed;
+use std::cmp::Ordering;
+
+use api::{CountView, KeyForm, KeyRange, Listed, PageView, RangeDeleted, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
@@ -54,4 +56,168 @@ impl Client {
         });
         pages.map_ok(|items| stream::iter(items).map(Ok)).try_flatten()
     }
+}
+
+// Any range of keys, in any order and shape.
+
+/// Greatest number of rows on a page.
+const PAGE_ROWS_MAX: u64 = 1_000;
+
+/// What to list, and how.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// Which keys.
+    pub range: KeyRange,
+    /// From the last key to the first.
+    pub reverse: bool,
+    /// Keys in which these bytes follow behind the prefix are folded into one row, as folders are by "/". Empty: none.
+    pub delimiter: Vec<u8>,
+    /// What of them.
+    pub show: Show,
+    /// How many rows at most; `None`: all.
+    pub limit: Option<u64>,
+}
+
+/// One row of a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Row {
+    /// A key alone, for [`Show::Keys`].
+    Key(Key),
+    /// A key and what there is to know of it.
+    Item(Listed),
+    /// What the keys of a folder begin with, delimiter included.
+    Folder(Key),
+}
+
+impl Row {
+    /// The key, or what the folder's keys begin with.
+    pub fn name(&self) -> &Key {
+        match self {
+            Row::Key(key) | Row::Folder(key) => key,
+            Row::Item(listed) => &listed.key,
+        }
+    }
+}
+
+impl Client {
+    /// The rows of a listing, fetched page by page, each from the next endpoint where one fails. It is not of one
+    /// instant: a key written or deleted meanwhile may be there or not, all others are, once.
+    pub fn list_stream(&self, listing: &Listing) -> impl Stream<Item = Result<Row, Error>> + Send + use<> {
+        let client = self.clone();
+        // What is left to fetch; None once the last page was.
+        let all = (listing.limit != Some(0)).then(|| listing.clone());
+        let pages = stream::try_unfold(all, move |left| {
+            let client = client.clone();
+            async move {
+                let Some(listing) = left else { return Ok::<_, Error>(None) };
+                let (rows, next) = client.page(&listing).await?;
+                let left = next.and_then(|next| listing.behind(rows.len() as u64, &next));
+                Ok(Some((rows, left)))
+            }
+        });
+        pages.map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
+    }
+
+    async fn page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {
+        let limit = listing.limit.map_or(PAGE_ROWS_MAX, |limit| limit.clamp(1, PAGE_ROWS_MAX));
+        let mut target = format!("/v1/kv?limit={limit}&{}", query(&listing.range));
+        if listing.reverse {
+            target += "&reverse=true";
+        }
+        if !listing.delimiter.is_empty() {
+            target = format!("{target}&delimiter={}", encoded(&listing.delimiter));
+        }
+        target += match listing.show {
+            Show::Keys => "&keys=true",
+            Show::Heads => "",
+            Show::Values => "&values=true",
+        };
+        let answer = self.send(Call::new(Method::GET, target)).await?;
+        let (mut rows, next) = match listing.show {
+            Show::Keys => rows(answer.json()?, |KeyForm { key }| Row::Key(key)),
+            Show::Heads | Show::Values => rows(answer.json()?, Row::Item),
+        };
+        rows.sort_by(|a, b| in_order(a, b, listing.reverse));
+        Ok((rows, next))
+    }
+
+    /// How many keys there are in a range.
+    ///
+    /// # Errors
+    /// Any [`Error`].
+    pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
+        let target = format!("/v1/kv?count=true&{}", query(range));
+        let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
+        Ok(count)
+    }
+
+    /// Deletes keys of a range for some seconds, each as [`Client::delete`] without a context token, and says where to go
+    /// on. With an empty prefix `everything` must be true.
+    ///
+    /// # Errors
+    /// Any [`Error`]. [`Error::BadRequest`]: an empty prefix was not meant, and nothing was sent.
+    pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
+        let mut target = format!("/v1/kv?{}", query(range));
+        if range.prefix.is_empty() {
+            if !everything {
+                let reason = "an empty prefix stands for all keys, and it was not said that all are meant";
+                return Err(Error::BadRequest { reason: reason.to_owned() });
+            }
+            target += "&all=true";
+        }
+        self.send(Call::new(Method::DELETE, target)).await?.json()
+    }
+
+    /// Deletes all keys that begin with `prefix`, which is not empty, and says how many there were.
+    ///
+    /// # Errors
+    /// As [`Client::delete_range`]. Some of the keys may be deleted: the same call goes on.
+    pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<u64, Error> {
+        let mut range = KeyRange::prefix(prefix);
+        let mut keys = 0;
+        loop {
+            let deleted = self.delete_range(&range, false).await?;
+            keys += deleted.keys;
+            let Some(next) = deleted.next else { return Ok(keys) };
+            range.start = Some(next.as_bytes().to_vec());
+        }
+    }
+}
+
+fn query(range: &KeyRange) -> String {
+    let mut query = format!("prefix={}", encoded(&range.prefix));
+    for (name, bytes) in [("start", &range.start), ("end", &range.end)] {
+        if let Some(bytes) = bytes {
+            query = format!("{query}&{name}={}", encoded(bytes));
+        }
+    }
+    query
+}
+
+/// The rows of a page, folders behind all else, and where the next page begins.
+fn rows<Item>(page: PageView<Item>, row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
+    let folders = page.prefixes.into_iter().flatten().map(Row::Folder);
+    (page.items.into_iter().map(row).chain(folders).collect(), page.next)
+}
+
+impl Listing {
+    /// What is left behind a page of so many rows; none where the limit is reached, or the server does not move on.
+    fn behind(mut self, rows: u64, next: &Key) -> Option<Self> {
+        self.limit = self.limit.map(|limit| limit.saturating_sub(rows));
+        let next = next.as_bytes().to_vec();
+        let (at, moves_on) = if self.reverse {
+            let moves_on = self.range.end.as_ref().is_none_or(|end| next < *end);
+            (&mut self.range.end, moves_on)
+        } else {
+            let moves_on = self.range.start.as_ref().is_none_or(|start| next > *start);
+            (&mut self.range.start, moves_on)
+        };
+        *at = Some(next);
+        (moves_on && self.limit != Some(0)).then_some(self)
+    }
+}
+
+fn in_order(a: &Row, b: &Row, reverse: bool) -> Ordering {
+    let order = a.name().cmp(b.name());
+    if reverse { order.reverse() } else { order }
 }
