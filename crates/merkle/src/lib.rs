@@ -11,27 +11,22 @@
 //! * [`Finder`]: the search, the same pure state machine on both sides of a session.
 //! * [`Remainder`]: the closing check of a session.
 
-mod digest;
 mod find;
-mod frozen;
 mod hint;
 mod sketch;
 mod tree;
 mod view;
 
-pub use digest::RangeDigest;
 pub use find::{
     Choice, FindError, FindMessage, FindStep, Finder, MESSAGE_BYTES_MAX, Method, Next, Prefer, Reason, Width,
 };
-pub use frozen::{Frozen, FrozenEntry, ViewLost, VisitMany};
 pub use hint::SizeHint;
 pub use sketch::{Cells, CellsThen, Decoder, Field, Progress, kept_cells, pack_cells, unpack_cells};
-pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, Tree};
-pub use view::{Changed, FrozenView};
+pub use tree::{KEYS_PER_LEAF_MAX, LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest, Tree};
+pub use view::{Changed, Frozen, FrozenEntry, FrozenView, ViewLost, VisitMany};
 
-pub use crate::digest::Drift;
-pub use crate::tree::{GrowthError, Prefix};
-pub use crate::view::{Opening, Overlay, Remainder, closing};
+pub use tree::{Drift, GrowthError, Prefix};
+pub use view::{Opening, Overlay, Remainder, closing};
 
 // Unit tests share the stores and the driver of the tests beside them, which name the crate from outside.
 #[cfg(test)]

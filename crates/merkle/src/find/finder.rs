@@ -2,17 +2,14 @@
 
 use std::collections::VecDeque;
 
-use super::by_sketch::SketchReceiver;
-use super::error::FindError;
-use super::message::FindMessage;
-use super::plan::Plan;
-use crate::find::by_sketch::{NamingUnits, SketchSender};
-use crate::find::message::{Asked, Bits, SCAN_ENTRIES, SPANS_A_READ, STEP_FOUND, STEP_SCANNED};
-use crate::find::plan::{Choice, Method, Prefer, Width, first_cells};
-use crate::frozen::{Frozen, FrozenEntry, ViewLost};
+use super::by_sketch::{NamingUnits, SketchReceiver, SketchSender};
+use super::message::{
+    Asked, Bits, FindError, FindMessage, SCAN_ENTRIES, SPANS_A_READ, STEP_FOUND, STEP_SCANNED,
+};
+use super::plan::{Choice, Method, Plan, Prefer, Width, first_cells};
 use crate::sketch::{Field, kept_cells};
 use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, Prefix};
-use crate::view::Opening;
+use crate::view::{Frozen, FrozenEntry, Opening, ViewLost};
 
 /// One side of a search for what differs between two frozen views.
 ///

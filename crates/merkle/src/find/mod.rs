@@ -20,25 +20,19 @@
 //! | `plan` | which way, why, and how much of it |
 //! | `by_tree` | by the tree: sending digests and tags, and receiving them |
 //! | `by_sketch` | by the sketch: sending cells, and receiving them |
-//! | `message`, `error` | what is sent, and its bounds |
+//! | `message` | what is sent, its bounds, and what can be wrong with it |
 
 mod by_sketch;
 mod by_tree;
-mod error;
 mod finder;
 mod message;
 mod plan;
 
-pub use error::FindError;
-pub use finder::{FindStep, Finder, Next};
-pub use message::FindMessage;
+pub use self::finder::{FindStep, Finder, Next};
+pub use self::message::{FindError, FindMessage};
 
 pub use crate::find::message::MESSAGE_BYTES_MAX;
 pub use crate::find::plan::{Choice, Method, Prefer, Reason, Width};
 
 #[cfg(test)]
 mod frozen;
-#[cfg(test)]
-mod hostile_tests;
-#[cfg(test)]
-mod sketch_tests;

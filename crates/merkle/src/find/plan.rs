@@ -4,10 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::digest::RangeDigest;
 use crate::find::message::MESSAGE_BYTES_MAX;
 use crate::sketch::{Field, Likely};
-use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN};
+use crate::tree::{LEAF_BITS_MAX, LEAF_BITS_MIN, RangeDigest};
 use crate::view::Opening;
 
 /// Levels that one step goes down at most. Two bits a step would cost a quarter less and half as many round trips
