@@ -13,13 +13,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::access::{self, Access, AuditLog, Required};
 use crate::body::{BodyLimits, Inbound};
 use crate::budget::{BodyBudget, BudgetShare};
-use crate::error::ServiceError;
-use crate::hosts::Hosts;
-use crate::layers::RefusalLog;
+use crate::layers::{Hosts, RefusalLog};
 use crate::metrics::RequestMetrics;
 use crate::problem::{Problem, overloaded};
 use crate::routes::routes;
-use crate::service::Service;
+use crate::service::{Service, ServiceError};
 
 /// People who are signing in at once: nobody knows yet who they are, so they take no place of others.
 const SIGN_INS_MAX: usize = 16;

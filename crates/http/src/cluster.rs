@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 
 use crate::app::{App, json};
-use crate::fields::{Fields, JsonBody};
+use crate::body::{Fields, JsonBody};
 use crate::layers::Admitted;
 use crate::problem::{Problem, ProblemKind, sentence};
 use crate::service::Service;

@@ -12,14 +12,13 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
 
-use super::{multipart, options};
-use crate::accept::varies;
+use crate::accept::{self, varies};
 use crate::access::{Permission, Required};
 use crate::app::{App, json};
 use crate::body::{Upload, unmeasured};
 use crate::layers::Admitted;
 use crate::options::{
-    AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, parse_ttl, tags,
+    self, AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, parse_ttl, tags,
 };
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
 use crate::service::{DeleteRequest, PutRequest, Read, Service, Version};
@@ -276,8 +275,8 @@ fn with_status(status: StatusCode, body: Body) -> Response {
 
 /// Every sibling, the one of the greatest dot first: as JSON, or in parts to a client that would rather have those.
 fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Problem> {
-    if multipart::is_wanted(sent) {
-        return multipart::all(read, rand::random());
+    if wants_multipart(sent) {
+        return multipart(read, rand::random());
     }
     let siblings = read.siblings.iter().map(|sibling| Sibling {
         value: sibling.value.clone(),
@@ -288,6 +287,56 @@ fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Pr
         expires: sibling.expires_ms.and_then(rfc3339),
     });
     json(&SiblingsView { key: key.clone(), siblings: siblings.collect() })
+}
+
+// All siblings of a key as parts of one body (RFC 2046, 5.1), for clients that want the bytes as they are.
+
+const MULTIPART: &str = "multipart/mixed";
+const JSON: &str = "application/json";
+/// What a part takes beside its value, about.
+const PART_BYTES: usize = 256;
+
+/// Whether a client would rather have parts than JSON: it names them in Accept, and JSON not before them.
+fn wants_multipart(sent: &HeaderMap) -> bool {
+    let mut best = ("", 0);
+    for (kind, weight) in accept::named(sent) {
+        let known = [MULTIPART, JSON].into_iter().find(|known| known.eq_ignore_ascii_case(kind));
+        let (Some(kind), Some(weight)) = (known, weight) else { continue };
+        if weight > best.1 {
+            best = (kind, weight);
+        }
+    }
+    best.0 == MULTIPART
+}
+
+/// Every sibling, the one of the greatest dot first. `boundary` is nothing that whoever wrote a value could foresee.
+fn multipart(read: &Read, boundary: u128) -> Result<Response, Problem> {
+    let boundary = format!("{boundary:032x}");
+    let values: usize = read.siblings.iter().map(|sibling| sibling.value.len() + PART_BYTES).sum();
+    let mut body = Vec::with_capacity(values + PART_BYTES);
+    for sibling in &read.siblings {
+        body.extend_from_slice(part_head(&boundary, sibling).as_bytes());
+        body.extend_from_slice(&sibling.value);
+        body.extend_from_slice(b"\r\n");
+    }
+    body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
+    let mut response = Response::new(Body::from(body));
+    let kind = HeaderValue::from_str(&format!("{MULTIPART}; boundary={boundary}"))
+        .map_err(|_| Problem::internal("a boundary that no header can hold"))?;
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    Ok(response)
+}
+
+/// What stands before a value. Its content type holds no line's end: the API takes none that does.
+fn part_head(boundary: &str, sibling: &Version) -> String {
+    let kind = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
+    let mut head = format!("--{boundary}\r\nContent-Type: {kind}\r\nETag: \"{}\"\r\n", sibling.etag);
+    let expires = options::time(sibling.expires_ms);
+    if let Some(at) = expires.as_ref().and_then(|at| at.to_str().ok()) {
+        head.push_str(&format!("{EXPIRES}: {at}\r\n"));
+    }
+    head.push_str("\r\n");
+    head
 }
 
 #[cfg(test)]
@@ -412,5 +461,33 @@ pub(crate) mod described {
             .takes([take::context("What was seen, and is deleted.")])
             .answers(StatusCode::NO_CONTENT, "Deleted, or there was nothing.", &[SIBLINGS, CONTEXT], [])
             .refuses(&[COMMON, KEY, QUORUM, WRITE])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_come_only_to_who_asks_for_them() {
+        for (accept, wanted) in [
+            ("multipart/mixed", true),
+            ("Multipart/Mixed; q=0.5", true),
+            ("text/html, multipart/mixed;q=0.9, */*;q=0.1", true),
+            ("application/json;q=0.5, multipart/mixed;q=0.6", true),
+            ("multipart/mixed, application/json", true),
+            ("application/json, multipart/mixed", false),
+            ("application/json, multipart/mixed;q=0.999", false),
+            ("multipart/mixed;q=0", false),
+            ("multipart/mixed;q=2", false),
+            ("multipart/mixed;q=x", false),
+            ("multipart/*", false),
+            ("*/*", false),
+            ("", false),
+        ] {
+            let sent = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accept))]);
+            assert_eq!(wants_multipart(&sent), wanted, "{accept}");
+        }
+        assert!(!wants_multipart(&HeaderMap::new()));
     }
 }

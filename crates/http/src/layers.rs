@@ -2,7 +2,7 @@
 //! becomes. Then it lets it in or refuses it: sizes, host, place, access token, audit.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -10,26 +10,26 @@ use std::time::{Duration, Instant};
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequestParts, Request};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header};
 use axum::response::Response;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use model::SpanRef;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::access::{self, Access, AuditEntry, Required};
 use crate::app::App;
 use crate::body::SharedBody;
 use crate::budget::counted;
-use crate::dashboard;
-use crate::hosts;
 use crate::metrics::Kind;
+use crate::options::{self, TRACE_PARENT, single};
 use crate::problem::{Problem, ProblemKind, overloaded};
 use crate::routes::Route;
 use crate::server::Caller;
 use crate::service::Service;
 use crate::target::TARGET_BYTES_MAX;
-use crate::traced::Tracing;
-use crate::watch;
+use crate::{dashboard, watch};
 
 /// Greatest length of a request's headers in bytes, all together.
 const HEADER_BYTES_MAX: usize = 32 * 1024;
@@ -116,7 +116,7 @@ async fn admit<S: Service>(
 ) -> Result<Response, Problem> {
     Caller::admit(&parts)?;
     within_limits(&parts)?;
-    hosts::is_one(&parts)?;
+    has_one_host(&parts)?;
     if route.required != Required::Probe {
         app.options.hosts.admit(&parts)?;
     }
@@ -247,5 +247,174 @@ fn log_failure(problem: &Problem, sent: &Sent) {
     {
         let why = problem.logged.as_deref().unwrap_or(&problem.detail);
         tracing::warn!(target: LOG, method = %sent.method, path = sent.uri.path(), status = status.as_u16(), why, "request failed");
+    }
+}
+
+// By which names a node may be called.
+//
+// A page on the web cannot read what another origin answers, unless its name, once the page is loaded, leads to this node
+// instead (DNS rebinding): then the two are one origin to the browser. What still tells them apart is the `Host` that is sent.
+
+/// The names by which clients may call a node. IP addresses, `localhost` and names that end in `.localhost` always may: no
+/// stranger can have them lead elsewhere.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Hosts {
+    /// Any name: no page of the web is kept out that has its own name lead here.
+    Any,
+    /// These beside those that always may, in any case.
+    Named(Vec<String>),
+}
+
+impl Hosts {
+    /// Whether a client may call the node so. A request without any host comes from no browser.
+    fn admit(&self, parts: &Parts) -> Result<(), Problem> {
+        let Hosts::Named(names) = self else { return Ok(()) };
+        if let Some(authority) = parts.uri.authority() {
+            return known(names, authority.as_str().as_bytes());
+        }
+        parts.headers.get_all(header::HOST).iter().try_for_each(|host| known(names, host.as_bytes()))
+    }
+}
+
+/// A request names one host (RFC 9112, 3.2): where there are two, whoever stands between may go by the other one. Before HTTP/1.1 it
+/// need not name any.
+fn has_one_host(parts: &Parts) -> Result<(), Problem> {
+    if single(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
+        return Ok(());
+    }
+    let detail = "The header Host is missing. Send the host and port that the request goes to.";
+    Err(Problem::new(ProblemKind::BadHeader, detail))
+}
+
+fn known(names: &[String], sent: &[u8]) -> Result<(), Problem> {
+    // The most common one, told without an allocation.
+    if str::from_utf8(sent).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
+        return Ok(());
+    }
+    let authority = Authority::try_from(sent).ok();
+    let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
+    let address = host.trim_start_matches('[').trim_end_matches(']');
+    let known = address.parse::<IpAddr>().is_ok()
+        || host == "localhost"
+        || host.ends_with(".localhost")
+        || names.iter().any(|name| name.eq_ignore_ascii_case(&host));
+    if known {
+        return Ok(());
+    }
+    let sent: String = String::from_utf8_lossy(sent).chars().take(100).collect();
+    let detail = format!(
+        "This node is not called {sent:?}, and a web page could have such a name lead here. Use its IP address; or start it \
+         with --http-names and the names that are its own."
+    );
+    Err(Problem::new(ProblemKind::UnknownHost, detail))
+}
+
+// Spans of requests: the service says which are traced, and is told how each of those went.
+
+/// A traced request that has ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TracedRequest {
+    /// Its own span.
+    pub span: SpanRef,
+    /// Its client's span; `None` where it begins the trace.
+    pub above: Option<SpanRef>,
+    /// What the client wrote, so it may be any word.
+    pub method: Method,
+    /// The path as the documents have it, `/v1/kv/{key}`: which key it was is nobody's business. Empty where there is no such path.
+    pub route: &'static str,
+    /// How long it took until its answer began, which is now.
+    pub took: Duration,
+    /// `None`: the client was gone before that.
+    pub status: Option<StatusCode>,
+}
+
+/// A traced request under way. The service is told when this is dropped.
+struct Tracing<'a, S: Service> {
+    service: &'a S,
+    since: Instant,
+    request: Option<TracedRequest>,
+}
+
+impl<'a, S: Service> Tracing<'a, S> {
+    /// Begins the span of a request, if it is to have one; from then on its headers say that span in place of the client's.
+    pub fn begin(service: &'a S, (kind, route): (Kind, &'static str), parts: &mut Parts) -> Option<Self> {
+        // Machines ask these every few seconds, for ever.
+        if kind == Kind::Probe {
+            return None;
+        }
+        let above = options::trace_parent(&parts.headers);
+        let span = service.span(above)?;
+        if let Ok(own) = HeaderValue::from_str(&span.to_string()) {
+            parts.headers.insert(TRACE_PARENT, own);
+        }
+        let request = TracedRequest {
+            span,
+            above: above.map(|above| above.span),
+            method: parts.method.clone(),
+            route,
+            took: Duration::ZERO,
+            status: None,
+        };
+        Some(Self { service, since: Instant::now(), request: Some(request) })
+    }
+
+    /// The answer begins. Whoever is turned away at the door has no span: strangers could fill the traces of others.
+    pub fn answered(mut self, status: StatusCode) {
+        if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::MISDIRECTED_REQUEST) {
+            self.request = None;
+        }
+        if let Some(request) = &mut self.request {
+            request.status = Some(status);
+        }
+    }
+}
+
+impl<S: Service> Drop for Tracing<'_, S> {
+    fn drop(&mut self) {
+        if let Some(request) = self.request.take() {
+            self.service.traced(TracedRequest { took: self.since.elapsed(), ..request });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn admits(hosts: &Hosts, target: &str, sent: &[&str]) -> bool {
+        let request = axum::http::Request::builder().uri(target);
+        let request = sent.iter().fold(request, |request, host| request.header("host", *host));
+        hosts.admit(&request.body(()).unwrap().into_parts().0).is_ok()
+    }
+
+    #[test]
+    fn only_names_that_nobody_else_can_have_lead_here_are_taken() {
+        let hosts = Hosts::Named(vec!["Store.example".to_owned()]);
+        for own in [
+            "127.0.0.1:7710",
+            "10.0.0.7",
+            "[::1]:7710",
+            "localhost",
+            "LOCALHOST:7710",
+            "n1.localhost:7710",
+            "store.EXAMPLE.:443",
+        ] {
+            assert!(admits(&hosts, "/", &[own]), "{own}");
+        }
+        for strange in [
+            "evil.example:7710",
+            "127.0.0.1.evil.example",
+            "localhost.evil.example",
+            "notlocalhost",
+            "evil@",
+            "",
+            "a b",
+        ] {
+            assert!(!admits(&hosts, "/", &[strange]), "{strange}");
+            assert!(admits(&Hosts::Any, "/", &[strange]), "{strange}");
+        }
+        assert!(admits(&hosts, "/", &[]), "no browser leaves it out");
+        assert!(!admits(&hosts, "/", &["127.0.0.1", "evil.example"]));
+        assert!(!admits(&hosts, "http://evil.example/", &["127.0.0.1"]), "a target's own host counts");
     }
 }

@@ -12,33 +12,24 @@
 
 mod accept;
 mod access;
-mod address_limits;
 mod app;
 mod batch;
 mod body;
 mod budget;
 mod cluster;
 mod dashboard;
-mod error;
-mod fields;
-mod hosts;
 mod kv;
 mod layers;
 mod list;
-mod many;
 mod metrics;
-mod multipart;
 mod openapi;
 mod options;
 mod problem;
 mod routes;
-mod row;
 mod server;
 mod service;
-mod stream;
 mod target;
 mod tokens;
-mod traced;
 mod transfer;
 mod tree;
 mod view;
@@ -46,18 +37,20 @@ mod watch;
 
 use std::time::Duration;
 
-pub use access::{Access, Rights};
 pub use api::operations::BATCH_OPERATIONS_MAX;
+
+pub use access::{Access, Rights};
 pub use app::{RouterOptions, router};
-pub use error::{ActRefused, ServiceError};
-pub use many::{BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes};
+pub use layers::{Hosts, TracedRequest};
 pub use metrics::{Encoder, Histogram, METRICS, Metric, MetricGroup, MetricKind, Number, table as metric};
 pub use options::{ReadOptions, TtlError, WriteOptions, parse_ttl};
 pub use problem::{ProblemKind, sentence};
 pub use server::{ServeOptions, serve};
-pub use service::{DeleteRequest, Deleted, Limits, PutRequest, Read, Service, Version, Written};
+pub use service::{
+    ActRefused, BatchRequest, DeleteRequest, Deleted, Got, Limits, ListItem, ListPage, ListRequest, ListRow,
+    Operation, Outcome, Outcomes, PutRequest, Read, Service, ServiceError, Version, Written,
+};
 pub use tokens::{TOKEN_NAME_BYTES_MAX, TokenRequest};
-pub use traced::TracedRequest;
 pub use transfer::{EXPORT_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};
 pub use tree::{CompareView, DifferView, PartView, TreePath};
 pub use view::{
@@ -65,11 +58,9 @@ pub use view::{
     PairView, Readiness, RemovedView, SAMPLED_EVERY, SAMPLES_MAX, SampleView, WaitsFor, Warning, may_differ,
     rfc3339,
 };
-pub use watch::{Bell, WAIT_TIME_MAX, Watch, WatchRequest};
-
-pub use crate::hosts::Hosts;
-pub use crate::watch::{
-    CutReason, EventId, EventIdError, ResetReason, beat, changed_event, cut_event, reset_event,
+pub use watch::{
+    Bell, CutReason, EventId, EventIdError, ResetReason, WAIT_TIME_MAX, Watch, WatchRequest, beat,
+    changed_event, cut_event, reset_event,
 };
 
 /// Shortest time that a drill may last.

@@ -1,33 +1,41 @@
 //! A range of keys: listed as a page of JSON or a stream of lines, counted, or deleted.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
-use api::{CountView, DeletedView, KeyRange, ListView, PageView, RangeDeleted, Show};
+use api::{
+    Content, CountView, DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView,
+    RangeDeleted, RowView, Show,
+};
 use axum::RequestExt;
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::response::Response;
-use model::KEY_BYTES_MAX;
+use bytes::Bytes;
+use futures_util::stream::unfold;
+use model::{KEY_BYTES_MAX, Key};
+use serde::Serialize;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::accept::varies;
+use crate::accept::{self, varies};
 use crate::access::{Access, Permission};
 use crate::app::{App, json};
+use crate::body::unmeasured;
 use crate::layers::Admitted;
-use crate::many::{ListPage, ListRequest, ListRow};
 use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
-use crate::row::{self, wants_lines};
-use crate::service::Service;
-use crate::stream::{self, Lines};
+use crate::service::{ListItem, ListPage, ListRequest, ListRow, Service};
 use crate::target::{Query, names};
+use crate::view::rfc3339;
 use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
 
 const PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
 
 /// What a query asks for.
-pub(crate) struct Asked {
+struct Asked {
     request: ListRequest,
     as_text: bool,
 }
@@ -43,10 +51,10 @@ pub(crate) async fn list<S: Service>(
         return kv::get(State(app), key, request).await;
     }
     let (parts, _) = request.into_parts();
-    listed(&app, &parts, &access).await.map(varies)
+    listing(&app, &parts, &access).await.map(varies)
 }
 
-async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
+async fn listing<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
     let mut query = Query::parse(parts.uri.query(), &PARAMETERS)?;
     let range = range(&mut query)?;
     access.range(Permission::Read, &range.prefix)?;
@@ -64,7 +72,7 @@ async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Res
     let Asked { mut request, as_text } = asked(range, query)?;
     if wants_lines {
         let lines = Lines { request, as_text, limit: limit.unwrap_or(u64::MAX), access: access.clone() };
-        return stream::lines(app, lines, parts).await;
+        return stream(app, lines, parts).await;
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
     let folds = !request.delimiter.is_empty();
@@ -78,14 +86,14 @@ async fn listed<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Res
         items: rows
             .into_iter()
             .filter(|row| matches!(row, ListRow::Key(..)))
-            .map(|row| row::view(row, as_text))
+            .map(|row| row_view(row, as_text))
             .collect(),
         next,
     }))
 }
 
 /// Takes `prefix`, `start` and `end`.
-pub(crate) fn range(query: &mut Query) -> Result<KeyRange, Problem> {
+fn range(query: &mut Query) -> Result<KeyRange, Problem> {
     Ok(KeyRange {
         prefix: within_a_key("prefix", query.take("prefix"))?.unwrap_or_default(),
         start: within_a_key("start", query.take("start"))?,
@@ -131,7 +139,7 @@ pub(crate) fn within_a_key(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<
 }
 
 /// A `limit` of 1 to `most`, if there is one.
-pub(crate) fn limit(bytes: Option<Vec<u8>>, most: u64) -> Result<Option<u64>, Problem> {
+fn limit(bytes: Option<Vec<u8>>, most: u64) -> Result<Option<u64>, Problem> {
     let Some(bytes) = bytes else { return Ok(None) };
     let digits =
         std::str::from_utf8(&bytes).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
@@ -198,10 +206,191 @@ fn about_one_key(sent: &HeaderMap) -> Result<(), Problem> {
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
 
+// A listing of any length, one JSON object a line, in constant memory.
+//
+// The next page is read while the one before it is on its way. A client that reads slowly holds two pages and nothing
+// else: between pages nothing is open in the store. The last line says whether all of it came.
+
+/// Rows that are read at a time.
+const ROWS_A_PAGE: usize = 1_024;
+/// Pages that wait for the client, beside the one on its way.
+const PAGES_WAITING_MAX: usize = 1;
+
+/// What is to be written.
+struct Lines {
+    pub request: ListRequest,
+    /// Whether values are shown as text where they are.
+    pub as_text: bool,
+    /// How many rows at most.
+    pub limit: u64,
+    /// Who asked.
+    pub access: Access,
+}
+
+/// The last line.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = LastLine))]
+struct End {
+    complete: bool,
+    /// How many lines were before it.
+    count: u64,
+    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
+    next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    problem: Option<api::Problem>,
+}
+
+/// The answer, once its first page is there; without its body where that is not wanted.
+async fn stream<S: Service>(app: &App<S>, mut lines: Lines, parts: &Parts) -> Result<Response, Problem> {
+    let place = app.place_to_stream()?;
+    let first = app.service.list(lines.next_request()).await?;
+    let body = match parts.method {
+        Method::HEAD => unmeasured(),
+        _ => written(Arc::clone(&app.service), lines, first, (place, app.token_ends(parts))),
+    };
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
+    Ok(response)
+}
+
+/// Goes on until all is written, or until it must end.
+fn written<S: Service>(
+    service: Arc<S>,
+    lines: Lines,
+    first: ListPage,
+    (place, ends): (OwnedSemaphorePermit, impl Future<Output = ()> + Send + 'static),
+) -> Body {
+    let (tell, told) = mpsc::channel(PAGES_WAITING_MAX);
+    tokio::spawn(async move {
+        let _place = place;
+        tokio::select! {
+            // An error is a client that has gone.
+            _ = lines.write(&*service, first, &tell) => {}
+            () = ends => {}
+        }
+    });
+    Body::from_stream(unfold(told, async |mut told| {
+        told.recv().await.map(|piece: Bytes| (Ok::<_, Infallible>(piece), told))
+    }))
+}
+
+impl Lines {
+    fn next_request(&mut self) -> ListRequest {
+        self.request.limit = usize::try_from(self.limit).map_or(ROWS_A_PAGE, |left| left.min(ROWS_A_PAGE));
+        self.request.clone()
+    }
+
+    async fn write<S: Service>(
+        mut self,
+        service: &S,
+        mut page: ListPage,
+        tell: &mpsc::Sender<Bytes>,
+    ) -> Result<(), mpsc::error::SendError<Bytes>> {
+        let mut count = 0;
+        loop {
+            let rows = page.rows.len() as u64;
+            count += rows;
+            self.limit = self.limit.saturating_sub(rows);
+            let next = match page.next.take() {
+                Some(next) if self.limit > 0 => next,
+                last => {
+                    let next = last.as_ref().map(Key::to_percent);
+                    let end = End { complete: true, count, next, problem: None };
+                    return tell.send(self.text(page, Some(&end))).await;
+                }
+            };
+            self.go_on_from(&next);
+            let following = service.list(self.next_request());
+            let (following, sent) = tokio::join!(following, async { tell.send(self.text(page, None)).await });
+            sent?;
+            page = match following {
+                Ok(page) => page,
+                Err(error) => {
+                    let problem = self.access.told(Problem::from(error));
+                    let (next, problem) = (Some(next.to_percent()), Some(problem.document()));
+                    let end = End { complete: false, count, next, problem };
+                    return tell.send(self.text(ListPage::default(), Some(&end))).await;
+                }
+            };
+        }
+    }
+
+    fn go_on_from(&mut self, next: &Key) {
+        let next = Some(next.as_bytes().to_vec());
+        if self.request.reverse {
+            self.request.range.end = next;
+        } else {
+            self.request.range.start = next;
+        }
+    }
+
+    fn text(&self, page: ListPage, end: Option<&End>) -> Bytes {
+        let mut text = Vec::with_capacity(page.rows.len() * 256 + 64);
+        for row in page.rows {
+            add(&mut text, &row_view(row, self.as_text));
+        }
+        if let Some(end) = end {
+            add(&mut text, end);
+        }
+        text.into()
+    }
+}
+
+/// Adds a line.
+pub(crate) fn add(text: &mut Vec<u8>, line: &impl Serialize) {
+    // Strings and numbers into memory: this cannot fail.
+    let written = serde_json::to_writer(&mut *text, line);
+    debug_assert!(written.is_ok());
+    text.push(b'\n');
+}
+
+// The rows of a listing as JSON, and values in JSON.
+
+/// Rows and operations, one JSON object a line.
+pub(crate) const NDJSON: &str = "application/x-ndjson";
+
+/// True when a client asks for one object a line.
+fn wants_lines(sent: &HeaderMap) -> bool {
+    accept::asks_for(sent, NDJSON)
+}
+
+/// True when this media type is that of one object a line, whatever its parameters.
+pub(crate) fn is_ndjson(media_type: &str) -> bool {
+    media_type.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(NDJSON)
+}
+
+/// A value as JSON shows it: as text where that was asked for and it is UTF-8, else as it is.
+pub(crate) fn content(value: Option<&Bytes>, as_text: bool) -> Content {
+    match value.filter(|_| as_text).and_then(|value| str::from_utf8(value).ok()) {
+        Some(text) => Content { value: None, text: Some(text.to_owned()) },
+        None => Content { value: value.cloned(), text: None },
+    }
+}
+
+/// One row of a listing.
+fn row_view(row: ListRow, as_text: bool) -> RowView {
+    match row {
+        ListRow::Folder(prefix) => RowView::Folder(FolderView { prefix }),
+        ListRow::Key(key, None) => RowView::Name(NameView { key }),
+        ListRow::Key(key, Some(item)) => {
+            let Content { value, text } = content(item.value.as_ref(), as_text);
+            RowView::Item(ItemView { listed: Listed { value, ..listed(key, item) }, text })
+        }
+    }
+}
+
+/// A key with what there is to know of it.
+pub(crate) fn listed(key: Key, item: ListItem) -> Listed {
+    let ListItem { size, value, etag, content_type, dot, siblings, expires_ms } = item;
+    let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
+    Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
+}
+
 #[cfg(test)]
 pub(crate) mod described {
+    use super::End;
     use crate::openapi::describe::*;
-    use crate::stream::End;
     use api::{DeletedView, ListView, RowView};
 
     pub(crate) fn operations() -> Vec<At> {
@@ -234,5 +423,20 @@ pub(crate) mod described {
             .takes(take::of_a_range_delete())
             .shows::<DeletedView>("How many were deleted, or would be.")
             .refuses(&[COMMON, &[BadLimit, BadHeader, KeyMissing, Stopped]])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_is_text_only_where_that_is_wanted_and_possible() {
+        let json = |value: &[u8], as_text| {
+            serde_json::to_string(&content(Some(&Bytes::copy_from_slice(value)), as_text)).unwrap()
+        };
+        assert_eq!(json(b"hi\n", true), r#"{"text":"hi\n"}"#);
+        assert_eq!(json(b"hi\n", false), r#"{"value":"aGkK"}"#);
+        assert_eq!(json(b"\xff", true), r#"{"value":"/w=="}"#);
     }
 }

@@ -1,20 +1,17 @@
-//! Problem documents (RFC 9457): what a refusal or failure says.
-
-mod kinds;
+//! Problem documents (RFC 9457): what a refusal or failure says, and the table of their kinds.
 
 use std::borrow::Cow;
 
 use api::PROBLEM_TYPE_PREFIX;
 use axum::body::Body;
 use axum::http::uri::Uri;
-use axum::http::{HeaderName, HeaderValue, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use model::Key;
 
-pub use self::kinds::ProblemKind;
 use crate::access::unauthorized;
-use crate::error::{ActRefused, ServiceError};
 use crate::options::{COPIES, condition_failed};
+use crate::service::{ActRefused, ServiceError};
 
 /// Longest request target that is repeated in a problem's `instance`, in bytes.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -357,6 +354,247 @@ pub(crate) fn too_large(limit_bytes: usize) -> Problem {
              (--value-bytes-max)."
         ),
     )
+}
+
+// The kinds of problem, in one table. docs/errors.md is generated from it.
+
+/// Whether a request that is answered with a problem has changed anything.
+const NO: Option<bool> = Some(false);
+/// The node cannot tell, or a part was done.
+const PERHAPS: Option<bool> = None;
+/// The write is stored, and stays.
+const YES: Option<bool> = Some(true);
+
+/// A row says, as documentation, when the problem comes; then its name, status, slug and title, whether anything was stored, and what
+/// to do.
+macro_rules! kinds {
+    ($($(#[doc = $when:literal])* $name:ident $status:ident $slug:literal $title:literal $stored:ident $act:literal;)*) => {
+        /// The kinds of problem. A kind's slug and status are part of the API.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+        pub enum ProblemKind { $($(#[doc = $when])* $name,)* }
+
+        impl ProblemKind {
+            /// Every kind.
+            pub const ALL: &'static [ProblemKind] = &[$(ProblemKind::$name,)*];
+
+            /// The last part of its `type`.
+            pub fn slug(self) -> &'static str {
+                match self { $(ProblemKind::$name => $slug,)* }
+            }
+
+            /// Its status.
+            pub fn status(self) -> StatusCode {
+                match self { $(ProblemKind::$name => StatusCode::$status,)* }
+            }
+
+            /// Its title, the same for every occurrence.
+            pub fn title(self) -> &'static str {
+                match self { $(ProblemKind::$name => $title,)* }
+            }
+
+            /// When it comes, in whole sentences with Markdown.
+            pub fn when(self) -> &'static str {
+                match self { $(ProblemKind::$name => concat!($($when),*).trim_start(),)* }
+            }
+
+            /// Whether the request has changed anything; none where the node cannot tell, or a part was done.
+            pub fn stored(self) -> Option<bool> {
+                match self { $(ProblemKind::$name => $stored,)* }
+            }
+
+            /// What a client can do about it, as [`ProblemKind::when`].
+            pub fn act(self) -> &'static str {
+                match self { $(ProblemKind::$name => $act,)* }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// The key has no byte.
+    KeyEmpty BAD_REQUEST "key-empty" "The key is empty" NO
+        "Name a key behind `/v1/kv/`.";
+    /// The key has more than 1,024 bytes, decoded.
+    KeyTooLong BAD_REQUEST "key-too-long" "The key is too long" NO
+        "Use a shorter key.";
+    /// A PUT or DELETE of `/v1/kv` has no `?key=`, or a DELETE of many keys has no range.
+    KeyMissing BAD_REQUEST "key-missing" "No key is given" NO
+        "Name the key. To delete many, name a `prefix`.";
+    /// A `%` in path or query is not followed by two hexadecimal digits.
+    BadPercentEncoding BAD_REQUEST "bad-percent-encoding" "The percent-encoding is broken" NO
+        "Write a `%` itself as `%25`.";
+    /// This request has no query parameter of that name.
+    UnknownParameter BAD_REQUEST "unknown-parameter" "Unknown query parameter" NO
+        "Use one of those that `detail` names.";
+    /// A query parameter stands there twice.
+    DuplicateParameter BAD_REQUEST "duplicate-parameter" "Query parameter given twice" NO
+        "Send it once.";
+    /// A query parameter has a value that it cannot have, or does not go with another one, or all keys
+    /// would be deleted without `all=true`.
+    BadParameter BAD_REQUEST "bad-parameter" "Bad query parameter" NO
+        "Correct it as `detail` says.";
+    /// `limit` is not a number from 1 on; a page of JSON has at most 1,000 rows.
+    BadLimit BAD_REQUEST "bad-limit" "Bad limit" NO
+        "Follow `next`, or ask for lines (`Accept: application/x-ndjson`).";
+    /// The context token belongs to another key or cluster, or is not a token.
+    BadContext BAD_REQUEST "bad-context" "Bad context token" NO
+        "Send the `Mangrove-Context` of a GET of this key, unchanged.";
+    /// `ttl` is not a duration with a unit, or not from 1 ms to 100 years.
+    BadTtl BAD_REQUEST "bad-ttl" "Bad time to live" NO
+        "Write `30s`, `5m`, `12h` or `7d`.";
+    /// What follows `/v1/tree/` is not 0 to 16 hexadecimal digits.
+    BadPath BAD_REQUEST "bad-path" "Bad path" NO
+        "Correct the path.";
+    /// The body of an import is not an export, or not a whole one.
+    BadExport BAD_REQUEST "bad-export" "The body is no whole export" NO
+        "Send a whole export. `mangrove import` splits long ones.";
+    /// A header is missing (`Host`), stands twice, or has a value that it cannot have. Or it is about one
+    /// key, and the request deletes many.
+    BadHeader BAD_REQUEST "bad-header" "Bad header" NO
+        "Correct it as `detail` says.";
+    /// The body broke off, or its framing is wrong.
+    BadBody BAD_REQUEST "bad-body" "The body could not be read" NO
+        "Send it again.";
+    /// The body must be a JSON object and is not.
+    BadJson BAD_REQUEST "bad-json" "The body is no JSON object" NO
+        "Correct it where `detail` points.";
+    /// The body has a field that this request does not know.
+    UnknownField BAD_REQUEST "unknown-field" "Unknown field" NO
+        "Use those that `detail` names.";
+    /// A field of the body is missing, stands twice, or has a value that it cannot have.
+    BadField BAD_REQUEST "bad-field" "Bad field" NO
+        "Correct it as `detail` says.";
+    /// The node asks for an access token, and the request has none, or one that is not valid any more.
+    Unauthorized UNAUTHORIZED "unauthorized" "An access token is needed" NO
+        "Send `Authorization: Bearer TOKEN`.";
+    /// The access token does not allow this request, or not for this key.
+    Forbidden FORBIDDEN "forbidden" "The access token does not allow this" NO
+        "Use another token. `detail` says what this one allows.";
+    /// The key begins with `%00mangrove/`, as the cluster's own keys do.
+    ReservedKey FORBIDDEN "reserved-key" "The key is the cluster's own" NO
+        "Use another key.";
+    /// The node was not started with `--allow-drills`.
+    DrillsNotAllowed FORBIDDEN "drills-not-allowed" "Drills are not allowed here" NO
+        "Start it so, on a cluster for practice.";
+    /// The key has no value. If one was deleted, the answer has a `Mangrove-Context`.
+    KeyNotFound NOT_FOUND "key-not-found" "No value under this key" NO
+        "Nothing, or write a value.";
+    /// No member has this name or id. If one was removed, `detail` says when and by whom.
+    NoSuchMember NOT_FOUND "no-such-member" "No such member" NO
+        "Use one of those that `detail` names.";
+    /// No access token has this name.
+    NoSuchToken NOT_FOUND "no-such-token" "No such access token" NO
+        "List them: `GET /v1/tokens`.";
+    /// The API has no such path.
+    NoSuchRoute NOT_FOUND "no-such-route" "No such path" NO
+        "See `/openapi.json`.";
+    /// The path does not take this method.
+    MethodNotAllowed METHOD_NOT_ALLOWED "method-not-allowed" "Method not allowed here" NO
+        "Use one of those in the `Allow` header.";
+    /// The body came too slowly.
+    RequestTimeout REQUEST_TIMEOUT "request-timeout" "The request came too slowly" NO
+        "Send it again, or in smaller parts.";
+    /// An access token of this name exists.
+    TokenExists CONFLICT "token-exists" "There is an access token of this name" NO
+        "Choose another name, or revoke that one first.";
+    /// The member to repair with does not answer.
+    MemberDown CONFLICT "member-down" "The member is down" NO
+        "Start it, or restore the connection. Repair then begins automatically.";
+    /// The member to repair with is this node.
+    NotAPeer CONFLICT "not-a-peer" "A node has no session with itself" NO
+        "Name another member.";
+    /// This node was removed from the cluster, so it cannot leave it or remove others.
+    NotAMember CONFLICT "not-a-member" "The node is no member any more" NO
+        "Ask a member.";
+    /// The last member would leave, or be removed.
+    LastMember CONFLICT "last-member" "The last member of the cluster" NO
+        "Let another node join first.";
+    /// All other members are leaving, too.
+    NobodyStays CONFLICT "nobody-stays" "Every member is leaving" NO
+        "Let one of them stay.";
+    /// The member to remove is this node.
+    Oneself CONFLICT "oneself" "A node does not evict itself" NO
+        "Have it leave, or ask another node.";
+    /// The member to remove answers.
+    MemberAnswers CONFLICT "member-answers" "The member answers" NO
+        "Have it leave.";
+    /// Too few members agree to remove the member.
+    NoMajority CONFLICT "no-majority" "Too few members promise it" NO
+        "See `detail`: it says what is lost by force.";
+    /// `w` or `r` is more than the cluster has members.
+    NotSoManyMembers CONFLICT "not-so-many-members" "The cluster has fewer members" NO
+        "Use `quorum` or `all`.";
+    /// The write would leave more than 64 siblings.
+    TooManySiblings CONFLICT "too-many-siblings" "Too many siblings" NO
+        "GET with `?siblings=true`, merge, and write with its context token.";
+    /// The key was written during more than 256 separate runs of nodes, and its history cannot be shortened
+    /// yet.
+    ContextTooLarge CONFLICT "context-too-large" "The context is too large" NO
+        "Write under another key. Deletes still work.";
+    /// `If-Match` or, on a write, `If-None-Match` is not met. `ETag` has the current version.
+    ConditionFailed PRECONDITION_FAILED "condition-failed" "The condition does not hold" NO
+        "Read the value and decide again.";
+    /// The value is over the node's limit (`value_bytes_max`). If its length is announced, the answer comes
+    /// before the body is read.
+    ValueTooLarge PAYLOAD_TOO_LARGE "value-too-large" "The value is too large" NO
+        "Split the value, or raise the limit.";
+    /// A JSON body has more than 4 KiB, a batch more than 32 MiB or 10,000 operations, or an import more
+    /// than 72 MiB.
+    BodyTooLarge PAYLOAD_TOO_LARGE "body-too-large" "The body is too large" NO
+        "Send several.";
+    /// In a batch: with this one, the values read are over 16 MiB.
+    AnswerTooLarge PAYLOAD_TOO_LARGE "answer-too-large" "The answer would be too large" NO
+        "Read this key in another batch, or alone.";
+    /// Path and query have more than 16 KiB.
+    UriTooLong URI_TOO_LONG "uri-too-long" "The path and query are too long" NO
+        "Shorten them.";
+    /// The request has a `Content-Encoding`, which would not be given back.
+    UnsupportedEncoding UNSUPPORTED_MEDIA_TYPE "unsupported-encoding" "Content-Encoding is not kept" NO
+        "Leave the header out. The body is stored as it is.";
+    /// The body must be JSON, or an export, and its `Content-Type` does not say so.
+    UnsupportedMediaType UNSUPPORTED_MEDIA_TYPE "unsupported-media-type" "The body must say what it is" NO
+        "Send the right `Content-Type`.";
+    /// The request calls the node by a name that is not its own, as a web page might. `/healthz` and
+    /// `/readyz` answer all the same.
+    UnknownHost MISDIRECTED_REQUEST "unknown-host" "This node has another name" NO
+        "Use its IP address, or add the name to `http_names`.";
+    /// The headers have more than 32 KiB.
+    HeadersTooLarge REQUEST_HEADER_FIELDS_TOO_LARGE "headers-too-large" "The headers are too large" NO
+        "Send fewer.";
+    /// A defect of this node; its log says more.
+    Internal INTERNAL_SERVER_ERROR "internal" "Internal error" PERHAPS
+        "Read the key before you write again.";
+    /// A write has `If-Unmodified-Since` without `If-Match`.
+    UnsupportedCondition NOT_IMPLEMENTED "unsupported-condition" "Writes have no conditions by time" NO
+        "Use `If-Match`: clocks differ.";
+    /// The disk has less free space than the node keeps (`disk_kept_free`). Deletes are still accepted.
+    DiskNearlyFull INSUFFICIENT_STORAGE "disk-nearly-full" "This node's disk is nearly full" NO
+        "Write to another node, and make room on this one.";
+    /// The node has not joined yet, is behind, leaving, stopping, or was removed. Or it makes as many
+    /// exports as it can.
+    NotReady SERVICE_UNAVAILABLE "not-ready" "This node is not ready" NO
+        "Ask another node, or the same one after `Retry-After`.";
+    /// The node's disk or storage engine failed.
+    Stopped SERVICE_UNAVAILABLE "writes-stopped" "This node has stopped writing" PERHAPS
+        "Read the key at another node before you write again.";
+    /// The node has as many requests, watches or bodies as it can take.
+    Overloaded SERVICE_UNAVAILABLE "overloaded" "Too many requests at once" NO
+        "Ask another node, or the same one after `Retry-After`.";
+    /// Fewer members answer than `w` or `r` asks for.
+    TooFewMembers SERVICE_UNAVAILABLE "too-few-members" "Too few members answer" NO
+        "Try again after `Retry-After`, or ask for fewer.";
+    /// Fewer than `w` members have stored the write in time. `Mangrove-Copies` says how many have.
+    TooFewCopies SERVICE_UNAVAILABLE "too-few-copies" "Stored, but not by enough members" YES
+        "Nothing: it is not undone and reaches the others. To be sure, read with `r`.";
+    /// Fewer than `r` members have answered a read in time.
+    TooFewAnswers SERVICE_UNAVAILABLE "too-few-answers" "Too few members have answered" NO
+        "Try again with a longer `timeout`, or a smaller `r`.";
+    /// This node does not have everything yet that the `Mangrove-Context` of the read covers.
+    NotSeenYet SERVICE_UNAVAILABLE "not-seen-yet" "What the context token covers is not here yet" NO
+        "Try again with a longer `timeout`, or ask the node that gave the token.";
+    /// A member began to leave or to be removed, and that is not finished. Or an import was stored in part.
+    Timeout SERVICE_UNAVAILABLE "timed-out" "Not done in time" PERHAPS
+        "Look at the members before you ask again. Send an import again: nothing is stored twice.";
 }
 
 #[cfg(test)]

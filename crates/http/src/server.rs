@@ -29,7 +29,7 @@ use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 use tower::Service;
 
-use crate::address_limits::AddressLimits;
+use crate::budget::AddressLimits;
 use crate::problem::{Problem, ProblemKind};
 
 /// Most bytes that a connection buffers of what it reads. Headers beyond it are answered 431.

@@ -12,7 +12,7 @@ use model::prefix_from_percent;
 
 use crate::access::Rights;
 use crate::app::{App, json};
-use crate::fields::{Fields, JsonBody, bad};
+use crate::body::{Fields, JsonBody, bad};
 use crate::options::parse_ttl;
 use crate::problem::{Problem, ProblemKind, bad_ttl};
 use crate::service::Service;
@@ -22,7 +22,7 @@ use crate::target::NoQuery;
 pub const TOKEN_NAME_BYTES_MAX: usize = 63;
 
 /// Prefixes that a token may have of each kind.
-pub(crate) const PREFIXES_MAX: usize = 16;
+const PREFIXES_MAX: usize = 16;
 
 /// An access token that is to be made.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,10 +13,9 @@ use model::{ExportHead, ExportItem, ExportReader, Exported};
 
 use crate::app::{App, json};
 use crate::body::{BodyLimits, Upload, unmeasured};
-use crate::error::ServiceError;
 use crate::list::within_a_key;
 use crate::problem::{Problem, ProblemKind};
-use crate::service::Service;
+use crate::service::{Service, ServiceError};
 use crate::target::Query;
 
 /// The media type of an export.

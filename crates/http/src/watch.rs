@@ -24,11 +24,10 @@ use crate::accept::{asks_for, varies};
 use crate::access::Permission;
 use crate::app::App;
 use crate::layers::Admitted;
-use crate::many::ListItem;
+use crate::list;
 use crate::options::{parse_ttl, single};
 use crate::problem::{Problem, ProblemKind};
-use crate::row;
-use crate::service::{Service, Version};
+use crate::service::{ListItem, Service, Version};
 use crate::target::Query;
 
 /// Longest wait of a GET for another value.
@@ -255,7 +254,7 @@ pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool)
     let Some(winner) = siblings.first() else {
         return event("delete", Some(id), &KeyForm { key: key.clone() });
     };
-    let put = row::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
+    let put = list::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
 }
 

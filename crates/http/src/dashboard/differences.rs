@@ -7,7 +7,7 @@ use crate::tree::{CompareView, PartView, TreePath};
 use crate::view::ClusterView;
 
 use super::format;
-use super::members::choices;
+use super::overview::choices;
 
 /// A form to choose whom to compare with, and the comparison.
 pub(super) fn page(

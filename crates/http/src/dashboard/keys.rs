@@ -3,8 +3,7 @@
 use maud::{Markup, html};
 use model::Key;
 
-use crate::many::{ListItem, ListPage, ListRow};
-use crate::service::{Read, Version};
+use crate::service::{ListItem, ListPage, ListRow, Read, Version};
 
 use super::format::{self, ago, bytes, clock, counted};
 
@@ -208,7 +207,7 @@ fn hex(value: &[u8]) -> String {
 
 /// What a person has seen of a key, so that what they write replaces nothing else.
 #[derive(Default)]
-pub(crate) struct Seen<'a> {
+struct Seen<'a> {
     context: Option<&'a str>,
     /// Where no token says it (some siblings have expired): the tags of those shown, as `If-Match` takes them. Without either
     /// nothing was there.

@@ -3,8 +3,7 @@
 //! | file | what it holds |
 //! |---|---|
 //! | this file | what every page has around it, and what a browser may do with it |
-//! | `verdict` | the first page; its first sentences |
-//! | `members`, `charts`, this file | its parts |
+//! | `overview` | the first page: its first sentences, members, charts, and deletes that wait |
 //! | `differences` | where two members differ |
 //! | `keys` | keys and values |
 //! | `sign_in` | where the node asks for access tokens |
@@ -16,19 +15,17 @@
 //! There is no build step and no framework. One script brings an open page up to date: it fetches the page again and changes only
 //! what differs.
 
-mod charts;
 mod differences;
 mod format;
 mod keys;
-mod members;
+pub(crate) mod overview;
 mod sign_in;
-mod verdict;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use api::WaitsWhy;
+use api::{KeyRange, Show};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -39,22 +36,19 @@ use futures_util::future::select;
 use futures_util::stream::unfold;
 use maud::{DOCTYPE, Markup, html};
 use model::{KEY_BYTES_MAX, Key};
-pub(crate) use sign_in::{closed, sign_in, sign_in_page};
 
+use self::overview::{Seen, overview};
+pub(crate) use self::sign_in::{closed, sign_in, sign_in_page};
 use crate::access::{Access, Permission};
 use crate::app::App;
-use crate::dashboard::format::{ago, bytes, counted};
-use crate::dashboard::verdict::{Seen, overview};
 use crate::layers::Admitted;
-use crate::many::ListRequest;
 use crate::options::ReadOptions;
 use crate::problem::{Problem, ProblemKind};
 use crate::routes::no_route;
-use crate::service::Service;
+use crate::service::{ListRequest, Service};
 use crate::target::{self, Query};
 use crate::tree;
-use crate::view::{ClusterView, NodeView, WaitsFor};
-use api::{KeyRange, Show};
+use crate::view::NodeView;
 
 /// An open page is shown how things stand this often.
 const SHOWN_EVERY: Duration = Duration::from_secs(1);
@@ -202,7 +196,7 @@ const POLICY: HeaderValue = HeaderValue::from_static(
 
 /// The pages that each one links to.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tab {
+enum Tab {
     Overview,
     Differences,
     Keys,
@@ -302,71 +296,6 @@ fn answer(status: StatusCode, body: Body, kind: &'static str, kept: &'static str
     response.headers_mut().extend(headers);
     response
 }
-
-// Deletes that cannot be forgotten yet, for whom they wait, and how to end that.
-
-/// A watermark that lies this far back is waited for; before that it is on its way.
-const WAITS_MS: u64 = 120_000;
-
-fn forgetting(view: &ClusterView, now: u64) -> Markup {
-    let forgetting = &view.forgetting;
-    let waiting = forgetting.waiting;
-    let waits = forgetting
-        .waits_for
-        .as_ref()
-        .filter(|_| forgetting.watermark_lag_ms.is_none_or(|lag| lag > WAITS_MS));
-    html! {
-        section #deletes {
-            h2 { "Deletes" }
-            @if waiting.tombstones == 0 && waiting.purged == 0 {
-                p.quiet { "No delete waits to be forgotten." }
-            } @else {
-                p {
-                    (counted(waiting.tombstones, "delete waits", "deletes wait")) " until every member is known to have "
-                    (if waiting.tombstones == 1 { "it" } else { "them" }) " (" (bytes(waiting.tombstone_bytes)) ")"
-                    @if waiting.purged > 0 {
-                        "; " (counted(waiting.purged, "more leaves", "more leave")) " the disk after the grace ("
-                        (bytes(waiting.purged_bytes)) ")"
-                    }
-                    "."
-                }
-            }
-            @if !forgetting.on {
-                p { "This node remembers deletes for ever (" code { "--forget-deletes off" } "), and so do the others." }
-            } @else if let Some(waits) = waits {
-                (whom(waits, now))
-            }
-            @if let Some(watermark) = forgetting.watermark.filter(|_| forgetting.on) {
-                p.quiet { "All that was deleted up to " (ago(watermark.0, now)) " is forgotten." }
-            }
-        }
-    }
-}
-
-fn whom(waits: &WaitsFor, now: u64) -> Markup {
-    let name = &waits.name;
-    html! {
-        p.note.differs {
-            "They wait for " strong { (name) }
-            @if let Some(since) = waits.since { ", last heard of " (ago(since.0, now)) }
-            ": "
-            @match waits.why {
-                Some(WaitsWhy::Down) => {
-                    "it does not answer. If it never returns, " code { "mangrove evict " (name) } " ends that."
-                }
-                Some(WaitsWhy::Wire) => { "it runs a program that speaks another wire version. Run one version everywhere." }
-                Some(WaitsWhy::Behind) => { "it is behind, and fetches what it lacks first." }
-                Some(WaitsWhy::Silent) => { "it answers, but does not say what it holds yet." }
-                Some(WaitsWhy::Started) => { "it has started, and has to meet another member first." }
-                Some(WaitsWhy::Slow) => { "what it said last is old. Check its clock." }
-                Some(WaitsWhy::Apart | WaitsWhy::Unknown) | None => { "it has not been proven identical to some member since." }
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-pub(crate) mod tests;
 
 #[cfg(test)]
 pub(crate) mod described {
