@@ -1,17 +1,23 @@
-//! Every acknowledged write is on some disk, or was replaced by one that is, unless every disk that held it was lost by a
-//! fault. The disk of a member that was removed counts: it is kept.
+//! No write is lost: what a client was told is kept is on the disks that it was promised, and goes to no quarantine file
+//! while a member owes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use bytes::Bytes;
 use gossip::meta::Meta;
-use model::{ClusterId, Context, Dot, Entry, Hlc, Key};
+use gossip::quorum::Unmet;
+use model::{ClusterId, Context, Dot, Entry, Hlc, HowMany, Key, NodeId, Sibling};
 use storage::{Engine, Marks, Space};
 
+use crate::client::Request;
 use crate::disk::{key_at, place, places};
 use crate::host::{Host, HostId};
 use crate::ledger::Written;
 use crate::world::World;
+
+// Every acknowledged write is on some disk, or was replaced by one that is, unless every disk that held it was lost by a
+// fault. The disk of a member that was removed counts: it is kept.
 
 /// What is on one disk.
 pub(crate) type OnDisk = BTreeMap<Key, Entry>;
@@ -243,5 +249,216 @@ impl World {
                 member.seen.must_know.clear();
             }
         }
+    }
+}
+
+// A write of which a client was told that so many members store it is on as many disks then; one that was answered with
+// "nothing is stored" is on none.
+
+/// A write that several members are to store.
+#[derive(Debug)]
+pub(crate) struct Kept {
+    dot: Dot,
+    members: HowMany,
+    since: Since,
+}
+
+/// Who belonged when a client began to wait for others, as its node knew it, and how often a disk or a record had been lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Since {
+    pub(crate) membership: BTreeSet<NodeId>,
+    losses: u64,
+}
+
+impl World {
+    /// Now, as this host's node sees it.
+    pub(crate) fn since_now(&self, host: HostId) -> Option<Since> {
+        let member = self.hosts.get(&host)?.member()?;
+        let membership = member.core.meta().membership.members().collect();
+        Some(Since { membership, losses: self.ledger.losses })
+    }
+
+    /// What is on the disks of these members under a key.
+    pub(crate) fn on_disks_of(&self, host: HostId, membership: &BTreeSet<NodeId>, key: &Key) -> Vec<Entry> {
+        let Some(cluster) = self.hosts.get(&host).and_then(Host::record).map(|record| record.cluster) else {
+            return Vec::new();
+        };
+        let is_one = |host: &&Host| {
+            host.record().is_some_and(|record| record.cluster == cluster && membership.contains(&record.node))
+        };
+        self.hosts.values().filter(is_one).filter_map(|host| entry_on_disk(host, key)).collect()
+    }
+
+    /// Whether an entry has a write, or what came after it. A restored coordinator may hold beside it what it has replaced.
+    pub(crate) fn keeps(&self, entry: &Entry, dot: Dot) -> bool {
+        entry.sibling(dot).is_some() || self.has_seen(entry, dot)
+    }
+
+    /// A write is about to be sent to other members. What has been lost since it was made may have been its own record.
+    pub(crate) fn to_be_kept(&self, host: HostId, dot: Dot, members: HowMany, losses: u64) -> Option<Kept> {
+        Some(Kept { dot, members, since: Since { losses, ..self.since_now(host)? } })
+    }
+
+    /// A client is told by how many members its write is stored.
+    pub(crate) fn check_copies(&mut self, host: HostId, key: &Key, kept: &Kept, stored: Result<(), Unmet>) {
+        let Kept { dot, members, since } = kept;
+        let Some(now) = self.since_now(host).filter(|now| now.losses == since.losses) else { return };
+        // A coordinator that has been removed meanwhile speaks of its own disk, too.
+        if self
+            .hosts
+            .get(&host)
+            .and_then(Host::record)
+            .is_none_or(|record| !now.membership.contains(&record.node))
+        {
+            return;
+        }
+        // Who has come since was not counted, and who has gone is no member whose disk would count.
+        let counted: BTreeSet<NodeId> = since.membership.intersection(&now.membership).copied().collect();
+        // That it has gone its node may not have heard yet; of one that leaves it has, and does not count on it.
+        let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
+        let gone: BTreeSet<NodeId> = self.ledger.removed.intersection(&counted).copied().collect();
+        if !gone.iter().all(|id| member.core.meta().membership.is_leaving(*id)) {
+            return;
+        }
+        let told = match stored {
+            Ok(()) => members.of(counted.len()),
+            Err(Unmet::TooFew(stored)) => stored,
+            Err(_) => return,
+        };
+        let entries = self.on_disks_of(host, &(&counted - &gone), key);
+        let copies = entries.iter().filter(|entry| self.keeps(entry, *dot)).count();
+        let Some(written) = self.ledger.dots.get(dot) else { return };
+        let forgotten = || self.ledger.is_forgotten(*dot, self.watermark_of(written.cluster), &|_| false);
+        // The coordinator still has what it put into its quarantine file.
+        let copies = copies + usize::from(written.quarantined);
+        let found = if copies >= told || forgotten() {
+            Ok(())
+        } else {
+            Err(format!("{host} answered that {told} members store {dot} of {key}, and {copies} do"))
+        };
+        self.judge("copies", found);
+        if let Some(written) = self.ledger.dots.get_mut(dot).filter(|_| told > counted.len() / 2) {
+            written.with_most_of = counted;
+        }
+    }
+
+    /// A client was told that nothing is stored of its write.
+    pub(crate) fn note_not_stored(&mut self, request: Request<'_>, value: Bytes) {
+        self.ledger.not_stored.insert((request.key.clone(), value));
+    }
+
+    /// Looks for what is not to be there.
+    pub(crate) fn check_not_stored(&mut self, host: HostId, key: &Key, entry: &Entry) {
+        if self.ledger.not_stored.is_empty() {
+            return;
+        }
+        let values = entry.siblings().iter().map(|sibling| sibling.value().clone());
+        if let Some(value) =
+            values.into_iter().find(|v| self.ledger.not_stored.contains(&(key.clone(), v.clone())))
+        {
+            let value = String::from_utf8_lossy(&value).into_owned();
+            let why =
+                format!("{host} holds {value} of {key}, of which a client was told that nothing is stored");
+            self.judge("copies", Err(why));
+        }
+    }
+}
+
+// What goes to a quarantine file at a member was replaced, deleted or has expired, or was taken by a node that was removed,
+// or is excused by a fault: nobody who belongs loses a write to that file. What a removed member alone had goes there as it
+// must.
+
+impl World {
+    /// Looks at what leaves a host's store for its file.
+    pub(crate) fn check_quarantined(&mut self, host: HostId, entries: &[(Key, Entry)]) {
+        let dots = || entries.iter().flat_map(|(_, gone)| gone.siblings()).map(Sibling::dot);
+        let wrongly = dots().find_map(|dot| {
+            let written = self.ledger.dots.get(&dot)?;
+            (!self.may_be_quarantined(host, dot, written)).then(|| {
+                format!("{dot} of {}, written at {}, goes to quarantine at {host}", written.key, written.host)
+            })
+        });
+        for dot in dots() {
+            if let Some(written) = self.ledger.dots.get_mut(&dot) {
+                written.quarantined = true;
+            }
+        }
+        self.judge("quarantined", wrongly.map_or(Ok(()), Err));
+    }
+
+    fn may_be_quarantined(&self, host: HostId, dot: Dot, written: &Written) -> bool {
+        let Some(member) = self.hosts.get(&host).and_then(|host| host.member()) else { return true };
+        let is_removed = |node| self.ledger.removed.contains(&node);
+        let is_there =
+            |dot, later: &Written| (later.acknowledged || !later.lost) && !self.only_removed_hold(dot);
+        // All knew what had replaced it, and nobody needs that any more: who has it still, or had it last, does not matter.
+        let is_forgotten = || self.ledger.is_forgotten(dot, self.watermark_of(written.cluster), &|_| false);
+        !written.acknowledged
+            || written.is_excused()
+            || written.may_return
+            || self.ledger.is_replaced(written, &is_there)
+            || self.ledger.is_expired(written)
+            || is_forgotten()
+            || is_removed(member.node)
+            || ((is_removed(written.node) || written.hurt) && !self.is_with_another(host, dot, written))
+    }
+
+    /// Whether another member holds a value, and serves it.
+    fn is_with_another(&self, but: HostId, dot: Dot, written: &Written) -> bool {
+        let others = self.hosts.iter().filter(|(id, _)| **id != but).filter_map(|(_, host)| host.member());
+        let mut members = others
+            .filter(|member| !self.ledger.removed.contains(&member.node) && member.core.meta().caught_up);
+        members.any(|member| {
+            let held = member.seen.entries.get(&written.key).filter(|_| member.cluster == written.cluster);
+            held.is_some_and(|entry| entry.sibling(dot).is_some())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::client::key;
+    use crate::fault::Fault;
+    use crate::world::Setting;
+
+    fn world_with_a_value() -> (World, Entry) {
+        let mut world = World::new(&Setting::default());
+        world.form(3).unwrap();
+        world.run_for(Duration::from_secs(8)).unwrap();
+        world.put(HostId(1), &key(1), "value".into(), None);
+        world.run_for(Duration::from_secs(2)).unwrap();
+        let held = world.hosts.get(&HostId(2)).and_then(|host| host.member()).unwrap().store.get(&key(1));
+        (world, held.unwrap().unwrap())
+    }
+
+    #[test]
+    fn a_write_that_nothing_replaced_must_not_go_to_quarantine_at_a_member() {
+        let (mut world, held) = world_with_a_value();
+        world.check_quarantined(HostId(2), &[(key(1), held)]);
+        assert!(world.broken.is_some_and(|found| found.check == "quarantined"));
+    }
+
+    #[test]
+    fn what_was_replaced_or_is_with_a_removed_member_may() {
+        let (mut world, held) = world_with_a_value();
+        world.put(HostId(1), &key(1), "later".into(), None);
+        world.check_quarantined(HostId(2), &[(key(1), held)]);
+        let (mut other, held) = world_with_a_value();
+        other.inject(&Fault::Crash {
+            host: HostId(2),
+            kept: crate::disk::Kept::Nothing,
+            power: false,
+            off: Duration::from_secs(60),
+            moves: false,
+        });
+        other.run_for(Duration::from_secs(10)).unwrap();
+        other.inject(&Fault::Evict { host: HostId(1), target: HostId(2), force: false });
+        other.run_for(Duration::from_secs(2)).unwrap();
+        assert!(!other.ledger.removed.is_empty(), "nobody was removed");
+        other.check_quarantined(HostId(2), &[(key(1), held)]);
+        assert_eq!((world.broken, other.broken), (None, None));
     }
 }

@@ -1,5 +1,4 @@
-//! What holds once faults stop: within bounded time memberships and roots are equal, everyone serves, every acknowledged
-//! write that was not replaced is a sibling at every member, and deletes are forgotten (see `forgotten`).
+//! What holds once faults stop: all become one, nothing that was replaced is back, and deletes are forgotten.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -7,12 +6,17 @@ use std::time::Duration;
 
 use gossip::core::Serving;
 use gossip::meta::Meta;
-use model::{ClusterId, NodeId};
+use gossip::stability::{STEP_MS, step};
+use model::{ClusterId, Dot, Entry, Hlc, NodeId, Sibling};
 
 use super::Violation;
-use super::forgotten::Goals;
-use crate::host::{Host, HostId, State};
+use super::acknowledged::entry_on_disk;
+use crate::host::{Host, HostId, Member, State};
+use crate::ledger::Written;
 use crate::world::World;
+
+// What holds once faults stop: within bounded time memberships and roots are equal, everyone serves, every acknowledged
+// write that was not replaced is a sibling at every member, and deletes are forgotten.
 
 /// How long after the last fault all must be one: longer than the longest time for which a member is left alone after
 /// failed sessions.
@@ -263,12 +267,176 @@ impl World {
     }
 }
 
+// Once faults stop, nothing is there that an acknowledged write has replaced: not even where what replaced it was forgotten
+// since.
+
+impl World {
+    /// Looks at every value of every member that serves.
+    fn nothing_returned(&self) -> Result<(), String> {
+        for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
+            let serves = member.status.as_ref().is_some_and(|status| status.serving == Serving::Yes);
+            if !serves {
+                continue;
+            }
+            let held = member.seen.entries.iter();
+            for (key, sibling) in held.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
+            {
+                // One that was lost, and has expired by its own clock, a client may have taken for gone who saw a time above it.
+                let counts = |of: &&Written| !(of.may_return || of.lost && self.ledger.is_expired(of));
+                let Some(written) = self.ledger.dots.get(&sibling.dot()).filter(counts) else {
+                    continue;
+                };
+                if let Some(by) = written.replaced_by.iter().find(|by| self.is_kept(**by)) {
+                    let dot = sibling.dot();
+                    return Err(format!(
+                        "{dot} of {key} is at {id}, where {by} was acknowledged and replaced it"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a write was acknowledged, and no fault took it since.
+    fn is_kept(&self, dot: Dot) -> bool {
+        let written = self.ledger.dots.get(&dot);
+        written.is_some_and(|written| {
+            written.acknowledged && !written.lost && !written.quarantined && !self.only_removed_hold(dot)
+        })
+    }
+
+    /// Whether an entry shows that a write was taken in. One that holds what the write has replaced does not, whatever its context
+    /// covers. What has expired for everybody says nothing: a node from an old backup may still have it beside a delete of its own.
+    pub(crate) fn has_seen(&self, entry: &Entry, dot: Dot) -> bool {
+        let replaced = |sibling: &Sibling| {
+            let old = self.ledger.dots.get(&sibling.dot());
+            old.is_some_and(|old| old.replaced_by.contains(&dot) && !self.ledger.is_expired(old))
+        };
+        entry.context().covers(dot) && !entry.siblings().iter().any(replaced)
+    }
+
+    /// Whether a write is on the disks of removed members alone: they keep it, for people to look at.
+    pub(crate) fn only_removed_hold(&self, dot: Dot) -> bool {
+        let Some(written) = self.ledger.dots.get(&dot) else { return false };
+        let has_seen = |entry: &Entry| self.has_seen(entry, dot);
+        let holds = |host: &&Host| match host.member() {
+            Some(member) => {
+                let held =
+                    member.seen.entries.get(&written.key).filter(|_| member.cluster == written.cluster);
+                held.is_some_and(has_seen)
+            }
+            None => {
+                host.record().is_some_and(|record| record.cluster == written.cluster)
+                    && entry_on_disk(host, &written.key).as_ref().is_some_and(has_seen)
+            }
+        };
+        let removed = |host: &Host| {
+            let member = host.member();
+            member.is_some_and(|m| m.status.as_ref().is_some_and(|s| s.serving == Serving::Removed))
+                || host.given_up.is_some()
+                || host.record().is_some_and(|record| self.ledger.removed.contains(&record.node))
+        };
+        let holders: Vec<&Host> = self.hosts.values().filter(holds).collect();
+        !holders.is_empty() && holders.iter().all(|host| removed(host))
+    }
+}
+
+// Once all are one, deletes are forgotten: within bounded time the watermark of every member passes what the slowest clock
+// among them showed then, no tombstone from under it is left in a tree, nor, after the grace, on a disk.
+
+/// A clock that is so far behind what its node has published before does not come to move it in time.
+const STANDS_STILL_MS: u64 = 30_000;
+/// A longer grace than this is not waited for.
+const GRACE_MAX: Duration = Duration::from_secs(30);
+
+/// How far the watermark of each cluster must rise.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Goals {
+    /// Who serves, when this was so.
+    of: BTreeSet<(ClusterId, NodeId)>,
+    watermarks: BTreeMap<ClusterId, Hlc>,
+}
+
+impl World {
+    /// What watermarks must pass from now on: of each cluster the time of its slowest. A
+    /// clock that was put back stands still until the true time has come to it, and its step with it.
+    pub(super) fn goals(&self) -> Goals {
+        let mut goals = BTreeMap::new();
+        for (_, host, member) in self.serving() {
+            let Some(next) = member.clock.next(host.wall.ms(self.now)) else { continue };
+            let stands_still = next.millis() > host.wall.ms(self.now) + STANDS_STILL_MS;
+            let upto = match (stands_still, self.ledger.ever_put_back.contains(&member.node)) {
+                (false, _) => Hlc::new(step(next).millis() + STEP_MS, 0),
+                (true, false) => Hlc::new(step(next).millis(), 0),
+                // Others wait for what it had published before, at a time that does not come again in time.
+                (true, true) => Hlc::ZERO,
+            };
+            let goal = goals.entry(member.cluster).or_insert(upto);
+            *goal = upto.min(*goal);
+        }
+        Goals { of: self.who_serves(), watermarks: goals }
+    }
+
+    /// Whether others serve than when these goals were set: a node that comes late into a cluster may have a slower clock
+    /// than all that were in it.
+    fn are_outdated(&self, goals: &Goals) -> bool {
+        goals.of != self.who_serves()
+    }
+
+    fn who_serves(&self) -> BTreeSet<(ClusterId, NodeId)> {
+        self.serving().map(|(_, _, member)| (member.cluster, member.node)).collect()
+    }
+
+    /// Clusters with a member that is gone for good, and is waited for until somebody evicts it; or that has founded a
+    /// cluster of its own after it was let in, or was let into two at a time.
+    fn waiting_for_ever(&self) -> BTreeSet<ClusterId> {
+        let at_work = self.who_serves();
+        let lacks = |member: &Member| {
+            let meta = member.core.meta();
+            // A node that began an incarnation alone waits longer than this for a call of others.
+            let waits_for_a_call = meta.stability.alone.is_some();
+            waits_for_a_call || meta.membership.members().any(|id| !at_work.contains(&(member.cluster, id)))
+        };
+        let waiting = self.serving().filter(|(_, _, member)| lacks(member));
+        waiting.map(|(_, _, member)| member.cluster).collect()
+    }
+
+    fn serving(&self) -> impl Iterator<Item = (HostId, &Host, &Member)> {
+        let members = self.hosts.iter().filter_map(|(id, host)| Some((*id, host, host.member()?)));
+        members.filter(|(_, _, member)| {
+            member.status.as_ref().is_some_and(|status| status.serving == Serving::Yes)
+        })
+    }
+
+    /// Whether all that could be forgotten when these goals were set is, or what is not.
+    pub(super) fn is_forgotten_by_all(&self, goals: &Goals) -> Result<(), String> {
+        let waiting = self.waiting_for_ever();
+        for (id, _, member) in self.serving().filter(|(_, _, member)| !waiting.contains(&member.cluster)) {
+            let Some(goal) = goals.watermarks.get(&member.cluster) else { continue };
+            let stands = member.store.marks().watermark;
+            if stands < *goal {
+                let waits = member.status.as_ref().and_then(|status| status.forgetting.waits);
+                let whom = waits.map_or("nobody".to_owned(), |waits| {
+                    member.core.meta().membership.shown_name(waits.member)
+                });
+                return Err(format!("{id} has a watermark of {stands}, under {goal}, and waits for {whom}"));
+            }
+            let is_left = |entry: &Entry| entry.is_tombstone() && entry.context().newest() <= *goal;
+            let left = member.seen.entries.iter().find(|(_, entry)| is_left(entry));
+            if let Some((key, _)) = left.filter(|_| self.config.grace <= GRACE_MAX) {
+                return Err(format!("{id} has a tombstone of {key} on its disk still"));
+            }
+        }
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use model::{Entry, Key};
+    use model::Key;
 
     use super::*;
-    use crate::client::key;
+    use crate::client::{Answer, key};
     use crate::disk::Kept;
     use crate::fault::Fault;
     use crate::world::Setting;
@@ -334,5 +502,23 @@ mod tests {
         let (world, _) = world();
         let found = world.is_forgotten_by_all(&world.goals());
         assert!(found.is_err(), "what was written this moment cannot be forgotten yet");
+    }
+
+    /// A node that was put back to an old backup may delete what a client has seen elsewhere, and keep what has expired there.
+    #[test]
+    fn a_delete_is_seen_beside_what_has_expired_for_everybody() {
+        let (mut world, host) = (World::new(&Setting::default()), HostId(1));
+        world.form(3).unwrap();
+        world.run_for(Duration::from_secs(8)).unwrap();
+        let held =
+            |world: &World| world.hosts.get(&host).unwrap().member().unwrap().store.get(&key(1)).unwrap();
+        world.put_for(host, &key(1), "soon gone".into(), Some(Duration::from_secs(5)), None);
+        let old = held(&world).unwrap();
+        let Answer::Written(Some(delete)) = world.delete(host, &key(1), None) else { panic!("not deleted") };
+        let context = held(&world).unwrap().context().clone();
+        let beside = Entry::from_parts(context, old.siblings().to_vec(), old.last_expiry()).unwrap();
+        assert!(!world.has_seen(&beside, delete), "it shows what the delete has replaced");
+        world.run_for(Duration::from_secs(60)).unwrap();
+        assert!(world.has_seen(&beside, delete));
     }
 }

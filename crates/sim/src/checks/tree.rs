@@ -6,7 +6,7 @@ use model::Entry;
 use storage::{Marks, View, read_all};
 
 use super::acknowledged::on_disk;
-use super::covered::is_purged;
+use super::dots::is_purged;
 use crate::host::{HostId, Member};
 use crate::ledger::Written;
 use crate::world::World;
@@ -53,8 +53,7 @@ impl World {
         self.check_all_returned(host);
         for (key, entry) in entries {
             let unreplicated = |dot, written: &Written| self.is_unreplicated(&membership, dot, written);
-            let found =
-                super::covered::covered(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
+            let found = super::dots::covered(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
             self.judge("covered", found.map_err(|why| format!("{host}, opened, {why}")));
         }
     }

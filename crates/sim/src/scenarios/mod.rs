@@ -10,10 +10,8 @@
 //! | `behind` | H17, H21, H24, H27, H28, H29, H30: of nodes that hold less than the others count on |
 //! | `leaving` | H13, H14, H32, H33, H38, H40, H45: of members that leave, and that are removed |
 //! | `several` | H41, H42, H43, H46: of reads and writes that several members take part in |
-//! | `members` | H15, H16, H22, H23, H34: of who belongs, and who may answer |
-//! | `reached` | H44: of members that heartbeats do not reach |
-//! | `replaced` | H49: of ids that were removed long ago |
-//! | `seeds`, `limits` | tests of what has no rule of its own |
+//! | `members` | H15, H16, H22, H23, H34, H44, H49: of who belongs, who is held for alive, and who may answer |
+//! | `limits` | tests of what is not promised |
 
 mod behind;
 mod deletes;
@@ -22,12 +20,6 @@ mod leaving;
 #[cfg(test)]
 mod limits;
 mod members;
-#[cfg(test)]
-mod merges;
-mod reached;
-mod replaced;
-#[cfg(test)]
-mod seeds;
 mod several;
 mod vectors;
 mod writes;
@@ -62,8 +54,6 @@ pub fn all() -> Vec<Scenario> {
         expiry::SCENARIOS,
         leaving::SCENARIOS,
         members::SCENARIOS,
-        reached::SCENARIOS,
-        replaced::SCENARIOS,
         several::SCENARIOS,
         vectors::SCENARIOS,
         writes::SCENARIOS,
