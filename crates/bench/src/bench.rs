@@ -1,11 +1,10 @@
 //! `mangrove bench`: what nodes carry and what repair costs, measured on real processes over HTTP.
 
-mod cpu;
 mod data;
 mod fill;
 mod load;
+mod measure;
 mod nodes;
-mod place;
 mod repair;
 mod scenario;
 mod wire;
@@ -59,7 +58,7 @@ async fn unless<T>(
 // Whether nodes hold the same.
 
 /// Whether all nodes show the same root; gives back how many keys they hold.
-pub(crate) async fn same(nodes: &[Client]) -> Result<Option<u64>, CliError> {
+async fn same(nodes: &[Client]) -> Result<Option<u64>, CliError> {
     let (mut root, mut keys) = (None, 0);
     for node in nodes {
         let held = node.cluster().await?;

@@ -1,38 +1,25 @@
 //! `mangrove bench load`: what nodes carry, at full speed or at a fixed rate, alone and while repair runs.
 
-mod beside;
-mod shown;
-
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::future::Future;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
-use std::{fmt, io};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use client::HowMany;
-use futures_util::future::join_all;
-use hdrhistogram::Histogram;
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use client::{Client, RepairOutcome, RepairSession};
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
-use self::shown::Phase;
 use super::data::{self, Data};
 use super::fill::{Write, fill};
-use super::nodes::Nodes;
-use super::place::{self, Place};
+use super::measure::{Job, Kind, Measured, Members, Mix, Until, measure, per_second};
+use super::nodes::{self, Nodes, Place};
 use super::progress::Progress;
 use super::wire::Host;
 use super::{scenario, unless};
-use crate::bench::data::{Dice, mix};
-use crate::bench::wire::{Fault, Wire};
 use crate::error::CliError;
-use crate::output;
+use crate::output::{self, Colour, Coloured, Screen, bytes_shown};
 
 /// The largest value that a benchmark writes: what a node takes without a setting.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
@@ -160,15 +147,15 @@ pub(crate) async fn run(arguments: Load, interrupted: impl Future<Output = ()>) 
     if !arguments.endpoint.is_empty() {
         return unless(interrupted, against(&arguments)).await;
     }
-    let count = if arguments.with_repair { beside::NODES } else { usize::from(arguments.nodes) };
+    let count = if arguments.with_repair { BESIDE_NODES } else { usize::from(arguments.nodes) };
     let count = match arguments.scenario {
         Scenario::Requests => count,
         Scenario::Watch | Scenario::Many => 1,
         _ => scenario::NODES,
     };
     let needed =
-        place::bytes_needed(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
-    if let Some(warning) = place::check(arguments.dir.as_deref(), needed)? {
+        nodes::bytes_needed(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
+    if let Some(warning) = nodes::check(arguments.dir.as_deref(), needed)? {
         output::say(&warning);
     }
     let mut nodes = Nodes::plan(count, Place::make(arguments.dir.as_deref())?)?;
@@ -179,7 +166,7 @@ pub(crate) async fn run(arguments: Load, interrupted: impl Future<Output = ()>) 
         Scenario::Watch => unless(interrupted, scenario::watches(&mut nodes, &arguments.scenario())).await,
         Scenario::Many => unless(interrupted, scenario::many(&mut nodes, &arguments.scenario())).await,
         Scenario::Requests if arguments.with_repair => {
-            unless(interrupted, beside::run(&mut nodes, &arguments)).await
+            unless(interrupted, beside_repair(&mut nodes, &arguments)).await
         }
         Scenario::Requests => unless(interrupted, own(&mut nodes, &arguments)).await,
     };
@@ -321,466 +308,409 @@ async fn own(nodes: &mut Nodes, arguments: &Load) -> Result<(), CliError> {
     arguments.show(&Phase::new("load", &measured))
 }
 
-// The clients of one thread: each sends a request, waits for its answer, and counts it.
-
-/// How long a client waits after a request that got no answer, so that a node that is gone is not asked a million
-/// times a second.
-const AFTER_FAULT: Duration = Duration::from_millis(10);
-
-/// How often the end is looked for while nothing is due.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-
-/// Runs the clients of one thread to the end of the measurement.
-pub(crate) fn all(job: &Job, thread: usize) -> io::Result<Tally> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let numbers: Vec<usize> = (0..job.clients).filter(|number| number % job.threads == thread).collect();
-    let began = Instant::now();
-    let tally = RefCell::new(Tally::default());
-    let Some(rate) = job.rate else {
-        runtime.block_on(join_all(numbers.iter().map(|number| one(job, *number, began, None, &tally))));
-        return Ok(tally.into_inner());
-    };
-    let share = rate as f64 * numbers.len() as f64 / job.clients.max(1) as f64;
-    let pace = Pace::new(Duration::from_secs_f64(1.0 / share.max(1e-3)));
-    std::thread::scope(|scope| {
-        scope.spawn(|| pace.run());
-        let clients = join_all(numbers.iter().map(|number| one(job, *number, began, Some(&pace), &tally)));
-        let ending = async {
-            while !over(job, began) {
-                sleep(LOOK_EVERY.min(job.until.time)).await;
-            }
-            tally.borrow_mut().unsent += pace.end();
-        };
-        runtime.block_on(async { tokio::join!(clients, ending) });
-    });
-    Ok(tally.into_inner())
-}
-
-fn over(job: &Job, began: Instant) -> bool {
-    job.until.is_stopped() || began.elapsed() >= job.until.time
-}
-
-async fn one(job: &Job, number: usize, began: Instant, pace: Option<&Pace>, tally: &RefCell<Tally>) {
-    let Some(host) = job.hosts.get(number % job.hosts.len().max(1)) else { return };
-    let mut wire = Wire::new(host.clone());
-    let mut dice = Dice::new(mix(job.data.seed) ^ number as u64);
-    let (mut target, mut value) = (String::new(), Vec::new());
-    let absent_is_fine = job.mix.has(Operation::Delete);
-    while !over(job, began) {
-        let due = match pace {
-            None => Instant::now(),
-            Some(pace) => match pace.next().await {
-                Some(due) if due.duration_since(began) <= job.until.time => due,
-                _ => return,
-            },
-        };
-        let operation = job.mix.pick(&mut dice);
-        let index = dice.below(job.keys);
-        target.clear();
-        target.push_str("/v1/kv/");
-        target.push_str(&job.data.key(index));
-        target.push_str(&job.members.query(operation));
-        value.clear();
-        if operation == Operation::Put {
-            job.data.value(index, dice.next(), &mut value);
-        }
-        let outcome = match wire.call(operation.method(), &target, &value).await {
-            Ok(reply) if reply.status < 300 => Outcome::Done,
-            Ok(reply) if reply.status == 404 && absent_is_fine => Outcome::Done,
-            Ok(reply) => Outcome::Refused(reply.status),
-            Err(fault) => Outcome::Fault(fault),
-        };
-        tally.borrow_mut().note(operation, outcome, due.elapsed());
-        if matches!(outcome, Outcome::Fault(_)) {
-            sleep(AFTER_FAULT).await;
-        }
-    }
-}
-
-// A measurement: threads, each with a runtime and some of the clients, so that what they share is little.
-
-/// What is to be measured.
-#[derive(Debug, Clone)]
-pub(crate) struct Job {
-    pub(crate) hosts: Vec<Arc<Host>>,
-    pub(crate) data: Data,
-    pub(crate) keys: u64,
-    pub(crate) mix: Mix,
-    pub(crate) members: Members,
-    pub(crate) clients: usize,
-    pub(crate) threads: usize,
-    /// Requests a second, or as many as there are answers.
-    pub(crate) rate: Option<u64>,
-    pub(crate) until: Until,
-}
-
-/// When a measurement ends: after a time, or earlier when it is told to.
-#[derive(Debug, Clone)]
-pub(crate) struct Until {
-    pub(crate) time: Duration,
-    stopped: Arc<AtomicBool>,
-}
-
-impl Until {
-    pub(crate) fn after(time: Duration) -> Self {
-        Self { time, stopped: Arc::default() }
-    }
-
-    /// Ends it now.
-    pub(crate) fn stop(&self) {
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.stopped.load(Ordering::Relaxed)
-    }
-}
-
-/// What was measured.
-#[derive(Debug, Clone)]
-pub(crate) struct Measured {
-    pub(crate) job: Job,
-    pub(crate) tally: Tally,
-    /// How long requests were sent.
-    pub(crate) time: Duration,
-}
-
-impl Measured {
-    /// Answered requests a second.
-    pub(crate) fn per_second(&self) -> f64 {
-        per_second(self.tally.done(), self.time)
-    }
-}
-
-/// So many in such a time, a second.
-pub(crate) fn per_second(count: u64, time: Duration) -> f64 {
-    if time.is_zero() { 0.0 } else { count as f64 / time.as_secs_f64() }
-}
-
-/// Runs a measurement. Where this is dropped early, its threads end at the next request.
-pub(crate) async fn measure(job: Job) -> Result<Measured, CliError> {
-    /// Stops the threads when nobody waits for them any more.
-    struct Guard(Until);
-    impl Drop for Guard {
-        fn drop(&mut self) {
-            self.0.stop();
-        }
-    }
-    let guard = Guard(job.until.clone());
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    let shared = job.clone();
-    std::thread::spawn(move || {
-        // Nobody waiting is no error: the measurement was given up.
-        let _ = sender.send(blocking(&shared));
-    });
-    let outcome = receiver.await.map_err(|_| CliError::Failed("a client's thread ended".to_owned()))?;
-    drop(guard);
-    let (tally, time) = outcome?;
-    Ok(Measured { job, tally, time })
-}
-
-fn blocking(job: &Job) -> Result<(Tally, Duration), CliError> {
-    let began = Instant::now();
-    let tallies = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..job.threads).map(|thread| scope.spawn(move || all(job, thread))).collect();
-        threads.into_iter().map(|thread| thread.join()).collect::<Vec<_>>()
-    });
-    let time = began.elapsed();
-    let mut all = Tally::default();
-    for tally in tallies {
-        let failed = || CliError::Failed("a client's thread ended".to_owned());
-        all.add(tally.map_err(|_| failed())?.map_err(|error| CliError::Failed(error.to_string()))?);
-    }
-    Ok((all, time))
-}
-
-// Which requests a load is made of.
-
-/// A kind of request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Operation {
-    Put,
-    Get,
-    Delete,
-}
-
-impl Operation {
-    pub(crate) const ALL: [Self; 3] = [Self::Put, Self::Get, Self::Delete];
-
-    pub(crate) fn word(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::Delete => "delete",
-        }
-    }
-
-    pub(crate) fn method(self) -> &'static str {
-        match self {
-            Self::Put => "PUT",
-            Self::Get => "GET",
-            Self::Delete => "DELETE",
-        }
-    }
-}
-
-/// How many members take part in each request
-#[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct Members {
-    /// How many members must have a write on disk: a number, quorum or all
-    #[arg(long, value_name = "MEMBERS", default_value = "1")]
-    w: HowMany,
-
-    /// How many members must say what they hold for a read: a number, quorum or all
-    #[arg(long, value_name = "MEMBERS", default_value = "1")]
-    r: HowMany,
-}
-
-impl Members {
-    /// What a request's path is followed by.
-    fn query(self, operation: Operation) -> String {
-        let (name, how_many) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
-        if how_many == HowMany::default() { String::new() } else { format!("?{name}={how_many}") }
-    }
-}
-
-/// Requests by weight, such as `put=50,get=50`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mix {
-    weights: Vec<(Operation, u64)>,
-    total: u64,
-}
-
-/// The largest weight of one operation.
-const WEIGHT_MAX: u64 = 1_000_000;
-
-impl Mix {
-    /// Only this.
-    pub(crate) fn only(operation: Operation) -> Self {
-        Self { weights: vec![(operation, 1)], total: 1 }
-    }
-
-    /// Which request comes next.
-    pub(crate) fn pick(&self, dice: &mut Dice) -> Operation {
-        let mut at = dice.below(self.total);
-        for (operation, weight) in &self.weights {
-            match at.checked_sub(*weight) {
-                Some(rest) => at = rest,
-                None => return *operation,
-            }
-        }
-        Operation::Get
-    }
-
-    /// Whether this is part of it.
-    pub(crate) fn has(&self, operation: Operation) -> bool {
-        self.weights.iter().any(|(known, weight)| *known == operation && *weight > 0)
-    }
-}
-
-impl FromStr for Mix {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no mix: write one like put=50,get=50 (of put, get and delete)");
-        let mut weights: Vec<(Operation, u64)> = Vec::new();
-        for part in text.split(',') {
-            let (word, weight) = part.split_once('=').ok_or_else(wrong)?;
-            let known = Operation::ALL.into_iter().find(|operation| operation.word() == word.trim());
-            let operation = known.ok_or_else(wrong)?;
-            let weight: u64 = weight.trim().parse().map_err(|_| wrong())?;
-            if weight > WEIGHT_MAX || weights.iter().any(|(other, _)| *other == operation) {
-                return Err(wrong());
-            }
-            weights.push((operation, weight));
-        }
-        let total = weights.iter().map(|(_, weight)| weight).sum();
-        if total == 0 { Err(wrong()) } else { Ok(Self { weights, total }) }
-    }
-}
-
-impl fmt::Display for Mix {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<String> =
-            self.weights.iter().map(|(operation, weight)| format!("{}={weight}", operation.word())).collect();
-        formatter.write_str(&parts.join(","))
-    }
-}
-
-// When requests are due at a fixed rate.
+// The same load without and with a repair beside it, and with and without the governor.
 //
-// A request that is sent late because earlier ones were slow still counts from when it was due: else a node that
-// stops for a second would look as if it had delayed one request a client only ("coordinated omission", after Gil
-// Tene). A thread of its own wakes the clients, since tokio's timers go by whole milliseconds.
+// The repair is the largest there is: a node that joins with nothing and is filled by the one that the load is on.
 
-/// The shortest sleep: what becomes due in between is handed out together.
-const SLEEP_MIN: Duration = Duration::from_micros(50);
+/// The node under load; one filled without a load; one filled beside it; one without the governor.
+const BESIDE_NODES: usize = 4;
 
-/// The longest, so that the end is seen.
-const SLEEP_MAX: Duration = Duration::from_millis(20);
+/// How often the repair is looked at.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Requests at even times, handed to whichever client is free.
-#[derive(Debug)]
-pub(crate) struct Pace {
-    began: Instant,
-    every: Duration,
-    due: Semaphore,
-    counted: AtomicU64,
-    given: AtomicU64,
+/// The longest time that a fill without a load may take.
+const FILL_WITHIN: Duration = Duration::from_secs(900);
+
+/// How long the first session may take to begin.
+const BEGIN_WITHIN: Duration = Duration::from_secs(60);
+
+async fn beside_repair(nodes: &mut Nodes, load: &Load) -> Result<(), CliError> {
+    nodes.start(0, &settings("on", load.durability))?;
+    nodes.ready(0).await?;
+    let hosts = vec![nodes.host(0)?];
+    load.prepare(&hosts).await?;
+
+    let unhindered = filled_alone(nodes, load).await?;
+    output::say(&format!("repair alone: {unhindered:.0} entries a second"));
+    let rate = match load.rate {
+        Some(rate) => rate,
+        None => {
+            let fastest = measure(load.job(hosts.clone(), None)).await?;
+            load.show(&Phase::new("full speed, no repair", &fastest))?;
+            ((fastest.per_second() / 2.0) as u64).max(1)
+        }
+    };
+    let alone = measure(load.job(hosts.clone(), Some(rate))).await?;
+    load.show(&Phase::new("fixed rate, no repair", &alone))?;
+    for (index, governor) in [(2, "on"), (3, "off")] {
+        if governor == "off" {
+            nodes.stop(0).await?;
+            nodes.start(0, &settings(governor, load.durability))?;
+            nodes.ready(0).await?;
+        }
+        let (measured, mut beside) = filled_beside(nodes, load, index, governor, rate).await?;
+        beside.of_unhindered = rounded(beside.entries_per_second / unhindered.max(1e-9));
+        let name = format!("fixed rate, repair, governor {governor}");
+        load.show(&Phase::new(&name, &measured).beside(beside))?;
+        nodes.kill(index).await?;
+    }
+    Ok(())
 }
 
-impl Pace {
-    /// One request every so often, from now on.
-    pub(crate) fn new(every: Duration) -> Self {
-        let (counted, given) = (AtomicU64::new(0), AtomicU64::new(0));
-        let every = every.max(Duration::from_nanos(100));
-        Self { began: Instant::now(), every, due: Semaphore::new(0), counted, given }
-    }
+fn settings(governor: &str, durability: Durability) -> Vec<String> {
+    let said = ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor, "--durability"];
+    let mut settings: Vec<String> = said.map(str::to_owned).to_vec();
+    settings.push(durability.word().to_owned());
+    settings
+}
 
-    /// Counts what becomes due until [`Pace::end`]. Takes the thread.
-    pub(crate) fn run(&self) {
-        while !self.due.is_closed() {
-            let passed = self.began.elapsed().as_nanos() / self.every.as_nanos().max(1);
-            let passed = u64::try_from(passed).unwrap_or(u64::MAX);
-            let new = passed.saturating_sub(self.counted.swap(passed, Ordering::Relaxed));
-            let room = Semaphore::MAX_PERMITS.saturating_sub(self.due.available_permits());
-            self.due.add_permits(usize::try_from(new).unwrap_or(usize::MAX).min(room));
-            let next = self.moment(passed.saturating_add(1)).saturating_duration_since(Instant::now());
-            std::thread::sleep(next.clamp(SLEEP_MIN, SLEEP_MAX));
+/// Entries a second of a fill without a load.
+async fn filled_alone(nodes: &mut Nodes, load: &Load) -> Result<f64, CliError> {
+    nodes.start(1, &settings("on", load.durability))?;
+    let control = nodes.host(0)?.remote()?;
+    let name = nodes.name(1)?;
+    begun(&control, &name).await?;
+    let began = Instant::now();
+    while !begun(&control, &name).await?.iter().any(identical) {
+        if began.elapsed() > FILL_WITHIN {
+            return Err(CliError::Failed(format!("{name} was not filled within {FILL_WITHIN:?}")));
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    let sessions = begun(&control, &name).await?;
+    let entries: u64 = sessions.iter().map(|session| session.sent).sum();
+    let millis: u64 = sessions.iter().map(|session| session.elapsed_ms).sum();
+    nodes.kill(1).await?;
+    Ok(per_second(entries, Duration::from_millis(millis.max(1))))
+}
+
+fn identical(session: &RepairSession) -> bool {
+    session.outcome == Some(RepairOutcome::Identical)
+}
+
+/// The sessions with this member, once there is one.
+async fn begun(control: &Client, peer: &str) -> Result<Vec<RepairSession>, CliError> {
+    let deadline = Instant::now() + BEGIN_WITHIN;
+    loop {
+        let mut sessions = control.repairs().await?.repairs;
+        sessions.retain(|session| session.peer == peer && session.sent + session.found > 0);
+        if !sessions.is_empty() {
+            return Ok(sessions);
+        }
+        if Instant::now() >= deadline {
+            return Err(CliError::Failed(format!("no repair with {peer} began within {BEGIN_WITHIN:?}")));
+        }
+        sleep(Duration::from_millis(2)).await;
+    }
+}
+
+/// The load while a node is filled; both end with whichever is through first.
+async fn filled_beside(
+    nodes: &mut Nodes,
+    load: &Load,
+    index: usize,
+    governor: &'static str,
+    rate: u64,
+) -> Result<(Measured, Beside), CliError> {
+    nodes.start(index, &settings(governor, load.durability))?;
+    let (control, name) = (nodes.host(0)?.remote()?, nodes.name(index)?);
+    let before = totals(&begun(&control, &name).await?);
+    let job = load.job(vec![nodes.host(0)?], Some(rate));
+    let until = job.until.clone();
+    let began = Instant::now();
+    let watching = async {
+        loop {
+            sleep(LOOK_EVERY).await;
+            let sessions = begun(&control, &name).await?;
+            let (now, ended) = (totals(&sessions), sessions.iter().any(identical));
+            if ended || until.is_stopped() || began.elapsed() >= until.time {
+                until.stop();
+                return Ok::<_, CliError>((now, began.elapsed(), ended));
+            }
+        }
+    };
+    let (measured, seen) = tokio::join!(measure(job), watching);
+    let (after, time, ended) = seen?;
+    let entries = after.0.saturating_sub(before.0);
+    let beside = Beside {
+        governor,
+        entries,
+        entries_per_second: rounded(per_second(entries, time)),
+        bytes_per_second: rounded(per_second(after.1.saturating_sub(before.1), time)),
+        of_unhindered: 0.0,
+        ended,
+    };
+    Ok((measured?, beside))
+}
+
+/// Entries sent and bytes of frames, over all of these sessions.
+fn totals(sessions: &[RepairSession]) -> (u64, u64) {
+    let entries = sessions.iter().map(|session| session.sent).sum();
+    (entries, sessions.iter().map(RepairSession::bytes_total).sum())
+}
+
+// A measurement as a table for people and as an object for programs.
+
+/// One measurement. The names are those of the JSON form.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+struct Phase {
+    /// What was measured.
+    phase: String,
+    clients: usize,
+    threads: usize,
+    mix: String,
+    /// The rate asked for, requests a second; null for as many as possible.
+    rate: Option<u64>,
+    keys: u64,
+    key_size: usize,
+    value_size: usize,
+    seconds: f64,
+    /// Answered requests, all kinds.
+    requests: u64,
+    per_second: f64,
+    /// Requests not answered as asked, all kinds.
+    failed: u64,
+    /// Requests that were due and never sent; 0 without a rate.
+    unsent: u64,
+    operations: BTreeMap<&'static str, Row>,
+    /// The repair beside it, where there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repair: Option<Beside>,
+}
+
+/// One kind of request. Latencies in microseconds; with a rate they count from when a request was due.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+struct Row {
+    requests: u64,
+    per_second: f64,
+    mean_us: f64,
+    p50_us: u64,
+    p90_us: u64,
+    p99_us: u64,
+    p999_us: u64,
+    max_us: u64,
+    errors: BTreeMap<String, u64>,
+}
+
+/// A repair beside a load.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+struct Beside {
+    governor: &'static str,
+    /// Entries that it brought over meanwhile.
+    entries: u64,
+    entries_per_second: f64,
+    bytes_per_second: f64,
+    /// Against the rate of the same repair without a load, 1 is as fast.
+    of_unhindered: f64,
+    /// Whether it was through before the measurement was.
+    ended: bool,
+}
+
+impl Row {
+    fn new(kind: &Kind, time: Duration) -> Self {
+        let latencies = &kind.latencies;
+        let at = |quantile: f64| if latencies.is_empty() { 0 } else { latencies.value_at_quantile(quantile) };
+        Self {
+            requests: latencies.len(),
+            per_second: rounded(per_second(latencies.len(), time)),
+            mean_us: rounded(if latencies.is_empty() { 0.0 } else { latencies.mean() }),
+            p50_us: at(0.5),
+            p90_us: at(0.9),
+            p99_us: at(0.99),
+            p999_us: at(0.999),
+            max_us: at(1.0),
+            errors: kind.errors.clone(),
         }
     }
 
-    fn moment(&self, number: u64) -> Instant {
-        let nanos = self.every.as_nanos().saturating_mul(u128::from(number));
-        self.began + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
-    }
-
-    /// Waits until a request is due and gives back when that was; `None` once [`Pace::end`] was called.
-    pub(crate) async fn next(&self) -> Option<Instant> {
-        self.due.acquire().await.ok()?.forget();
-        Some(self.moment(self.given.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
-    }
-
-    /// Nothing is due any more. Gives back how many requests were due and never sent.
-    pub(crate) fn end(&self) -> u64 {
-        self.due.close();
-        self.counted.load(Ordering::Relaxed).saturating_sub(self.given.load(Ordering::Relaxed))
-    }
-}
-
-// What became of the requests: latencies of those that were answered, errors by kind.
-
-/// Latencies are kept in microseconds, to three digits, up to this.
-const MICROS_MAX: u64 = 120_000_000;
-
-/// How a request ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// Answered as asked.
-    Done,
-    /// Answered with this status instead.
-    Refused(u16),
-    /// Not answered.
-    Fault(Fault),
-}
-
-/// The requests of one kind.
-#[derive(Debug, Clone)]
-pub(crate) struct Kind {
-    /// Latencies in microseconds, answered requests only.
-    pub(crate) latencies: Histogram<u64>,
-    /// Errors by kind: a status or a word.
-    pub(crate) errors: BTreeMap<String, u64>,
-}
-
-impl Kind {
-    fn new() -> Option<Self> {
-        let latencies = Histogram::new_with_bounds(1, MICROS_MAX, 3).ok()?;
-        Some(Self { latencies, errors: BTreeMap::new() })
-    }
-}
-
-/// All requests.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Tally {
-    kinds: BTreeMap<Operation, Kind>,
-    /// Requests that were due and never sent.
-    pub(crate) unsent: u64,
-}
-
-impl Tally {
-    pub(crate) fn note(&mut self, operation: Operation, outcome: Outcome, took: Duration) {
-        let Some(kind) = self.kind(operation) else { return };
-        let error = match outcome {
-            Outcome::Done => {
-                let micros = u64::try_from(took.as_micros()).unwrap_or(MICROS_MAX);
-                kind.latencies.saturating_record(micros.clamp(1, MICROS_MAX));
-                return;
-            }
-            Outcome::Refused(status) => status.to_string(),
-            Outcome::Fault(fault) => fault.word().to_owned(),
+    fn cells(&self, name: &str) -> Vec<Coloured> {
+        let failed: u64 = self.errors.values().sum();
+        let colour = if failed == 0 { Colour::Dim } else { Colour::Red };
+        let errors = if failed == 0 {
+            "-".to_owned()
+        } else {
+            let parts: Vec<String> =
+                self.errors.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
+            parts.join(", ")
         };
-        *kind.errors.entry(error).or_default() += 1;
+        let times = [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];
+        let mut cells = vec![Coloured::plain(name), Coloured::plain(self.requests.to_string())];
+        cells.push(Coloured::of(Colour::Bold, format!("{:.0}", self.per_second)));
+        cells.extend(times.into_iter().map(|micros| Coloured::plain(millis(micros))));
+        cells.push(Coloured::of(colour, errors));
+        cells
     }
+}
 
-    fn kind(&mut self, operation: Operation) -> Option<&mut Kind> {
-        match self.kinds.entry(operation) {
-            Entry::Occupied(known) => Some(known.into_mut()),
-            Entry::Vacant(new) => Some(new.insert(Kind::new()?)),
+impl Phase {
+    fn new(phase: &str, measured: &Measured) -> Self {
+        let (job, tally) = (&measured.job, &measured.tally);
+        let rows = tally.kinds().map(|(operation, kind)| (operation.word(), Row::new(kind, measured.time)));
+        Self {
+            phase: phase.to_owned(),
+            clients: job.clients,
+            threads: job.threads,
+            mix: job.mix.to_string(),
+            rate: job.rate,
+            keys: job.keys,
+            key_size: job.data.key_bytes,
+            value_size: job.data.value_bytes,
+            seconds: rounded(measured.time.as_secs_f64()),
+            requests: tally.done(),
+            per_second: rounded(measured.per_second()),
+            failed: tally.failed(),
+            unsent: tally.unsent,
+            operations: rows.collect(),
+            repair: None,
         }
     }
 
-    /// Takes in what another counted.
-    pub(crate) fn add(&mut self, other: Self) {
-        self.unsent += other.unsent;
-        for (operation, theirs) in other.kinds {
-            let Some(ours) = self.kind(operation) else { continue };
-            // The same bounds on both sides: nothing can be left out.
-            let _ = ours.latencies.add(&theirs.latencies);
-            for (error, count) in theirs.errors {
-                *ours.errors.entry(error).or_default() += count;
-            }
+    fn beside(mut self, repair: Beside) -> Self {
+        self.repair = Some(repair);
+        self
+    }
+
+    fn text(&self, screen: Screen) -> String {
+        let pace = match self.rate {
+            Some(rate) => format!("{rate} requests a second asked for"),
+            None => "at full speed".to_owned(),
+        };
+        let mut text = format!(
+            "{}: {} clients, {pace}, {:.1} s, {} keys of {} + {} bytes: {} requests a second\n",
+            screen.paint(Colour::Bold, &self.phase),
+            self.clients,
+            self.seconds,
+            self.keys,
+            self.key_size,
+            self.value_size,
+            screen.paint(Colour::Bold, &format!("{:.0}", self.per_second)),
+        );
+        let rows = self.operations.iter().map(|(name, row)| row.cells(name)).collect();
+        let header = ["ms", "requests", "a second", "p50", "p90", "p99", "p99.9", "max", "errors"];
+        text.push_str(&screen.table(&header, rows));
+        // The last few were due as the measurement ended.
+        if self.unsent > self.requests / 100 {
+            let words =
+                format!("{} requests were due and never sent: the nodes were too slow\n", self.unsent);
+            text.push_str(&screen.paint(Colour::Red, &words));
         }
+        if let Some(repair) = &self.repair {
+            text.push_str(&repair.text());
+        }
+        text.push('\n');
+        text
     }
+}
 
-    /// Each kind of request that there was.
-    pub(crate) fn kinds(&self) -> impl Iterator<Item = (Operation, &Kind)> {
-        self.kinds.iter().map(|(operation, kind)| (*operation, kind))
+impl Beside {
+    fn text(&self) -> String {
+        format!(
+            "repair beside it, governor {}: {:.0} entries a second, {}/s, {:.0} % of its rate alone{}\n",
+            self.governor,
+            self.entries_per_second,
+            bytes_shown(self.bytes_per_second as u64),
+            self.of_unhindered * 100.0,
+            if self.ended { "; it was through before the load was" } else { "" }
+        )
     }
+}
 
-    /// How many requests were answered.
-    pub(crate) fn done(&self) -> u64 {
-        self.kinds.values().map(|kind| kind.latencies.len()).sum()
-    }
+/// Two digits behind the point: more is noise, and makes the output long.
+fn rounded(number: f64) -> f64 {
+    (number * 100.0).round() / 100.0
+}
 
-    /// How many were not answered as asked.
-    pub(crate) fn failed(&self) -> u64 {
-        self.kinds.values().flat_map(|kind| kind.errors.values()).sum()
-    }
+/// Microseconds as milliseconds.
+fn millis(micros: u64) -> String {
+    format!("{:.2}", micros as f64 / 1000.0)
 }
 
 #[cfg(test)]
-mod pace_tests {
+mod tests {
+    use clap::Parser;
+
     use super::*;
+    use crate::bench::data::Dice;
+    use crate::bench::measure::{Operation, Outcome, Tally};
+    use crate::bench::wire::Fault;
+
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        load: Load,
+    }
+
+    fn load(arguments: &[&str]) -> Load {
+        Line::try_parse_from(["load"].iter().chain(arguments)).unwrap().load
+    }
 
     #[test]
-    fn what_was_due_while_nobody_asked_is_due_from_its_own_time() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let pace = Pace::new(Duration::from_millis(1));
-        std::thread::scope(|scope| {
-            scope.spawn(|| pace.run());
-            std::thread::sleep(Duration::from_millis(50));
-            runtime.block_on(async {
-                // Due 49 ms ago or more, and the next one a millisecond later than it.
-                let first = pace.next().await.unwrap();
-                assert!(first.elapsed() >= Duration::from_millis(45), "{:?}", first.elapsed());
-                assert_eq!(pace.next().await.unwrap() - first, Duration::from_millis(1));
-            });
-            assert!(pace.end() >= 40);
-            assert!(runtime.block_on(pace.next()).is_none());
-        });
+    fn impossible_arguments_are_one_line_each() {
+        for (arguments, says) in [
+            (["--keys", "0"].as_slice(), "--keys is 0"),
+            (&["--key-size", "7"], "--key-size wants 8 to 1024"),
+            (&["--key-size", "1025"], "--key-size wants"),
+            (&["--keys", "5000000000", "--key-size", "8"], "only 4294967296 keys"),
+            (&["--value-size", "1048577"], "at most 1048576"),
+            (&["--endpoint", "a:1", "--with-repair"], "--with-repair stops and starts nodes"),
+            (&["--endpoint", "a:1", "--scenario", "cluster"], "--scenario cluster stops"),
+        ] {
+            let error = check(&load(arguments)).unwrap_err();
+            let line = error.message().unwrap();
+            assert!(error.exit_code() == 2 && line.contains(says) && !line.contains('\n'), "{line}");
+        }
+        for bad in
+            [["--clients", "0"], ["--mix", "put"], ["--seconds", "0"], ["--rate", "0"], ["--durability", "x"]]
+        {
+            assert!(Line::try_parse_from(["load"].iter().chain(&bad)).is_err(), "{bad:?}");
+        }
+        check(&load(&[])).unwrap();
+    }
+
+    #[test]
+    fn a_mix_is_picked_by_weight() {
+        let mix: Mix = "put=1,get=3".parse().unwrap();
+        let mut dice = Dice::new(5);
+        let puts = (0..4_000).filter(|_| mix.pick(&mut dice) == Operation::Put).count();
+        assert!((850..1150).contains(&puts), "{puts}");
+        assert_eq!(mix.to_string(), "put=1,get=3");
+        for bad in ["", "put", "put=x", "put=0", "put=1,put=2", "watch=1", "put=-1", "put=9999999999"] {
+            assert!(bad.parse::<Mix>().is_err(), "{bad}");
+        }
+    }
+
+    fn measured() -> Measured {
+        let mut tally = Tally::default();
+        for millis in 1..=100 {
+            tally.note(Operation::Put, Outcome::Done, Duration::from_millis(millis));
+            tally.note(Operation::Get, Outcome::Done, Duration::from_micros(millis * 10));
+        }
+        let mut other = Tally::default();
+        other.note(Operation::Put, Outcome::Refused(503), Duration::ZERO);
+        other.note(Operation::Put, Outcome::Fault(Fault::Timeout), Duration::ZERO);
+        other.note(Operation::Put, Outcome::Refused(503), Duration::ZERO);
+        other.unsent = 7;
+        tally.add(other);
+        Measured { job: load(&[]).job(Vec::new(), Some(50)), tally, time: Duration::from_secs(4) }
+    }
+
+    #[test]
+    fn rates_latencies_and_errors_are_shown_to_people() {
+        let mut phase =
+            Phase::new("load", &Measured { job: Job { threads: 1, ..measured().job }, ..measured() });
+        insta::assert_snapshot!(phase.text(output::Screen::PLAIN));
+        let beside = Beside {
+            governor: "on",
+            entries: 400,
+            entries_per_second: 100.0,
+            bytes_per_second: 20_480.0,
+            of_unhindered: 0.25,
+            ended: false,
+        };
+        phase = phase.beside(beside);
+        assert!(phase.text(output::Screen::PLAIN).contains(
+            "repair beside it, governor on: 100 entries a second, 20.0 KiB/s, 25 % of its rate alone"
+        ));
+        insta::assert_snapshot!(output::json_line(&phase).unwrap());
     }
 }
-
-#[cfg(test)]
-mod tests;

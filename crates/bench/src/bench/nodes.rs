@@ -1,21 +1,23 @@
 //! A benchmark's own nodes: `mangrove serve` of this very program as child processes, with data on disk, over
 //! loopback TCP, started and stopped as the measurement asks.
+//! Also what they take of the machine: a folder, and CPU time.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use command::child::{Ended, Node, NodePlan, how};
+use tempfile::TempDir;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::error::CliError;
-use super::cpu::Cpu;
-use super::place::Place;
 use super::wire::{Host, Wire};
+use crate::error::CliError;
+use crate::output::bytes_shown;
 
 /// How long a node may take to be ready, refilled by its peers where it has to be.
 const READY_WITHIN: Duration = Duration::from_secs(900);
@@ -278,6 +280,131 @@ fn spots(count: usize) -> std::io::Result<Vec<Spot>> {
     Ok(spots)
 }
 
+// The folder in which a benchmark's own nodes keep their data: on a real disk, large enough, removed at the end.
+
+/// What an entry takes on one node's disk beside its key and value: records, names, and segments of the engine
+/// that are not cleaned yet, measured generously.
+const OVERHEAD_BYTES: u64 = 600;
+
+/// What a node takes however little it holds.
+const NODE_BYTES: u64 = 64 << 20;
+
+/// `f_type` of a file system in memory, where a flush costs nothing.
+const TMPFS: u64 = 0x0102_1994;
+
+/// A folder that goes when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Place {
+    folder: TempDir,
+}
+
+impl Place {
+    pub(crate) fn path(&self) -> &Path {
+        self.folder.path()
+    }
+
+    /// Makes a folder below `parent`, or below the system's folder for temporary files.
+    pub(crate) fn make(parent: Option<&Path>) -> Result<Self, CliError> {
+        let parent = parent_of(parent);
+        let folder =
+            tempfile::Builder::new().prefix("mangrove-bench-").tempdir_in(&parent).map_err(|error| {
+                CliError::Refused(format!(
+                    "no folder can be made in {}: {error}; choose another with --dir",
+                    parent.display()
+                ))
+            })?;
+        Ok(Self { folder })
+    }
+}
+
+fn parent_of(given: Option<&Path>) -> PathBuf {
+    given.map_or_else(std::env::temp_dir, Path::to_path_buf)
+}
+
+/// How many bytes `nodes` nodes with `keys` keys each may take on disk.
+pub(crate) fn bytes_needed(nodes: u64, keys: u64, key_bytes: usize, value_bytes: usize) -> u64 {
+    // Written twice: the engine's log keeps what was replaced until it is cleaned.
+    let row = (3 * key_bytes as u64).saturating_add(2 * value_bytes as u64).saturating_add(OVERHEAD_BYTES);
+    keys.saturating_mul(row).saturating_add(NODE_BYTES).saturating_mul(nodes)
+}
+
+/// Refuses a folder that is not there or has too little room. Gives back a warning worth a line.
+pub(crate) fn check(parent: Option<&Path>, needed: u64) -> Result<Option<String>, CliError> {
+    let parent = parent_of(parent);
+    let shown = parent.display();
+    if !parent.is_dir() {
+        return Err(CliError::Refused(format!(
+            "{shown} is not a folder: choose one that is there with --dir"
+        )));
+    }
+    let Ok(room) = rustix::fs::statvfs(&parent) else { return Ok(None) };
+    let free = room.f_bavail.saturating_mul(room.f_frsize);
+    if free < needed {
+        return Err(CliError::Refused(format!(
+            "{shown} has {} free and this may need {}: choose another disk with --dir, or fewer --keys",
+            bytes_shown(free),
+            bytes_shown(needed)
+        )));
+    }
+    let in_memory = rustix::fs::statfs(&parent).is_ok_and(|system| u64::try_from(system.f_type) == Ok(TMPFS));
+    Ok(in_memory.then(|| {
+        format!("{shown} lies in memory, where a flush costs nothing: choose a folder on a disk with --dir")
+    }))
+}
+
+// The CPU time of a process, from `/proc`.
+
+/// The CPU time that a process had used at one moment.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Cpu {
+    /// Of the whole process, ended threads included, in ticks of a hundredth of a second.
+    ticks: u64,
+    /// Of each thread that runs, in nanoseconds.
+    threads: BTreeMap<u32, u64>,
+}
+
+/// Linux counts in these for programs, whatever its own clock does.
+const TICKS_PER_SECOND: u64 = 100;
+
+impl Cpu {
+    /// What the process has used until now; `None` where `/proc` does not say.
+    pub(crate) fn of(pid: u32) -> Option<Self> {
+        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        let mut threads = BTreeMap::new();
+        for entry in std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
+            let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+            // A thread may end between the listing and the reading.
+            let text = std::fs::read_to_string(entry.path().join("schedstat")).unwrap_or_default();
+            if let Some(used) = text.split(' ').next().and_then(|word| word.parse().ok()) {
+                threads.insert(id, used);
+            }
+        }
+        Some(Self { ticks: ticks(&stat)?, threads })
+    }
+
+    /// What was used from `earlier` on: exact while no thread has ended, else to a hundredth of a second.
+    fn since(&self, earlier: &Self) -> Duration {
+        let all_run =
+            !self.threads.is_empty() && earlier.threads.keys().all(|id| self.threads.contains_key(id));
+        if !all_run {
+            let ticks = self.ticks.saturating_sub(earlier.ticks);
+            return Duration::from_millis(ticks.saturating_mul(1000 / TICKS_PER_SECOND));
+        }
+        let used =
+            |(id, now): (&u32, &u64)| now.saturating_sub(earlier.threads.get(id).copied().unwrap_or(0));
+        Duration::from_nanos(self.threads.iter().map(used).sum())
+    }
+}
+
+/// User and system time. The program's name, in parentheses, may hold anything.
+fn ticks(stat: &str) -> Option<u64> {
+    let (_, rest) = stat.rsplit_once(')')?;
+    let mut words = rest.split_whitespace().skip(11);
+    let user: u64 = words.next()?.parse().ok()?;
+    let system: u64 = words.next()?.parse().ok()?;
+    user.checked_add(system)
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -293,5 +420,54 @@ mod tests {
         assert_eq!(spots[4].name, "n5");
         let beside = super::spots(5).unwrap();
         assert!(beside.iter().all(|spot| !ports.contains(&spot.http.port())), "though no node runs yet");
+    }
+
+    #[test]
+    fn too_little_room_is_refused_before_any_work() {
+        let home = tempfile::tempdir().unwrap();
+        check(Some(home.path()), 1).unwrap();
+        let error = check(Some(home.path()), u64::MAX).unwrap_err();
+        assert_eq!(error.exit_code(), 2);
+        assert!(error.message().unwrap().contains("free and this may need"), "{error:?}");
+        assert!(check(Some(&home.path().join("none")), 1).is_err());
+        assert!(bytes_needed(2, 1_000_000, 16, 128) > 1_000_000_000);
+        assert_eq!(bytes_needed(5, u64::MAX, 16, 128), u64::MAX);
+    }
+
+    #[test]
+    fn the_folder_goes_at_the_end() {
+        let home = tempfile::tempdir().unwrap();
+        let place = Place::make(Some(home.path())).unwrap();
+        let path = place.path().to_path_buf();
+        std::fs::write(path.join("x"), "x").unwrap();
+        drop(place);
+        assert!(!path.exists() && home.path().exists());
+    }
+
+    #[test]
+    fn a_process_that_works_uses_time() {
+        let before = Cpu::of(std::process::id()).unwrap();
+        let mut sum = 0u64;
+        for number in 0..3_000_000u64 {
+            sum = std::hint::black_box(sum.wrapping_add(number));
+        }
+        let used = Cpu::of(std::process::id()).unwrap().since(&before);
+        assert!(used < Duration::from_secs(60), "{used:?}");
+        assert_eq!(Cpu::of(u32::MAX), None);
+    }
+
+    #[test]
+    fn threads_are_exact_and_an_ended_one_falls_back_to_ticks() {
+        let at = |ticks, threads: &[(u32, u64)]| Cpu { ticks, threads: threads.iter().copied().collect() };
+        let earlier = at(10, &[(1, 500), (2, 100)]);
+        assert_eq!(at(11, &[(1, 700), (2, 100), (3, 40)]).since(&earlier), Duration::from_nanos(240));
+        assert_eq!(at(13, &[(1, 700)]).since(&earlier), Duration::from_millis(30));
+    }
+
+    #[test]
+    fn a_strange_name_does_not_confuse() {
+        let stat = "7 (a ) b) S 1 2 3 4 5 6 7 8 9 10 31 12 0 0";
+        assert_eq!(ticks(stat), Some(43));
+        assert_eq!(ticks("7 (a"), None);
     }
 }

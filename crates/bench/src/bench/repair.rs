@@ -1,26 +1,25 @@
 //! `mangrove bench repair`: what it costs to make nodes identical again, against what it must cost at least.
 
-mod own;
-mod plot;
-mod row;
-mod running;
+mod report;
 
 use std::future::Future;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use client::{Client, RepairMethod, RepairOutcome, RepairSession};
+use client::{Client, Liveness, RepairMethod, RepairOutcome, RepairSession};
 use command::why::explained_write;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use self::row::Row;
-use super::nodes::Nodes;
-use super::place::{self, Place};
-use super::{data, unless};
-use crate::bench::data::{Data, Dice, mix};
-use crate::bench::fill::Write;
-use crate::bench::load::VALUE_BYTES_MAX;
+use self::report::{Cell, Row, Sample};
+use super::data::{self, Data, Dice, mix};
+use super::fill::{Write, fill};
+use super::load::VALUE_BYTES_MAX;
+use super::nodes::{self, Nodes, Place};
+use super::progress::Progress;
+use super::wire::Host;
+use super::{same, unless};
 use crate::error::CliError;
 use crate::output::{self, Screen};
 
@@ -116,7 +115,7 @@ pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>
     let plan = plan(&arguments)?;
     let mut rows = Vec::new();
     let outcome = if arguments.cluster.is_empty() {
-        if let Some(warning) = place::check(arguments.dir.as_deref(), plan.bytes_needed())? {
+        if let Some(warning) = nodes::check(arguments.dir.as_deref(), plan.bytes_needed())? {
             output::say(&warning);
         }
         let mut nodes = Nodes::plan(plan.nodes, Place::make(arguments.dir.as_deref())?)?;
@@ -126,21 +125,21 @@ pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>
         if arguments.secret {
             nodes.with_secret()?;
         }
-        let mut show = |row: Row| row::each(&arguments, &mut rows, row);
-        let outcome = unless(interrupted, own::run(&mut nodes, &plan, &mut show)).await;
+        let mut show = |row: Row| report::each(&arguments, &mut rows, row);
+        let outcome = unless(interrupted, on_own_nodes(&mut nodes, &plan, &mut show)).await;
         nodes.end().await;
         outcome
     } else {
-        let mut show = |row: Row| row::each(&arguments, &mut rows, row);
-        unless(interrupted, running::run(&arguments.cluster, &plan, &mut show)).await
+        let mut show = |row: Row| report::each(&arguments, &mut rows, row);
+        unless(interrupted, on_running_cluster(&arguments.cluster, &plan, &mut show)).await
     };
     // What was measured before an error is shown all the same.
     if !arguments.json && !arguments.csv && !rows.is_empty() {
-        output::print(row::table(Screen::stdout(), &rows))?;
+        output::print(report::table(Screen::stdout(), &rows))?;
     }
     outcome?;
     if let Some(path) = &arguments.plot {
-        std::fs::write(path, plot::svg(&rows, &plan)).map_err(|error| {
+        std::fs::write(path, report::svg(&rows, &plan)).map_err(|error| {
             CliError::Failed(format!("the chart cannot be written to {}: {error}", path.display()))
         })?;
     }
@@ -160,11 +159,11 @@ const REPEAT_MAX: u64 = 1_000;
 const RTT_MAX: Duration = Duration::from_secs(10);
 
 const ISOLATE_MIN: Duration = Duration::from_secs(1);
-pub(crate) const ISOLATE_MAX: Duration = Duration::from_secs(600);
+const ISOLATE_MAX: Duration = Duration::from_secs(600);
 
 /// How what differs is found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Method {
+enum Method {
     Auto,
     Tree,
     Sketch,
@@ -173,7 +172,7 @@ pub(crate) enum Method {
 impl Method {
     const ALL: [Self; 3] = [Self::Auto, Self::Tree, Self::Sketch];
 
-    pub(crate) fn word(self) -> &'static str {
+    fn word(self) -> &'static str {
         match self {
             Self::Auto => "auto",
             Self::Tree => "tree",
@@ -184,26 +183,26 @@ impl Method {
 
 /// All cells: each method with each round-trip time, shape and divergence.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
-    pub(crate) data: Data,
-    pub(crate) keys: u64,
-    pub(crate) differ: Vec<u64>,
-    pub(crate) shapes: Vec<Shape>,
-    pub(crate) rtts: Vec<Duration>,
-    pub(crate) methods: Vec<Method>,
-    pub(crate) nodes: usize,
-    pub(crate) repeat: u64,
-    pub(crate) clients: usize,
-    pub(crate) isolate: Option<Duration>,
+struct Plan {
+    data: Data,
+    keys: u64,
+    differ: Vec<u64>,
+    shapes: Vec<Shape>,
+    rtts: Vec<Duration>,
+    methods: Vec<Method>,
+    nodes: usize,
+    repeat: u64,
+    clients: usize,
+    isolate: Option<Duration>,
 }
 
 impl Plan {
     /// What own nodes may take on disk: the keys, and what every cell writes.
-    pub(crate) fn bytes_needed(&self) -> u64 {
+    fn bytes_needed(&self) -> u64 {
         let cells = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
         let writes = self.differ.iter().sum::<u64>().saturating_mul(self.repeat).saturating_mul(cells);
         let keys = self.keys.saturating_add(writes);
-        place::bytes_needed(self.nodes as u64, keys, self.data.key_bytes, self.data.value_bytes)
+        nodes::bytes_needed(self.nodes as u64, keys, self.data.key_bytes, self.data.value_bytes)
     }
 }
 
@@ -211,7 +210,7 @@ impl Plan {
 ///
 /// # Errors
 /// One line that says which of them cannot be and what to write instead.
-pub(crate) fn plan(arguments: &Repair) -> Result<Plan, CliError> {
+fn plan(arguments: &Repair) -> Result<Plan, CliError> {
     checked(arguments).map_err(CliError::Refused)
 }
 
@@ -348,7 +347,7 @@ const HASH_BYTES: f64 = 20.0;
 /// Bytes to find what differs with fixed segments, on average over keys that differ anywhere: a root, the hashes of
 /// all buckets, those of the segments of each bucket that differs, and key and hash of each key in each segment
 /// that differs. Both sides compare, one side sends.
-pub(crate) fn fixed_segments(keys: u64, key_bytes: usize, differ: f64) -> f64 {
+fn fixed_segments(keys: u64, key_bytes: usize, differ: f64) -> f64 {
     if differ < 1.0 {
         return HASH_BYTES;
     }
@@ -363,7 +362,7 @@ pub(crate) fn fixed_segments(keys: u64, key_bytes: usize, differ: f64) -> f64 {
 
 /// In what way nodes differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Shape {
+enum Shape {
     /// Half updated, a quarter missing on each side, anywhere.
     Random,
     /// The same, all within one range of tokens. Keys that begin alike lie as far apart as any others, because
@@ -376,9 +375,9 @@ pub(crate) enum Shape {
 }
 
 impl Shape {
-    pub(crate) const ALL: [Self; 4] = [Self::Random, Self::Cluster, Self::Missing, Self::Updated];
+    const ALL: [Self; 4] = [Self::Random, Self::Cluster, Self::Missing, Self::Updated];
 
-    pub(crate) fn word(self) -> &'static str {
+    fn word(self) -> &'static str {
         match self {
             Self::Random => "random",
             Self::Cluster => "cluster",
@@ -390,7 +389,7 @@ impl Shape {
 
 /// The keys that all nodes hold.
 #[derive(Debug, Clone)]
-pub(crate) struct Keys {
+struct Keys {
     data: Data,
     /// Their numbers, in an order that each choice changes.
     held: Vec<u64>,
@@ -405,17 +404,17 @@ const PATIENCE: u64 = 64;
 
 impl Keys {
     /// Keys 0 to `count`, version 0.
-    pub(crate) fn new(data: Data, count: u64) -> Self {
+    fn new(data: Data, count: u64) -> Self {
         Self { data, held: (0..count).collect(), next: count, version: 0 }
     }
 
-    pub(crate) fn count(&self) -> u64 {
+    fn count(&self) -> u64 {
         self.held.len() as u64
     }
 
     /// The writes that make `differ` keys differ between `nodes` nodes. Once nodes are repaired all hold them.
     /// The same calls give the same writes.
-    pub(crate) fn differ(&mut self, differ: u64, shape: Shape, nodes: usize) -> Result<Vec<Write>, CliError> {
+    fn differ(&mut self, differ: u64, shape: Shape, nodes: usize) -> Result<Vec<Write>, CliError> {
         self.version += 1;
         let created = match shape {
             Shape::Random | Shape::Cluster => differ / 4 * 2,
@@ -505,19 +504,19 @@ const LOOK_MAX: Duration = Duration::from_millis(100);
 
 /// What a repair cost, all of its sessions and both directions together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Costs {
-    pub(crate) sessions: u64,
-    pub(crate) round_trips: u64,
-    pub(crate) found: u64,
-    pub(crate) bytes_find: u64,
-    pub(crate) bytes_names: u64,
-    pub(crate) bytes_total: u64,
-    pub(crate) bytes_ideal: u64,
-    pub(crate) wall: Duration,
+struct Costs {
+    sessions: u64,
+    round_trips: u64,
+    found: u64,
+    bytes_find: u64,
+    bytes_names: u64,
+    bytes_total: u64,
+    bytes_ideal: u64,
+    wall: Duration,
 }
 
 impl Costs {
-    pub(crate) fn add(&mut self, session: &RepairSession) {
+    fn add(&mut self, session: &RepairSession) {
         self.sessions += 1;
         self.round_trips += u64::from(session.round_trips);
         self.found += session.found;
@@ -531,13 +530,13 @@ impl Costs {
 
 /// The costs, and how what differed was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Repaired {
-    pub(crate) costs: Costs,
-    pub(crate) methods: Vec<&'static str>,
+struct Repaired {
+    costs: Costs,
+    methods: Vec<&'static str>,
 }
 
 impl Repaired {
-    pub(crate) fn add(&mut self, session: &RepairSession) {
+    fn add(&mut self, session: &RepairSession) {
         self.costs.add(session);
         if let Some(method) = session.method.map(RepairMethod::name)
             && !self.methods.contains(&method)
@@ -548,7 +547,7 @@ impl Repaired {
 }
 
 /// Has a node repair itself with a member, and waits until a session has proven both identical.
-pub(crate) async fn repair(node: &Client, peer: &str, into: &mut Repaired) -> Result<(), CliError> {
+async fn repair(node: &Client, peer: &str, into: &mut Repaired) -> Result<(), CliError> {
     let begun = node.repair(peer).await.map_err(explained_write)?;
     let deadline = Instant::now() + REPAIR_WITHIN;
     let mut pause = LOOK_FIRST;
@@ -575,8 +574,377 @@ fn is_failure(session: &RepairSession) -> bool {
     matches!(session.outcome, Some(RepairOutcome::Aborted | RepairOutcome::Failed))
 }
 
+// The measurement on nodes of its own.
+
+/// In how many rounds nodes must have become equal. Of more than two, the first round brings everything to the
+/// first node and the second one back to all.
+const ROUNDS_MAX: usize = 4;
+
+/// How long nodes may take to see each other.
+const SEEN_WITHIN: Duration = Duration::from_secs(60);
+
+/// Between writing and measuring, so that what the writes left to do is done.
+const SETTLE: Duration = Duration::from_millis(1_500);
+
+type Show<'a> = &'a mut dyn FnMut(Row) -> Result<(), CliError>;
+
+/// Measures all cells.
+async fn on_own_nodes(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
+    loaded(nodes, plan).await?;
+    let mut keys = Keys::new(plan.data, plan.keys);
+    let mut fresh = true;
+    for method in &plan.methods {
+        for rtt in &plan.rtts {
+            let settings = settings(*method, *rtt, "fsync");
+            for index in 0..plan.nodes {
+                nodes.stop(index).await?;
+            }
+            if fresh {
+                show(filled(nodes, plan, *method, *rtt, &settings).await?)?;
+            } else {
+                for index in 0..plan.nodes {
+                    nodes.start(index, &settings)?;
+                }
+            }
+            fresh = false;
+            let controls = up(nodes, plan).await?;
+            for shape in &plan.shapes {
+                for differ in &plan.differ {
+                    let cell = own_cell(plan, *differ, shape.word(), *method, *rtt);
+                    let samples = cell_measured(nodes, plan, &controls, &mut keys, (*differ, *shape)).await?;
+                    show(Row { cell, samples })?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn own_cell(plan: &Plan, differ: u64, shape: &'static str, method: Method, rtt: Duration) -> Cell {
+    Cell {
+        keys: plan.keys,
+        differ,
+        shape,
+        method: method.word(),
+        nodes: plan.nodes,
+        rtt: Some(rtt),
+        key_bytes: plan.data.key_bytes,
+        value_bytes: plan.data.value_bytes,
+    }
+}
+
+/// Nothing but what is asked for: no sessions of their own, no rumors.
+fn settings(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
+    let one_way = format!("{}us", (rtt / 2).as_micros());
+    let said = [
+        ["--anti-entropy", "off"],
+        ["--rumors", "off"],
+        ["--repair-method", method.word()],
+        ["--transport-delay", &one_way],
+        ["--durability", durability],
+    ];
+    said.iter().flatten().map(|word| (*word).to_owned()).collect()
+}
+
+/// All keys by clients into the first node; nothing is measured, so it need not wait for the disk.
+async fn loaded(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
+    nodes.start(0, &settings(Method::Auto, Duration::ZERO, "interval"))?;
+    nodes.ready(0).await?;
+    let progress = Progress::new("writing keys", plan.keys);
+    let write = |number: u64| Write { node: 0, index: number, version: 0 };
+    fill(&[nodes.host(0)?], plan.data, plan.keys, &write, plan.clients, &progress).await
+}
+
+/// The nodes without anything are filled: the repair of everything. The row is of the second node.
+async fn filled(
+    nodes: &mut Nodes,
+    plan: &Plan,
+    method: Method,
+    rtt: Duration,
+    settings: &[String],
+) -> Result<Row, CliError> {
+    nodes.start(0, settings)?;
+    nodes.ready(0).await?;
+    sleep(SETTLE).await;
+    let (cpu, name) = (nodes.cpu(), nodes.name(1)?);
+    nodes.start(1, settings)?;
+    nodes.ready(1).await?;
+    // The second node's whole life, and what the first one did meanwhile.
+    let used = nodes.cpu_since(&[cpu, vec![Default::default()]].concat());
+    let controls = vec![nodes.host(0)?.remote()?, nodes.host(1)?.remote()?];
+    let held = match same(&controls).await? {
+        Some(held) => held,
+        None => return Err(CliError::Failed(format!("{name} is ready and does not hold what n1 holds"))),
+    };
+    let sessions = match controls.last() {
+        Some(control) => control.repairs().await?.repairs,
+        None => Vec::new(),
+    };
+    let mut repaired = Repaired::default();
+    sessions.iter().filter(|session| session.found + session.received > 0).for_each(|s| repaired.add(s));
+    let wall = repaired.costs.wall;
+    for index in 2..plan.nodes {
+        nodes.start(index, settings)?;
+        nodes.ready(index).await?;
+    }
+    let cell = own_cell(plan, plan.keys, "empty", method, rtt);
+    Ok(Row { cell, samples: vec![Sample { repaired, wall, cpu: Some(used), held }] })
+}
+
+/// Waits until all nodes serve and see each other, and checks that they hold the same.
+async fn up(nodes: &mut Nodes, plan: &Plan) -> Result<Vec<Client>, CliError> {
+    let mut controls = Vec::new();
+    for index in 0..plan.nodes {
+        nodes.ready(index).await?;
+        controls.push(nodes.host(index)?.remote()?);
+    }
+    let deadline = Instant::now() + SEEN_WITHIN;
+    for (index, control) in controls.iter().enumerate() {
+        loop {
+            let members = control.cluster().await?.members;
+            let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
+            if alive >= plan.nodes {
+                break;
+            }
+            if Instant::now() >= deadline {
+                return Err(CliError::Failed(format!("{} does not see all others", nodes.host(index)?.url)));
+            }
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+    if same(&controls).await?.is_none() {
+        return Err(CliError::Failed(
+            "the nodes do not hold the same before anything is measured".to_owned(),
+        ));
+    }
+    Ok(controls)
+}
+
+/// All repeats of one cell. A repeat after which roots are not equal is an error, never a number.
+async fn cell_measured(
+    nodes: &Nodes,
+    plan: &Plan,
+    controls: &[Client],
+    keys: &mut Keys,
+    (differ, shape): (u64, Shape),
+) -> Result<Vec<Sample>, CliError> {
+    let mut samples = Vec::new();
+    let hosts = (0..plan.nodes).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
+    for _ in 0..plan.repeat {
+        let held = keys.count();
+        let writes = keys.differ(differ, shape, plan.nodes)?;
+        let progress = Progress::new(format!("making {differ} keys differ"), writes.len() as u64);
+        let nothing = Write { node: 0, index: 0, version: 0 };
+        let write = |number: u64| writes.get(number as usize).copied().unwrap_or(nothing);
+        fill(&hosts, plan.data, writes.len() as u64, &write, plan.clients, &progress).await?;
+        drop(progress);
+        sleep(SETTLE).await;
+        let cpu = nodes.cpu();
+        let repaired = repaired(nodes, plan, controls).await?;
+        let used = nodes.cpu_since(&cpu);
+        let equal = same(controls).await?;
+        if equal != Some(keys.count()) {
+            return Err(CliError::Failed(format!(
+                "{differ} keys differed and the nodes did not become equal with {} keys: {equal:?}",
+                keys.count()
+            )));
+        }
+        samples.push(Sample { wall: repaired.costs.wall, repaired, cpu: Some(used), held });
+    }
+    Ok(samples)
+}
+
+/// Rounds of repairs between the first node and each other one, until all roots are equal.
+async fn repaired(nodes: &Nodes, plan: &Plan, controls: &[Client]) -> Result<Repaired, CliError> {
+    let mut total = Repaired::default();
+    for round in 0..ROUNDS_MAX {
+        if round > 0 && same(controls).await?.is_some() {
+            break;
+        }
+        for index in 1..plan.nodes {
+            let name = nodes.name(index)?;
+            if let Some(first) = controls.first() {
+                repair(first, &name, &mut total).await?;
+            }
+        }
+    }
+    Ok(total)
+}
+
+// The measurement on a cluster that runs already: one member is held apart, the two sides are written to, and
+// their becoming equal again is timed from outside.
+
+/// How long the nodes may take to answer at all, and to hold the same before anything is measured.
+const READY_WITHIN: Duration = Duration::from_secs(60);
+const SAME_WITHIN: Duration = Duration::from_secs(900);
+
+/// Between two lines that say what is waited for.
+const SAY_EVERY: Duration = Duration::from_secs(8);
+
+/// How often roots are asked for; the times measured are as exact as this.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// The least time apart: that much is needed for the others to notice.
+const APART_MIN: Duration = Duration::from_secs(8);
+
+/// Measures all cells.
+async fn on_running_cluster(urls: &[String], plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
+    let mut hosts = Vec::new();
+    for url in urls {
+        hosts.push(Arc::new(Host::find(url.trim()).await?));
+    }
+    let controls: Vec<Client> = hosts.iter().map(|host| host.remote()).collect::<Result<_, _>>()?;
+    wait_same(&controls, READY_WITHIN).await?;
+    may_drill(&hosts, &controls).await?;
+    let progress = Progress::new("writing keys", plan.keys);
+    let count = hosts.len() as u64;
+    let write = |number: u64| Write { node: (number % count) as usize, index: number, version: 0 };
+    let began = Instant::now();
+    fill(&hosts, plan.data, plan.keys, &write, plan.clients, &progress).await?;
+    let rate = plan.keys as f64 / began.elapsed().as_secs_f64().max(1e-3);
+    drop(progress);
+    wait_same(&controls, SAME_WITHIN).await?;
+    let mut keys = Keys::new(plan.data, plan.keys);
+    for shape in &plan.shapes {
+        for differ in &plan.differ {
+            let mut samples = Vec::new();
+            for _ in 0..plan.repeat {
+                let apart = plan.isolate.unwrap_or_else(|| apart(*differ, rate));
+                let cluster = Cluster { hosts: &hosts, controls: &controls, plan };
+                samples.push(cluster.measured(&mut keys, *differ, *shape, apart).await?);
+            }
+            show(Row { cell: cluster_cell(plan, hosts.len(), *differ, *shape), samples })?;
+        }
+    }
+    Ok(())
+}
+
+/// Long enough for the writes at a quarter of the rate at which the cluster took the first ones.
+fn apart(differ: u64, rate: f64) -> Duration {
+    let writing = Duration::from_secs_f64((differ as f64 * 4.0 / rate.max(1.0)).min(600.0));
+    (APART_MIN + writing).min(ISOLATE_MAX)
+}
+
+fn cluster_cell(plan: &Plan, nodes: usize, differ: u64, shape: Shape) -> Cell {
+    Cell {
+        keys: plan.keys,
+        differ,
+        shape: shape.word(),
+        method: "auto",
+        nodes,
+        rtt: None,
+        key_bytes: plan.data.key_bytes,
+        value_bytes: plan.data.value_bytes,
+    }
+}
+
+/// Waits until all nodes answer and show the same root; says what it waits for, now and then.
+async fn wait_same(controls: &[Client], within: Duration) -> Result<(), CliError> {
+    let deadline = Instant::now() + within;
+    let mut say_at = Instant::now() + SAY_EVERY / 4;
+    loop {
+        let outcome = same(controls).await;
+        if matches!(outcome, Ok(Some(_))) {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let unequal = || CliError::Failed(format!("the nodes do not hold the same after {within:?}"));
+            return Err(outcome.err().unwrap_or_else(unequal));
+        }
+        if Instant::now() >= say_at {
+            say_at += SAY_EVERY;
+            let left = deadline.duration_since(Instant::now()).as_secs();
+            let why = match &outcome {
+                Err(error) => error.message().unwrap_or_default(),
+                Ok(_) => "they do not hold the same yet".to_owned(),
+            };
+            output::say(&format!("waiting for the nodes, for up to {left} s more: {why}"));
+        }
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// Asks the member that will be held apart whether it lets itself be, before a million keys are written.
+async fn may_drill(hosts: &[Arc<Host>], controls: &[Client]) -> Result<(), CliError> {
+    let (Some(host), Some(last)) = (hosts.last(), controls.last()) else { return Ok(()) };
+    if last.drills().await?.allowed {
+        return Ok(());
+    }
+    Err(CliError::Refused(format!(
+        "{} takes no drills: start that node with --allow-drills (MANGROVE_ALLOW_DRILLS=on), or name another last",
+        host.url
+    )))
+}
+
+struct Cluster<'a> {
+    hosts: &'a [Arc<Host>],
+    controls: &'a [Client],
+    plan: &'a Plan,
+}
+
+impl Cluster<'_> {
+    /// Holds the last member apart, makes it and the first differ, and times how they become equal.
+    async fn measured(
+        self,
+        keys: &mut Keys,
+        differ: u64,
+        shape: Shape,
+        apart: Duration,
+    ) -> Result<Sample, CliError> {
+        let (held, writes) = (keys.count(), keys.differ(differ, shape, 2)?);
+        let sides: Vec<Arc<Host>> =
+            self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
+        let Some(last) = self.controls.last() else {
+            return Err(CliError::Failed("there is no node to hold apart".to_owned()));
+        };
+        let drill = last.drill_isolate(apart).await.map_err(explained_write)?;
+        let left = drill.remaining_ms.map_or(apart, Duration::from_millis);
+        let ends = Instant::now() + left;
+        let progress = Progress::new(format!("making {differ} keys differ"), writes.len() as u64);
+        let nothing = Write { node: 0, index: 0, version: 0 };
+        let write = |number: u64| writes.get(number as usize).copied().unwrap_or(nothing);
+        fill(&sides, self.plan.data, writes.len() as u64, &write, self.plan.clients, &progress).await?;
+        drop(progress);
+        if Instant::now() >= ends {
+            return Err(CliError::Failed(format!(
+                "writing {differ} keys took longer than the {apart:?} that the member was held apart: choose a \
+                 longer --isolate"
+            )));
+        }
+        // Asked while it is apart: the session that repairs may begin before this process wakes.
+        let since = last.repairs().await?.now_ms;
+        sleep_until(ends).await;
+        let wall = loop {
+            if same(self.controls).await?.is_some() {
+                break ends.elapsed();
+            }
+            if ends.elapsed() > SAME_WITHIN {
+                let text =
+                    format!("{differ} keys differed and the nodes did not become equal in {SAME_WITHIN:?}");
+                return Err(CliError::Failed(text));
+            }
+            sleep(LOOK_EVERY).await;
+        };
+        let mut repaired = Repaired::default();
+        // The session that made them equal may still have to say so to the other side.
+        sleep(Duration::from_millis(300)).await;
+        let sessions = match self.controls.last() {
+            Some(last) => last.repairs().await?.repairs,
+            None => Vec::new(),
+        };
+        let of_this = sessions.iter().filter(|session| session.started_ms >= since && session.found > 0);
+        of_this.for_each(|session| repaired.add(session));
+        Ok(Sample { repaired, wall, cpu: None, held })
+    }
+}
+
 #[cfg(test)]
-mod cost_tests {
+mod tests {
+    use std::collections::BTreeSet;
+
+    use clap::Parser;
+
+    use super::report::Spread;
     use super::*;
 
     #[test]
@@ -590,7 +958,194 @@ mod cost_tests {
         assert!((2_000.0..2_500.0).contains(&each(10_000)), "{}", each(10_000));
         assert!((200.0..300.0).contains(&each(100_000)), "{}", each(100_000));
     }
-}
 
-#[cfg(test)]
-mod tests;
+    #[derive(Debug, Parser)]
+    struct Line {
+        #[command(flatten)]
+        repair: Repair,
+    }
+
+    fn repair(arguments: &[&str]) -> Repair {
+        Line::try_parse_from(["repair"].iter().chain(arguments)).unwrap().repair
+    }
+
+    #[test]
+    fn impossible_arguments_are_one_line_each() {
+        for (arguments, says) in [
+            (["--keys", "10", "--differ", "0,11"].as_slice(), "--differ is 11, more than the --keys"),
+            (&["--differ", "many"], "--differ is \"many\""),
+            (&["--differ=-1,2"], "--differ is \"-1\""),
+            (&["--nodes", "1"], "--nodes is 1 and wants 2 to 5"),
+            (&["--nodes", "6"], "--nodes is 6"),
+            (&["--shape", "round"], "--shape is \"round\""),
+            (&["--method", "magic"], "--method is \"magic\""),
+            (&["--rtt", "50"], "--rtt is \"50\""),
+            (&["--rtt", "1m"], "--rtt is \"1m\""),
+            (&["--repeat", "0"], "--repeat is 0"),
+            (&["--value-size", "99999999"], "--value-size is 99999999"),
+            (&["--key-size", "5"], "--key-size is 5"),
+            (&["--key-size", "8", "--keys", "600000000"], "too few keys"),
+            (&["--keys", "10000000000"], "--keys is 10000000000"),
+            (&["--plot", "no/such/folder/x.svg"], "--plot is no/such/folder/x.svg"),
+            (&["--plot", "/"], "--plot is /"),
+            (&["--isolate", "5s"], "--isolate goes with --cluster"),
+            (&["--cluster", "a:1"], "--cluster names one node"),
+            (&["--cluster", "a:1,b:1", "--rtt", "50ms"], "settings of own nodes"),
+            (&["--cluster", "a:1,b:1", "--isolate", "1h"], "--isolate is \"1h\""),
+        ] {
+            let error = plan(&repair(arguments)).unwrap_err();
+            let line = error.message().unwrap();
+            assert!(
+                error.exit_code() == 2 && line.contains(says) && !line.contains('\n'),
+                "{arguments:?}: {line}"
+            );
+        }
+        let plan =
+            plan(&repair(&["--rtt", "0,50ms", "--method", "tree,sketch", "--keys", "100000"])).unwrap();
+        assert_eq!(plan.rtts, [Duration::ZERO, Duration::from_millis(50)]);
+        assert_eq!(plan.methods, [Method::Tree, Method::Sketch]);
+        assert_eq!((plan.differ.len(), plan.nodes, plan.repeat), (6, 2, 5));
+        assert!(plan.bytes_needed() > 100_000_000);
+    }
+
+    fn keys(count: u64) -> Keys {
+        Keys::new(plan(&repair(&[])).unwrap().data, count)
+    }
+
+    #[test]
+    fn the_same_seed_makes_the_same_differences() {
+        let (mut one, mut two) = (keys(1_000), keys(1_000));
+        for shape in Shape::ALL {
+            let writes = one.differ(100, shape, 2).unwrap();
+            assert_eq!(writes, two.differ(100, shape, 2).unwrap());
+            assert_ne!(writes, two.clone().differ(100, shape, 2).unwrap(), "each time others");
+            let written: BTreeSet<u64> = writes.iter().map(|write| write.index).collect();
+            assert_eq!(written.len(), 100, "{shape:?}: no key twice");
+        }
+        assert_eq!(one.count(), 1_000 + 50 + 50 + 100);
+    }
+
+    #[test]
+    fn each_shape_writes_what_it_says() {
+        let new = |writes: &[Write], node| {
+            writes.iter().filter(|write| write.index >= 1_000 && write.node == node).count()
+        };
+        let old = |writes: &[Write]| writes.iter().filter(|write| write.index < 1_000).count();
+        let of = |shape| keys(1_000).differ(40, shape, 2).unwrap();
+        let random = of(Shape::Random);
+        assert_eq!((old(&random), new(&random, 0), new(&random, 1)), (20, 10, 10));
+        let missing = of(Shape::Missing);
+        assert_eq!((old(&missing), new(&missing, 0), new(&missing, 1)), (0, 40, 0));
+        assert_eq!(old(&of(Shape::Updated)), 40);
+        let cluster = of(Shape::Cluster);
+        assert_eq!((old(&cluster), new(&cluster, 0), new(&cluster, 1)), (20, 10, 10));
+        let data = plan(&repair(&[])).unwrap().data;
+        let token = |write: &Write| model::Key::new(data.key(write.index)).unwrap().token().0;
+        let tokens: Vec<u64> = cluster.iter().map(token).collect();
+        let width = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
+        assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys lie within a thirtieth");
+        for differ in [0, 1, 3, 4, 999, 1_000] {
+            for shape in Shape::ALL {
+                assert_eq!(keys(1_000).differ(differ, shape, 3).unwrap().len() as u64, differ, "{shape:?}");
+            }
+        }
+    }
+
+    /// A row such as real nodes give.
+    fn row(differ: u64, repeats: u64) -> Row {
+        let cell = Cell {
+            keys: 1_000_000,
+            differ,
+            shape: "random",
+            method: "auto",
+            nodes: 2,
+            rtt: Some(Duration::ZERO),
+            key_bytes: 16,
+            value_bytes: 128,
+        };
+        let sample = |number: u64| {
+            let costs = Costs {
+                sessions: 1,
+                round_trips: 2,
+                found: differ,
+                bytes_find: 150 + 12 * differ,
+                bytes_names: 20 * differ,
+                bytes_total: 500 + 200 * differ,
+                bytes_ideal: 170 * differ,
+                wall: Duration::from_micros(1_500 + 20 * differ + number),
+            };
+            let repaired = Repaired { costs, methods: vec!["sketch"] };
+            Sample {
+                wall: costs.wall,
+                repaired,
+                cpu: Some(Duration::from_micros(900 + 15 * differ)),
+                held: 1_000_000,
+            }
+        };
+        Row { cell, samples: (0..repeats).map(sample).collect() }
+    }
+
+    #[test]
+    fn the_median_and_what_lies_around_it() {
+        let of = |numbers: &[f64]| Spread::of(numbers.to_vec()).map(|s| (s.min, s.median, s.max));
+        assert_eq!(of(&[]), None);
+        assert_eq!(of(&[3.0]), Some((3.0, 3.0, 3.0)));
+        assert_eq!(of(&[9.0, 1.0, 2.0]), Some((1.0, 2.0, 9.0)));
+        assert_eq!(of(&[4.0, 1.0, 2.0, 9.0]), Some((1.0, 3.0, 9.0)));
+    }
+
+    #[test]
+    fn rows_as_a_table() {
+        let rows: Vec<Row> = [0, 1, 1_000, 100_000].map(|differ| row(differ, 3)).into();
+        insta::assert_snapshot!(report::table(Screen::PLAIN, &rows));
+    }
+
+    #[test]
+    fn rows_as_json_and_as_comma_separated_values() {
+        insta::assert_snapshot!(output::json_line(&row(1_000, 2)).unwrap());
+        let csv = report::csv(&row(1_000, 2), true)
+            + &report::csv(&Row { cell: Cell { rtt: None, ..row(1, 1).cell }, ..row(1, 1) }, false);
+        insta::assert_snapshot!(csv);
+        let counts: BTreeSet<usize> = csv.lines().map(|line| line.split(',').count()).collect();
+        assert_eq!(counts.len(), 1, "{counts:?}");
+    }
+
+    #[test]
+    fn the_chart_is_well_formed_whatever_was_measured() {
+        let plan = plan(&repair(&[])).unwrap();
+        let rows: Vec<Row> = [0, 1, 100, 1_000, 10_000, 100_000].map(|differ| row(differ, 1)).into();
+        let chart = report::svg(&rows, &plan);
+        well_formed(&chart);
+        insta::assert_snapshot!(chart);
+        assert_eq!(chart.matches("<polyline").count(), 4);
+        assert_eq!(chart.matches("<circle").count(), 5, "a logarithm has no place for 0");
+        for words in ["Mangrove (measured)", "ideal", "naive", "fixed segments", "1,000,000 keys", "dark"] {
+            assert!(chart.contains(words), "{words}");
+        }
+        for few in [&rows[..0], &rows[..1], &rows[1..2]] {
+            let chart = report::svg(few, &plan);
+            well_formed(&chart);
+            assert!(!chart.contains("NaN") && !chart.contains("inf"), "{chart}");
+        }
+    }
+
+    /// Every tag is closed in order, every attribute quoted.
+    fn well_formed(xml: &str) {
+        let mut open = Vec::new();
+        let mut rest = xml;
+        while let Some(at) = rest.find('<') {
+            let end = at + rest[at..].find('>').expect("a tag ends");
+            let tag = &rest[at + 1..end];
+            assert!(tag.matches('"').count().is_multiple_of(2), "{tag}");
+            let name = |tag: &str| tag.split_whitespace().next().unwrap().to_owned();
+            match tag.strip_prefix('/') {
+                Some(closed) => assert_eq!(open.pop().as_deref(), Some(closed)),
+                None if tag.ends_with('/') => {}
+                None => open.push(name(tag)),
+            }
+            rest = &rest[end + 1..];
+            assert!(!rest[..rest.find('<').unwrap_or(rest.len())].contains('&'));
+        }
+        assert!(open.is_empty(), "{open:?}");
+    }
+}

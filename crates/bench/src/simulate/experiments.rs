@@ -1,8 +1,6 @@
 //! `mangrove simulate --nodes`: experiments on many nodes, as tables, as one JSON document and as a chart.
 
-mod ask;
-mod shown;
-
+use std::fmt::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,14 +8,15 @@ use clap::Args;
 use command::progress::Progress;
 use gossip::core::CoreConfig;
 use gossip::rumor::FANOUT;
+use serde_json::{Value, json};
 use sim::experiments::cluster::{self, ClusterSetting, Whole};
-use sim::experiments::demers::{self, Row};
+use sim::experiments::demers::{self, Row, TABLE_1987};
 use sim::experiments::detection::{Detection, DetectionSetting, detection};
 use sim::experiments::spread::{Spread, SpreadSetting, spread};
 use sim::experiments::{Cut, NODES_MAX, WHOLE_NODES_MAX};
 
-use super::super::error::CliError;
-use super::super::output::{self, Screen};
+use crate::error::CliError;
+use crate::output::{self, Coloured, Screen};
 
 /// Members of the clusters whose failure detection is measured: one that beats, and larger ones that probe.
 const DETECTION_NODES: [usize; 3] = [3, 10, 30];
@@ -30,8 +29,8 @@ const STEPS: u64 = 1_000;
 #[derive(Debug, Args)]
 pub(super) struct Experiments {
     /// Experiment with so many nodes: one number is gone up to in steps, a list such as 10,100 or 100, is taken as it is
-    #[arg(long, value_name = "N", value_parser = ask::nodes, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
-    nodes: Option<ask::Nodes>,
+    #[arg(long, value_name = "N", value_parser = nodes, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
+    nodes: Option<Nodes>,
 
     /// Writes, each of a key of its own at a node drawn at random
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = 20,
@@ -39,11 +38,11 @@ pub(super) struct Experiments {
     writes: u16,
 
     /// Datagrams that are lost, such as 1%; as many frames are sent again
-    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = ask::loss)]
+    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = loss)]
     loss: u32,
 
     /// Cut so many nodes off from the others for so long from the first write on, such as 30%:10s
-    #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = ask::partition)]
+    #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = partition)]
     partition: Option<Cut>,
 
     /// Members that a rumor is pushed to in a round
@@ -52,7 +51,7 @@ pub(super) struct Experiments {
     fanout: u8,
 
     /// How long each cluster runs at least, in its own time
-    #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = ask::time)]
+    #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = time)]
     simulated: Duration,
 
     /// Spread rumors alone, without stores, sessions, connections and failure detection
@@ -79,7 +78,7 @@ pub(super) struct Experiments {
 }
 
 /// What was measured with so many nodes.
-pub(super) struct Size {
+struct Size {
     nodes: usize,
     rumors: Spread,
     /// None where only rumors were asked for.
@@ -87,7 +86,7 @@ pub(super) struct Size {
 }
 
 /// Everything that was measured.
-pub(super) struct Found {
+struct Found {
     loss: u32,
     writes: u16,
     sizes: Vec<Size>,
@@ -135,12 +134,12 @@ pub(super) fn run(
             DETECTION_NODES.iter().map(|nodes| (*nodes, detect(experiments, *nodes, seed))).collect();
     }
     if let Some(path) = &experiments.plot {
-        std::fs::write(path, shown::svg(&found)).map_err(|error| cannot_write(path, &error))?;
+        std::fs::write(path, svg(&found)).map_err(|error| cannot_write(path, &error))?;
     }
     if json {
-        return output::print_json(&shown::json(&found));
+        return output::print_json(&document(&found));
     }
-    output::print(shown::text(Screen::stdout(), &found))
+    output::print(text(Screen::stdout(), &found))
 }
 
 fn cannot_write(path: &std::path::Path, error: &std::io::Error) -> CliError {
@@ -148,7 +147,7 @@ fn cannot_write(path: &std::path::Path, error: &std::io::Error) -> CliError {
 }
 
 fn sizes(experiments: &Experiments) -> Result<Vec<usize>, CliError> {
-    let sizes = experiments.nodes.as_ref().map(ask::Nodes::sizes).unwrap_or_default();
+    let sizes = experiments.nodes.as_ref().map(Nodes::sizes).unwrap_or_default();
     let most = if experiments.rumors_only { NODES_MAX } else { WHOLE_NODES_MAX };
     // The largest is what was asked for; the steps up to it were not.
     match sizes.iter().max().filter(|nodes| **nodes > most) {
@@ -194,7 +193,7 @@ fn size(experiments: &Experiments, nodes: usize, seed: u64, forgets_deletes: boo
     let whole = whole.map_err(|violation| {
         CliError::Failed(format!(
             "{nodes} nodes: {violation}\n{}\nreplay with the same arguments and --seed {seed}",
-            super::report::commit()
+            super::commit()
         ))
     })?;
     Ok(Size { nodes, rumors, whole: Some(whole) })
@@ -225,4 +224,559 @@ fn detect(experiments: &Experiments, nodes: usize, seed: u64) -> Detection {
     let found = detection(&setting, &mut |share| progress.set(steps(share)));
     drop(progress);
     found
+}
+
+// Arguments of an experiment, from words.
+
+/// Steps of the number of nodes.
+const NODE_STEPS: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
+/// More is lost on no network that is worth the name.
+const LOSS_MAX: f64 = 50.0;
+/// A cluster runs no longer than this.
+const TIME_MAX: Duration = Duration::from_secs(3_600);
+
+/// How many nodes: up to a number, or a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Nodes {
+    /// So many at most, gone up to in steps.
+    UpTo(usize),
+    /// These, as they are.
+    These(Vec<usize>),
+}
+
+impl Nodes {
+    /// Up to a single number in steps; a list as it is.
+    fn sizes(&self) -> Vec<usize> {
+        match self {
+            Self::UpTo(most) => {
+                let steps = NODE_STEPS.iter().copied().filter(|step| *step >= 10 && step < most);
+                steps.chain([*most]).collect()
+            }
+            Self::These(list) => list.clone(),
+        }
+    }
+}
+
+fn nodes(text: &str) -> Result<Nodes, String> {
+    let number = |text: &str| match text.trim().parse::<usize>() {
+        Ok(0) => Err("a cluster has one node at least".to_owned()),
+        Ok(number) => Ok(number),
+        Err(_) => Err(format!("{text:?} is not a number of nodes, nor a list such as 10,100")),
+    };
+    if !text.contains(',') {
+        return number(text).map(Nodes::UpTo);
+    }
+    // A list of one ends with a comma.
+    let list = text.strip_suffix(',').unwrap_or(text);
+    list.split(',').map(number).collect::<Result<_, _>>().map(Nodes::These)
+}
+
+/// In hundredths, as `30%` or `30`.
+fn percent(text: &str) -> Result<f64, String> {
+    let number = text.strip_suffix('%').unwrap_or(text).trim();
+    let percent: f64 = number.parse().map_err(|_| format!("{text:?} is not a share such as 1%"))?;
+    if (0.0..=100.0).contains(&percent) {
+        Ok(percent)
+    } else {
+        Err(format!("{text} is not between 0% and 100%"))
+    }
+}
+
+/// In thousandths.
+fn loss(text: &str) -> Result<u32, String> {
+    let percent = percent(text)?;
+    if percent > LOSS_MAX {
+        return Err(format!("at most {LOSS_MAX}% may be lost: beyond that nothing is to be learned"));
+    }
+    let permille = percent * 10.0;
+    if (permille - permille.round()).abs() > 1e-9 {
+        return Err(format!("{text} is too fine: tenths of a percent are what is lost"));
+    }
+    Ok(permille.round() as u32)
+}
+
+fn partition(text: &str) -> Result<Cut, String> {
+    let wrong = || format!("{text:?} is not a partition such as 30%:10s: how many are cut off, and how long");
+    let (share, time) = text.split_once(':').ok_or_else(wrong)?;
+    let share = percent(share)?;
+    if !(1.0..=99.0).contains(&share) || share.fract() != 0.0 {
+        return Err(format!("{share}% is not a whole number between 1% and 99%"));
+    }
+    let time = self::time(time)?;
+    Ok(Cut { percent: share as u32, time })
+}
+
+fn time(text: &str) -> Result<Duration, String> {
+    let time = humantime::parse_duration(text).map_err(|error| format!("{text:?}: {error}"))?;
+    if time > TIME_MAX {
+        return Err(format!("{text} is too long: an hour at most"));
+    }
+    Ok(time)
+}
+
+// What was measured, as tables for people and as one JSON document for programs.
+
+/// Wrong verdicts that a thousand hours of a member may have.
+const WRONG_MAX: f64 = 1.0;
+/// A death is known to all within this time.
+const DETECTED_MAX: Duration = Duration::from_secs(5);
+
+fn text(screen: Screen, found: &Found) -> String {
+    let mut text = String::new();
+    let loss = f64::from(found.loss) / 10.0;
+    let _ = writeln!(text, "{} writes, {loss}% lost: rumors alone, without anti-entropy\n", found.writes);
+    text += &rumors(screen, found);
+    if found.sizes.iter().any(|size| size.whole.is_some()) {
+        let _ = writeln!(text, "\nWhole nodes: rumors, anti-entropy, heartbeats, stores\n");
+        text += &whole(screen, found);
+    }
+    if !found.demers.is_empty() {
+        let _ = writeln!(
+            text,
+            "\nThe rumor beside Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact a \
+             round.\nTheirs first; then this one, which also says who has been told, on average over {} \
+             epidemics.\nThe paper's law for all such rumors: s = e^-m\n",
+            found.epidemics
+        );
+        text += &beside_1987(screen, &found.demers);
+    }
+    if !found.detection.is_empty() {
+        let _ = writeln!(text, "\nFailure detection alone, {loss}% lost; {DEATHS} deaths in each\n");
+        text += &detection_table(screen, found);
+    }
+    text
+}
+
+fn rumors(screen: Screen, found: &Found) -> String {
+    let header = [
+        "nodes",
+        "rounds",
+        "mean",
+        "last",
+        "not reached",
+        "rumors a node and write",
+        "busiest node",
+        "a central one",
+    ];
+    let row = |size: &Size| {
+        let Size { nodes, rumors, .. } = size;
+        [
+            nodes.to_string(),
+            rumors.rounds.to_string(),
+            ms(rumors.mean),
+            ms(rumors.last),
+            share(rumors.residue),
+            format!("{:.2}", rumors.traffic),
+            rumors.busiest.to_string(),
+            central(found, *nodes).to_string(),
+        ]
+    };
+    screen.table(&header, found.sizes.iter().map(|size| cells(row(size))).collect())
+}
+
+/// Messages that one node sends which tells all others itself.
+fn central(found: &Found, nodes: usize) -> u64 {
+    nodes.saturating_sub(1) as u64 * u64::from(found.writes)
+}
+
+fn whole(screen: Screen, found: &Found) -> String {
+    let header = [
+        "nodes",
+        "mean",
+        "all, usually",
+        "all, at worst",
+        "rumors of the busiest",
+        "datagrams/s",
+        "frames/s",
+        "bytes/s",
+        "steps",
+        "checks",
+    ];
+    let row = |size: &Size| {
+        let whole = size.whole.as_ref()?;
+        Some(cells([
+            size.nodes.to_string(),
+            ms(whole.mean),
+            ms(whole.last_mean),
+            ms(whole.last),
+            whole.busiest.to_string(),
+            format!("{:.1}", whole.datagrams),
+            format!("{:.1}", whole.frames),
+            format!("{:.0}", whole.bytes),
+            whole.count.steps.to_string(),
+            whole.count.checks.to_string(),
+        ]))
+    };
+    screen.table(&header, found.sizes.iter().filter_map(row).collect())
+}
+
+fn beside_1987(screen: Screen, rows: &[Row]) -> String {
+    let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
+    let row = |(theirs, ours): (&Row, &Row)| {
+        cells([
+            theirs.k.to_string(),
+            format!("{}", theirs.residue),
+            format!("{:.4}", ours.residue),
+            format!("{}", theirs.traffic),
+            format!("{:.2}", ours.traffic),
+            format!("{:.4}", (-theirs.traffic).exp()),
+            format!("{:.4}", (-ours.traffic).exp()),
+            format!("{:.1}", theirs.mean),
+            format!("{:.1}", ours.mean),
+            format!("{:.1}", theirs.last),
+            format!("{:.1}", ours.last),
+        ])
+    };
+    screen.table(&header, TABLE_1987.iter().zip(rows).map(row).collect())
+}
+
+fn detection_table(screen: Screen, found: &Found) -> String {
+    let header = [
+        "nodes",
+        "node-hours",
+        "suspected",
+        "wrongly down",
+        "per 1,000 hours",
+        "first knows",
+        "all know, mean",
+        "at worst",
+        "bytes/s",
+    ];
+    let row = |(nodes, found): &(usize, Detection)| {
+        cells([
+            nodes.to_string(),
+            format!("{:.0}", found.node_hours),
+            found.suspicions.to_string(),
+            found.wrong.to_string(),
+            format!("{:.2}", found.wrong_per_thousand_hours()),
+            ms(found.first),
+            ms(found.all_mean),
+            if found.missed > 0 { format!("{} not seen", found.missed) } else { ms(found.all_last) },
+            format!("{:.0}", found.bytes),
+        ])
+    };
+    let mut text = screen.table(&header, found.detection.iter().map(row).collect());
+    let kept = found.detection.iter().all(|(_, found)| {
+        found.wrong_per_thousand_hours() <= WRONG_MAX && found.missed == 0 && found.all_last <= DETECTED_MAX
+    });
+    let verdict = if kept { "reached" } else { "missed" };
+    let _ = writeln!(
+        text,
+        "\nwanted: at most {WRONG_MAX} wrongly down in 1,000 node-hours, a death known to all within {} s: {verdict}",
+        DETECTED_MAX.as_secs()
+    );
+    text
+}
+
+fn cells<const N: usize>(texts: [String; N]) -> Vec<Coloured> {
+    texts.into_iter().map(Coloured::plain).collect()
+}
+
+fn ms(time: Duration) -> String {
+    let ms = time.as_secs_f64() * 1_000.0;
+    if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
+}
+
+fn share(share: f64) -> String {
+    if share <= 0.0 { "none".to_owned() } else { format!("{:.3}%", share * 100.0) }
+}
+
+fn millis(time: Duration) -> Value {
+    json!(time.as_micros() as f64 / 1_000.0)
+}
+
+fn document(found: &Found) -> Value {
+    let size = |size: &Size| {
+        let rumors = &size.rumors;
+        let whole = size.whole.as_ref().map(|whole| {
+            json!({
+                "mean_ms": millis(whole.mean), "all_mean_ms": millis(whole.last_mean),
+                "all_max_ms": millis(whole.last), "busiest_rumors": whole.busiest,
+                "datagrams_per_node_second": whole.datagrams, "frames_per_node_second": whole.frames,
+                "bytes_per_node_second": whole.bytes, "simulated_ms": millis(whole.time),
+                "steps": whole.count.steps, "frames": whole.count.frames, "checks": whole.count.checks,
+            })
+        });
+        json!({
+            "nodes": size.nodes, "whole": whole, "central_messages": central(found, size.nodes),
+            "rumors": {
+                "rounds": rumors.rounds, "mean_ms": millis(rumors.mean), "last_ms": millis(rumors.last),
+                "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.busiest,
+                "told_max": rumors.told_max,
+            },
+        })
+    };
+    let row = |row: &Row| {
+        json!({
+            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.mean, "t_last": row.last,
+        })
+    };
+    let one = |(nodes, found): &(usize, Detection)| {
+        json!({
+            "nodes": nodes, "node_hours": found.node_hours, "wrongly_down": found.wrong,
+            "wrong_verdicts": found.wrong_verdicts, "suspicions": found.suspicions,
+            "wrongly_down_per_1000_node_hours": found.wrong_per_thousand_hours(),
+            "first_ms": millis(found.first), "all_mean_ms": millis(found.all_mean),
+            "all_max_ms": millis(found.all_last), "deaths": DEATHS, "missed": found.missed,
+            "datagrams_per_node_second": found.datagrams, "bytes_per_node_second": found.bytes,
+        })
+    };
+    json!({
+        "writes": found.writes, "loss_percent": f64::from(found.loss) / 10.0,
+        "sizes": found.sizes.iter().map(size).collect::<Vec<_>>(),
+        "table_1987": {
+            "theirs": TABLE_1987.iter().map(row).collect::<Vec<_>>(),
+            "ours": found.demers.iter().map(row).collect::<Vec<_>>(),
+        },
+        "failure_detection": found.detection.iter().map(one).collect::<Vec<_>>(),
+    })
+}
+
+// The chart: three panels, each with its own logarithmic axes.
+
+const WIDTH: f64 = 1_380.0;
+const HEIGHT: f64 = 460.0;
+const PANEL: f64 = 450.0;
+const LEFT: f64 = 76.0;
+const RIGHT: f64 = 16.0;
+const TOP: f64 = 96.0;
+const BOTTOM: f64 = 62.0;
+
+/// Colours for light and for dark surroundings; a program that does not know of the two shows the light ones.
+const STYLE: &str = "
+  .paper { fill: #ffffff } .ink { fill: #1b1f24 } .soft { fill: #5c6570 } .grid { stroke: #e4e7eb; stroke-width: 1 }
+  .ours { stroke: #0a7d4f } .ours-ink { fill: #0a7d4f } .rumor { stroke: #4d61d1 } .rumor-ink { fill: #4d61d1 }
+  .other { stroke: #b4531d } .other-ink { fill: #b4531d }
+  .line { fill: none; stroke-width: 2.5; stroke-linejoin: round; stroke-linecap: round }
+  text { font: 14px system-ui, 'Segoe UI', Helvetica, Arial, sans-serif } .title { font-size: 18px; font-weight: 600 }
+  @media (prefers-color-scheme: dark) {
+    .paper { fill: #12161b } .ink { fill: #e8ebef } .soft { fill: #9aa4b0 } .grid { stroke: #2a313a }
+    .ours { stroke: #41dd9b } .ours-ink { fill: #41dd9b } .rumor { stroke: #93a2ff } .rumor-ink { fill: #93a2ff }
+    .other { stroke: #f0945b } .other-ink { fill: #f0945b }
+  }
+";
+
+/// What one line shows, in which colour, at which points.
+struct Line {
+    class: &'static str,
+    name: &'static str,
+    points: Vec<(f64, f64)>,
+}
+
+struct Panel {
+    title: &'static str,
+    across: &'static str,
+    /// Whether the x axis is logarithmic; whole numbers otherwise.
+    log: bool,
+    unit: &'static str,
+    lines: Vec<Line>,
+}
+
+/// Draws everything that was measured.
+fn svg(found: &Found) -> String {
+    let mut svg = format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
+         height=\"{HEIGHT}\" role=\"img\" aria-label=\"How a write spreads over many nodes\">\n<style>{STYLE}</style>\n\
+         <rect class=\"paper\" width=\"{WIDTH}\" height=\"{HEIGHT}\" rx=\"10\"/>\n"
+    );
+    for (place, panel) in panels(found).iter().enumerate() {
+        draw(&mut svg, panel, PANEL * place as f64 + 10.0);
+    }
+    svg.push_str("</svg>\n");
+    svg
+}
+
+fn panels(found: &Found) -> [Panel; 3] {
+    let of = |value: &dyn Fn(&Size) -> Option<f64>| -> Vec<(f64, f64)> {
+        let point = |size: &Size| Some((size.nodes as f64, value(size)?)).filter(|(_, y)| *y > 0.0);
+        found.sizes.iter().filter_map(point).collect()
+    };
+    let ms = |time: std::time::Duration| time.as_secs_f64() * 1_000.0;
+    let residue = |rows: &[sim::experiments::demers::Row]| -> Vec<(f64, f64)> {
+        rows.iter().filter(|row| row.residue > 0.0).map(|row| (f64::from(row.k), row.residue)).collect()
+    };
+    [
+        Panel {
+            title: "Until all have a write",
+            across: "nodes",
+            log: true,
+            unit: " ms",
+            lines: vec![
+                Line {
+                    class: "ours",
+                    name: "whole nodes, slowest write",
+                    points: of(&|size| size.whole.as_ref().map(|whole| ms(whole.last))),
+                },
+                Line {
+                    class: "rumor",
+                    name: "rumors alone, last one reached",
+                    points: of(&|size| Some(ms(size.rumors.last))),
+                },
+                Line {
+                    class: "other",
+                    name: "rumors alone, on average",
+                    points: of(&|size| Some(ms(size.rumors.mean))),
+                },
+            ],
+        },
+        Panel {
+            title: "Messages of the busiest node",
+            across: "nodes",
+            log: true,
+            unit: "",
+            lines: vec![
+                Line {
+                    class: "other",
+                    name: "a central broadcaster",
+                    points: of(&|size| Some(central(found, size.nodes) as f64)),
+                },
+                Line {
+                    class: "rumor",
+                    name: "rumors and answers",
+                    points: of(&|size| Some(size.rumors.busiest as f64)),
+                },
+            ],
+        },
+        Panel {
+            title: "Not reached by the rumor, 1,000 sites",
+            across: "counter k",
+            log: false,
+            unit: "",
+            lines: vec![
+                Line { class: "other", name: "Demers et al., 1987, table 1", points: residue(&TABLE_1987) },
+                Line {
+                    class: "rumor",
+                    name: "this rumor, which says who was told",
+                    points: residue(&found.demers),
+                },
+            ],
+        },
+    ]
+}
+
+/// From numbers to places in a panel.
+struct Scale {
+    at: f64,
+    log: bool,
+    from: (f64, f64),
+    to: (f64, f64),
+}
+
+impl Scale {
+    fn around(panel: &Panel, at: f64) -> Self {
+        let all = || panel.lines.iter().flat_map(|line| line.points.iter().copied());
+        let across = |x: f64| if panel.log { x.log10() } else { x };
+        let least = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::INFINITY, f64::min);
+        let most = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::NEG_INFINITY, f64::max);
+        let mut from =
+            (least(&mut all().map(|p| across(p.0))).floor(), least(&mut all().map(|p| p.1.log10())).floor());
+        let mut to =
+            (most(&mut all().map(|p| across(p.0))).ceil(), most(&mut all().map(|p| p.1.log10())).ceil());
+        if !from.0.is_finite() || !to.0.is_finite() {
+            (from, to) = ((0.0, 0.0), (1.0, 1.0));
+        }
+        (to.0, to.1) = (to.0.max(from.0 + 1.0), to.1.max(from.1 + 1.0));
+        Self { at, log: panel.log, from, to }
+    }
+
+    fn x(&self, x: f64) -> f64 {
+        let x = if self.log { x.log10() } else { x };
+        self.at + LEFT + (x - self.from.0) / (self.to.0 - self.from.0) * (PANEL - LEFT - RIGHT)
+    }
+
+    fn y(&self, y: f64) -> f64 {
+        HEIGHT - BOTTOM - (y.log10() - self.from.1) / (self.to.1 - self.from.1) * (HEIGHT - TOP - BOTTOM)
+    }
+}
+
+fn draw(svg: &mut String, panel: &Panel, at: f64) {
+    let scale = Scale::around(panel, at);
+    let (left, right, bottom) = (at + LEFT, at + PANEL - RIGHT, HEIGHT - BOTTOM);
+    let _ = writeln!(svg, "<text x=\"{left}\" y=\"32\" class=\"ink title\">{}</text>", panel.title);
+    for power in (scale.from.1 as i32)..=(scale.to.1 as i32) {
+        let y = scale.y(10f64.powi(power));
+        let _ = writeln!(
+            svg,
+            "<line class=\"grid\" x1=\"{left}\" y1=\"{y:.1}\" x2=\"{right}\" y2=\"{y:.1}\"/><text x=\"{:.1}\" \
+             y=\"{:.1}\" class=\"soft\" text-anchor=\"end\">{}{}</text>",
+            left - 8.0,
+            y + 5.0,
+            number(10f64.powi(power)),
+            panel.unit
+        );
+    }
+    for step in (scale.from.0 as i32)..=(scale.to.0 as i32) {
+        let value = if panel.log { 10f64.powi(step) } else { f64::from(step) };
+        let _ = writeln!(
+            svg,
+            "<text x=\"{:.1}\" y=\"{:.1}\" class=\"soft\" text-anchor=\"middle\">{}</text>",
+            scale.x(value),
+            bottom + 20.0,
+            number(value)
+        );
+    }
+    let _ = writeln!(
+        svg,
+        "<text x=\"{:.1}\" y=\"{:.1}\" class=\"ink\" text-anchor=\"middle\">{}</text>",
+        (left + right) / 2.0,
+        bottom + 42.0,
+        panel.across
+    );
+    for (place, line) in panel.lines.iter().enumerate() {
+        let (class, name) = (line.class, line.name);
+        let y = 54.0 + place as f64 * 18.0;
+        if line.points.is_empty() {
+            continue;
+        }
+        let places: Vec<String> =
+            line.points.iter().map(|(x, y)| format!("{:.1},{:.1}", scale.x(*x), scale.y(*y))).collect();
+        let _ = writeln!(svg, "<polyline class=\"line {class}\" points=\"{}\"/>", places.join(" "));
+        for (x, y) in &line.points {
+            let (x, y) = (scale.x(*x), scale.y(*y));
+            let _ = writeln!(svg, "<circle class=\"{class}-ink\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\"/>");
+        }
+        let _ = writeln!(svg, "<text x=\"{left}\" y=\"{y}\" class=\"{class}-ink\">{name}</text>");
+    }
+}
+
+fn number(value: f64) -> String {
+    match value {
+        value if value >= 1e6 => format!("{}M", value / 1e6),
+        value if value >= 1e3 => format!("{}k", value / 1e3),
+        value => format!("{value}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_number_of_nodes_is_gone_up_to_and_a_list_is_taken_as_it_is() {
+        assert_eq!(nodes("1000").unwrap().sizes(), [10, 30, 100, 300, 1_000]);
+        assert_eq!(nodes("42").unwrap().sizes(), [10, 30, 42]);
+        assert_eq!(nodes("4").unwrap().sizes(), [4]);
+        assert_eq!(nodes("5,2").unwrap().sizes(), [5, 2]);
+        assert_eq!(nodes("1000,").unwrap().sizes(), [1_000]);
+        for wrong in ["0", "", ",", "5,,", "5,0", "-1", "many", "1.5"] {
+            assert!(nodes(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn loss_is_a_share_of_at_most_a_half() {
+        assert_eq!((loss("1%"), loss("0.5"), loss("0%")), (Ok(10), Ok(5), Ok(0)));
+        for wrong in ["101%", "-1%", "60%", "0.01%", "NaN", "x", ""] {
+            assert!(loss(wrong).is_err(), "{wrong}");
+        }
+        assert!(loss("150%").unwrap_err().contains("between 0% and 100%"));
+    }
+
+    #[test]
+    fn a_partition_is_a_share_and_a_time() {
+        assert_eq!(partition("30%:10s"), Ok(Cut { percent: 30, time: Duration::from_secs(10) }));
+        for wrong in ["30%", "0%:1s", "100%:1s", "200%:1s", "30%:", "30%:2h", "1.5%:1s", ":"] {
+            assert!(partition(wrong).is_err(), "{wrong}");
+        }
+    }
 }
