@@ -2,7 +2,6 @@
 
 mod batch;
 mod compare;
-mod config;
 mod convert;
 mod delete;
 mod dev;
@@ -17,6 +16,7 @@ mod frozen;
 mod get;
 mod health;
 mod import;
+mod init;
 mod keys;
 mod leave;
 mod list;
@@ -32,9 +32,7 @@ mod repair;
 mod repairs;
 mod secret;
 mod serve;
-mod siblings;
 mod status;
-mod text;
 mod token;
 mod upgrade_check;
 mod verify;
@@ -62,7 +60,7 @@ struct CommandLine {
 #[derive(Debug, Subcommand)]
 enum Command {
     Serve(Box<serve::Serve>),
-    Init(config::Init),
+    Init(init::Init),
     Secret(secret::Secret),
     Token(token::TokenCommand),
     Dev(dev::Dev),
@@ -109,7 +107,7 @@ fn parsed() -> Result<CommandLine, clap::Error> {
 #[must_use]
 pub fn run() -> ExitCode {
     let asked = std::env::args_os().nth(1);
-    let parsed = parsed().map_err(|error| text::discreet(error, asked.as_deref()));
+    let parsed = parsed().map_err(|error| keys::discreet(error, asked.as_deref()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
     let outcome = runtime(&command).and_then(|runtime| {
         let outcome = runtime.block_on(execute(command));
@@ -143,7 +141,7 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
 async fn execute(command: Command) -> Result<(), CliError> {
     match command {
         Command::Serve(arguments) => serve::run(*arguments).await,
-        Command::Init(arguments) => config::init(&arguments),
+        Command::Init(arguments) => init::run(&arguments),
         Command::Secret(arguments) => secret::run(arguments),
         Command::Token(arguments) => token::run(arguments).await,
         Command::Dev(arguments) => dev::run(arguments).await,

@@ -10,9 +10,9 @@ use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
+use super::keys::{self, Text};
 use super::options::{Copies, WriteFlags};
-use super::text::Text;
-use super::{keys, output};
+use super::output;
 
 /// Delete a key, or with --prefix many. A missing key is not an error
 #[derive(Debug, Args)]

@@ -1,12 +1,11 @@
 //! `mangrove dev`: a whole cluster on this machine, for a first look.
 
-mod messages;
-
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::Args;
@@ -15,7 +14,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use super::error::CliError;
-use super::output::{self, Screen};
+use super::output::{self, Colour, Screen};
 use super::signals::StopSignals;
 use super::{endpoint, secret};
 use crate::exit::{EXIT_REFUSED, Fatal};
@@ -90,7 +89,7 @@ pub(crate) async fn run(arguments: Dev) -> Result<(), CliError> {
     }
     let plans = nodes(arguments.nodes, arguments.http_base, &folder.path, &settings)?;
     let mut cluster = Cluster::start(program, plans, signals)?;
-    show(&messages::started(Screen::stdout(), &cluster.program, &folder.path, &cluster.shown()));
+    show(&started_message(Screen::stdout(), &cluster.program, &folder.path, &cluster.shown()));
     let outcome = cluster.watch().await;
     let stopped = cluster.stop().await;
     outcome.and(stopped)
@@ -136,7 +135,7 @@ impl Cluster {
                 ready = &mut readiness, if !all_ready => {
                     all_ready = ready;
                     if ready {
-                        show(&messages::ready(Screen::stdout(), &self.program, &self.shown()));
+                        show(&ready_message(Screen::stdout(), &self.program, &self.shown()));
                     } else {
                         readiness = Box::pin(ready_within_tick(self.addresses()));
                     }
@@ -160,7 +159,7 @@ impl Cluster {
 
     fn tell_end(&self, ended: &Ended) {
         if let Some(node) = self.nodes.get(ended.index) {
-            show(&messages::ended(&self.program, &node.plan, &ended.status));
+            show(&ended_message(&self.program, &node.plan, &ended.status));
         }
     }
 
@@ -242,9 +241,9 @@ const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` emptie
 
 /// The folder, held: as long as this lives, no second `dev` uses it.
 #[derive(Debug)]
-pub(crate) struct Folder {
+struct Folder {
     /// Absolute, so that the commands printed work from everywhere.
-    pub(crate) path: PathBuf,
+    path: PathBuf,
     marker: File,
 }
 
@@ -257,7 +256,7 @@ impl Drop for Folder {
 
 impl Folder {
     /// Makes or takes the folder. Refuses one that `dev` did not make and that is not empty.
-    pub(crate) fn open(path: &Path) -> Result<Self, CliError> {
+    fn open(path: &Path) -> Result<Self, CliError> {
         fs::create_dir_all(path).map_err(|error| unusable(path, &error))?;
         let path = path.canonicalize().map_err(|error| unusable(path, &error))?;
         let marker = path.join(MARKER);
@@ -282,7 +281,7 @@ impl Folder {
     }
 
     /// Removes all in the folder but the marker.
-    pub(crate) fn empty(&self) -> Result<(), CliError> {
+    fn empty(&self) -> Result<(), CliError> {
         let removed = || -> io::Result<()> {
             for entry in fs::read_dir(&self.path)? {
                 let entry = entry?;
@@ -303,7 +302,7 @@ impl Folder {
     }
 
     /// The file with the cluster's secret, made if it is not there.
-    pub(crate) fn secret(&self) -> Result<PathBuf, CliError> {
+    fn secret(&self) -> Result<PathBuf, CliError> {
         let path = self.path.join("secret");
         match secret::write(&path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(unusable(&self.path, &error)),
@@ -352,12 +351,7 @@ const DRILLS: &str = "--allow-drills";
 
 /// Plans `count` nodes from port `base` on. Every node has all others as seeds, so that each one's command
 /// works unchanged whichever of the others run; the first founds the cluster where none answers.
-pub(crate) fn nodes(
-    count: u16,
-    base: u16,
-    dir: &Path,
-    extra: &[OsString],
-) -> Result<Vec<NodePlan>, CliError> {
+fn nodes(count: u16, base: u16, dir: &Path, extra: &[OsString]) -> Result<Vec<NodePlan>, CliError> {
     let too_high = || {
         CliError::Refused(format!(
             "{count} nodes from port {base} on need ports past 65535: choose a lower --http-base"
@@ -416,7 +410,7 @@ fn arguments(node: &NodePlan, seeds: &[String], founds: bool, extra: &[OsString]
 // Whether the ports are free, asked before any node starts: a cluster that comes up in part helps nobody.
 
 /// Tries every address of every node, and lets go of it again.
-pub(crate) fn check(nodes: &[NodePlan]) -> Result<(), CliError> {
+fn check(nodes: &[NodePlan]) -> Result<(), CliError> {
     for node in nodes {
         try_tcp("HTTP", node.http)?;
         try_tcp("gossip", node.gossip)?;
@@ -433,13 +427,64 @@ fn taken(what: &'static str, address: SocketAddr, error: &std::io::Error) -> Cli
     Fatal::bind(what, address, "--http-base", error).into()
 }
 
+// What `dev` tells the person who started it.
+
+/// Where everything is, once the nodes are started.
+fn started_message(screen: Screen, program: &Path, folder: &Path, nodes: &[(&NodePlan, u32)]) -> String {
+    let count =
+        if nodes.len() == 1 { "1 node, its".to_owned() } else { format!("{} nodes, their", nodes.len()) };
+    let mut text = format!("{count} data and logs in {}\n", folder.display());
+    for (plan, pid) in nodes {
+        text.push_str(&format!(
+            "\n{}  http://{}  gossip {}  pid {pid}\n    start it again after a kill:\n    {}\n",
+            screen.paint(Colour::Bold, &plan.name),
+            plan.http,
+            plan.gossip,
+            screen.paint(Colour::Dim, &plan.command(program)),
+        ));
+    }
+    text.push('\n');
+    text
+}
+
+/// How to try it, once all nodes are ready.
+fn ready_message(screen: Screen, program: &Path, nodes: &[(&NodePlan, u32)]) -> String {
+    let alone = nodes.len() == 1;
+    let title =
+        if alone { "The node is ready.".to_owned() } else { format!("All {} nodes are ready.", nodes.len()) };
+    let mut text = format!("\n{}", screen.paint(Colour::Green, &title));
+    let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return text };
+    let program = program.display();
+    let (how, take_away) = if alone {
+        ("Write and read:", String::new())
+    } else {
+        let name = &last.name;
+        let text = format!(
+            "Take {name} away and watch it catch up: kill -9 {pid}, write, start it again with its command above.\n"
+        );
+        ("Write to one, read from another:", text)
+    };
+    text.push_str(&format!(
+        " {how}\n\n  \
+         curl -T /etc/hosts http://{first}/v1/kv/etc/hosts\n  \
+         curl http://{last}/v1/kv/etc/hosts\n  \
+         {program} status --endpoint http://{first}\n\n\
+         {take_away}\
+         Ctrl-C stops all nodes; their data stays.\n\n",
+        first = first.http,
+        last = last.http,
+    ));
+    text
+}
+
+/// One node ended by itself or was killed.
+fn ended_message(program: &Path, plan: &NodePlan, status: &std::io::Result<ExitStatus>) -> String {
+    format!("{} has {}; start it again with:\n    {}\n", plan.name, how(status), plan.command(program))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-    use std::time::Duration;
-
     use super::*;
-    use crate::cli::dev;
 
     #[test]
     fn a_new_folder_is_marked_and_emptied_but_for_the_marker() {
@@ -555,11 +600,40 @@ mod tests {
         // The kernel chooses the port, so that tests beside this one do not meet it.
         let held = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = held.local_addr().unwrap().port();
-        let nodes = dev::nodes(1, port, Path::new("d"), &[]);
+        let nodes = nodes(1, port, Path::new("d"), &[]);
         let Ok(nodes) = nodes else { return };
         let error = check(&nodes).unwrap_err();
         assert_eq!(error.exit_code(), 2);
         let line = error.message().unwrap();
         assert!(line.starts_with(&format!("the HTTP port 127.0.0.1:{port} is in use")), "{line}");
+    }
+
+    #[test]
+    fn the_first_look() {
+        let nodes = nodes(2, 7710, Path::new("/d"), &[]).unwrap();
+        let nodes: Vec<(&NodePlan, u32)> = nodes.iter().zip([71, 72]).collect();
+        let program = Path::new("/bin/mangrove");
+        let text = started_message(Screen::PLAIN, program, Path::new("/d"), &nodes);
+        insta::assert_snapshot!(text + &ready_message(Screen::PLAIN, program, &nodes), @r"
+        2 nodes, their data and logs in /d
+
+        n1  http://127.0.0.1:7710  gossip 127.0.0.1:7711  pid 71
+            start it again after a kill:
+            /bin/mangrove serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721 --found --allow-drills
+
+        n2  http://127.0.0.1:7720  gossip 127.0.0.1:7721  pid 72
+            start it again after a kill:
+            /bin/mangrove serve --name n2 --data-dir /d/n2 --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711 --allow-drills
+
+
+        All 2 nodes are ready. Write to one, read from another:
+
+          curl -T /etc/hosts http://127.0.0.1:7710/v1/kv/etc/hosts
+          curl http://127.0.0.1:7720/v1/kv/etc/hosts
+          /bin/mangrove status --endpoint http://127.0.0.1:7710
+
+        Take n2 away and watch it catch up: kill -9 72, write, start it again with its command above.
+        Ctrl-C stops all nodes; their data stays.
+        ");
     }
 }

@@ -18,9 +18,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::keys;
+use super::keys::{self, Text};
 use super::output::{self, harmless};
-use super::text::Text;
 use crate::settings::VALUE_BYTES_LIMIT;
 
 /// Change a value in your editor ($VISUAL, $EDITOR or vi)
@@ -114,7 +113,7 @@ async fn change(
 const NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct Draft {
+struct Draft {
     /// Of its own, because editors write copies beside the file, as readable as they like.
     folder: TempDir,
     path: PathBuf,
@@ -122,7 +121,7 @@ pub(crate) struct Draft {
 }
 
 impl Draft {
-    pub(crate) fn new(key: &Key, text: &[u8]) -> Result<Self, CliError> {
+    fn new(key: &Key, text: &[u8]) -> Result<Self, CliError> {
         let failed =
             |error| CliError::Refused(format!("the text cannot be put into a file: {error}; see to TMPDIR"));
         let only_mine = Permissions::from_mode(0o700);
@@ -194,7 +193,7 @@ impl Draft {
     }
 
     /// The error, and where the text is now: it stays where it was changed.
-    pub(crate) fn kept(self, key: &Key, offer: &Offer, error: CliError) -> CliError {
+    fn kept(self, key: &Key, offer: &Offer, error: CliError) -> CliError {
         let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != offer.text);
         let (true, Some(why)) = (was_changed, error.message()) else { return error };
         let _folder = self.folder.keep();
@@ -228,19 +227,19 @@ fn name(key: &Key) -> String {
 
 /// What a key held when it was asked.
 #[derive(Debug)]
-pub(crate) struct Offer {
+struct Offer {
     /// What the editor is given.
-    pub(crate) text: Vec<u8>,
+    text: Vec<u8>,
     /// The lines that part several siblings in it.
     marks: Vec<String>,
     /// Whether what was there ended with a line's end.
     ends_a_line: bool,
     siblings: Vec<Sibling>,
-    pub(crate) context: Option<String>,
+    context: Option<String>,
 }
 
 impl Offer {
-    pub(crate) fn new(all: Siblings) -> Self {
+    fn new(all: Siblings) -> Self {
         let Siblings { siblings, context } = all;
         let ends_a_line = siblings.iter().any(|sibling| sibling.value.ends_with(b"\n"));
         let (text, marks) = match siblings.as_slice() {
@@ -252,12 +251,12 @@ impl Offer {
     }
 
     /// Whether an editor gives back what it does not touch.
-    pub(crate) fn is_text(&self) -> bool {
+    fn is_text(&self) -> bool {
         std::str::from_utf8(&self.text).is_ok_and(|text| !text.contains('\0'))
     }
 
     /// The value to write; `None` where the text is as it was offered.
-    pub(crate) fn value(&self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, CliError> {
+    fn value(&self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, CliError> {
         // Editors end the last line. Where the value did not, a program may not expect it.
         if !self.ends_a_line && text.ends_with(b"\n") && text != self.text {
             text.pop();
@@ -276,7 +275,7 @@ impl Offer {
     }
 
     /// How to write it: in place of all that was shown, and of nothing else.
-    pub(crate) fn options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
+    fn options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
         let latest = self.siblings.first();
         let content_type = match latest {
             Some(latest) => latest.content_type.clone(),

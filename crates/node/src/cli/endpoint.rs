@@ -11,8 +11,8 @@ use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
 use command::why::no_client;
 
 use super::error::CliError;
+use super::keys::unusable;
 use super::output::harmless;
-use super::text::unusable;
 use crate::named::named;
 use crate::settings::values::meant;
 use crate::settings::{self, Settings};
@@ -284,7 +284,7 @@ impl Remote {
 const CONFIG: &str = "MANGROVE_CONFIG";
 
 /// Where the node is, and the certificate by which it is known where it serves HTTPS.
-pub(crate) struct Nearby {
+struct Nearby {
     endpoint: String,
     certificate: Option<Vec<u8>>,
 }

@@ -3,16 +3,19 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use clap::Args;
+use client::{Sibling, Siblings};
 use command::outlet::{Outlet, is_stdout};
+use model::Key;
+use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::keys;
+use super::keys::{self, Text};
 use super::options::ReadFlags;
-use super::output::{self, Coloured, Screen, bytes_shown, harmless};
-use super::siblings::{SiblingRow, SiblingsView};
-use super::text::Text;
+use super::output::{self, Coloured, Screen, bytes_shown, escaped, harmless};
 
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
@@ -108,6 +111,69 @@ fn cells(sibling: &SiblingRow) -> Vec<Coloured> {
         sibling.excerpt.clone(),
     ];
     texts.into_iter().map(|text| Coloured::plain(harmless(&text))).collect()
+}
+
+// All concurrent values of a key, for people and for programs.
+
+/// How much of a value a table shows, in characters.
+const EXCERPT_CHARS: usize = 32;
+
+/// The whole of `get --json`.
+#[derive(Debug, Serialize)]
+struct SiblingsView {
+    key: String,
+    /// Covers exactly these values: a write with it replaces them.
+    context: Option<String>,
+    /// The latest first.
+    siblings: Vec<SiblingRow>,
+}
+
+impl SiblingsView {
+    /// `None` where there is no value.
+    fn new(key: &Key, all: Siblings) -> Option<Self> {
+        let siblings: Vec<SiblingRow> = all.siblings.into_iter().map(SiblingRow::new).collect();
+        let there = !siblings.is_empty();
+        there.then(|| Self { key: key.to_percent(), context: all.context, siblings })
+    }
+}
+
+/// One of several concurrent values.
+#[derive(Debug, Serialize)]
+struct SiblingRow {
+    /// Base64.
+    value: String,
+    bytes: u64,
+    content_type: Option<String>,
+    /// What --if-match takes.
+    etag: String,
+    dot: String,
+    time: Option<String>,
+    /// RFC 3339; null where it does not expire.
+    expires: Option<String>,
+    #[serde(skip)]
+    excerpt: String,
+}
+
+impl SiblingRow {
+    fn new(one: Sibling) -> Self {
+        Self {
+            value: STANDARD.encode(&one.value),
+            bytes: one.value.len() as u64,
+            excerpt: excerpt(&one.value),
+            content_type: one.content_type,
+            etag: one.etag,
+            dot: one.dot,
+            time: one.time,
+            expires: one.expires,
+        }
+    }
+}
+
+/// The start of a value that is text.
+fn excerpt(value: &[u8]) -> String {
+    let Ok(text) = std::str::from_utf8(value) else { return "(no text)".to_owned() };
+    let start: String = text.chars().take(EXCERPT_CHARS).collect();
+    escaped(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
 }
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
 //! `mangrove import`: takes back an export, or has every readable file under a folder become a key.
 
 mod back;
-mod outcome;
-mod restore;
-mod retry;
 mod walk;
 
 use std::collections::BTreeMap;
@@ -20,8 +17,7 @@ use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-pub(crate) use self::back::Run;
-pub(crate) use self::retry::Way;
+pub(crate) use self::back::{Run, Way};
 use self::walk::{Found, Outcome, PutError, Target, ToWrite};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
@@ -74,7 +70,7 @@ pub(crate) async fn run(arguments: Import) -> Result<(), CliError> {
     }
     let remote = arguments.endpoints.connect()?;
     let found = walk::walk(&arguments.dir.unwrap_or_default(), &prefix)?;
-    retry::answers(&remote.client).await?;
+    back::answers(&remote.client).await?;
     let summary = import(&remote, found, usize::from(arguments.jobs)).await;
     if arguments.json {
         output::print_json(&summary.view())?;
@@ -117,7 +113,7 @@ async fn import(target: &impl Target, found: Found, jobs: usize) -> Summary {
 
 /// What an import did.
 #[derive(Debug, Default)]
-pub(crate) struct Summary {
+struct Summary {
     /// Files whose content the cluster has under their keys now.
     files: u64,
     /// Those of them that it had before.
@@ -272,7 +268,7 @@ pub(crate) fn content_type(path: &Path) -> &'static str {
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
 /// Shown on stderr, so that stdout holds the result alone.
-pub(crate) struct Progress {
+struct Progress {
     bar: Option<ProgressBar>,
     files: u64,
     done: u64,
@@ -280,13 +276,13 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    pub(crate) fn new(files: u64, bytes: u64) -> Self {
+    fn new(files: u64, bytes: u64) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| bar(bytes));
         Self { bar, files, done: 0, last_line: Instant::now() }
     }
 
     /// One more file is dealt with; it was found with this size.
-    pub(crate) fn step(&mut self, bytes: u64) {
+    fn step(&mut self, bytes: u64) {
         self.done += 1;
         if let Some(bar) = &self.bar {
             bar.inc(bytes);
@@ -297,7 +293,7 @@ impl Progress {
         }
     }
 
-    pub(crate) fn finish(&self) {
+    fn finish(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
@@ -418,7 +414,15 @@ pub(crate) fn table(screen: Screen, skipped: &[Skipped]) -> String {
 }
 
 #[cfg(test)]
-mod skipped_tests {
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use axum::Router;
+    use axum::extract::State;
+    use axum::http::{HeaderMap, StatusCode, Uri, header};
+    use axum::response::{IntoResponse, Response};
+    use axum::routing::put;
+
     use super::*;
 
     #[test]
@@ -447,7 +451,105 @@ mod skipped_tests {
         ");
         assert_eq!(table(Screen::PLAIN, &[]), "");
     }
-}
 
-#[cfg(test)]
-mod tests;
+    // An import against a node that is not one: it keeps what it is sent.
+
+    /// The raw path and the content type of what was put, and its bytes.
+    type Kept = Arc<Mutex<BTreeMap<String, (String, Bytes)>>>;
+
+    fn problem(status: StatusCode, slug: &str, detail: &str) -> Response {
+        let document = serde_json::json!({
+            "type": format!("urn:mangrove:problem:{slug}"), "title": slug, "status": status.as_u16(), "detail": detail,
+        });
+        (status, [(header::CONTENT_TYPE, "application/problem+json")], document.to_string()).into_response()
+    }
+
+    async fn keep(State(kept): State<Kept>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
+        if body.len() > 100 {
+            return problem(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", "too large");
+        }
+        if body.starts_with(b"refused") {
+            return problem(StatusCode::CONFLICT, "too-many-siblings", "resolve them first");
+        }
+        let content_type = headers.get(header::CONTENT_TYPE).unwrap().to_str().unwrap().to_owned();
+        let mut kept = kept.lock().unwrap();
+        if body.starts_with(b"later") && !kept.contains_key("asked") {
+            kept.insert("asked".to_owned(), Default::default());
+            return problem(StatusCode::SERVICE_UNAVAILABLE, "not-ready", "not joined yet");
+        }
+        kept.insert(uri.path().to_owned(), (content_type, body));
+        (StatusCode::CREATED, [("mangrove-siblings", "1"), ("etag", "\"e\"")]).into_response()
+    }
+
+    async fn fake_node() -> (Remote, Kept) {
+        let kept = Kept::default();
+        let app = Router::new().route("/v1/kv/{*key}", put(keep)).with_state(Arc::clone(&kept));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        tokio::spawn(async move { axum::serve(listener, app).await });
+        (Remote::to(&address, Duration::from_secs(10)).unwrap(), kept)
+    }
+
+    async fn imported(remote: &Remote, files: &[(&str, &[u8])]) -> Summary {
+        let home = tempfile::tempdir().unwrap();
+        for (name, value) in files {
+            let path = home.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, value).unwrap();
+        }
+        import(remote, walk::walk(home.path(), b"p/").unwrap(), 4).await
+    }
+
+    #[tokio::test]
+    async fn files_arrive_whole_under_their_keys() {
+        let (remote, kept) = fake_node().await;
+        let files: [(&str, &[u8]); 4] =
+            [("a b.json", b"{}"), ("deep/er/c%d", b"\x00\xff"), ("empty", b""), ("busy", b"later")];
+        let summary = imported(&remote, &files).await;
+        assert_eq!((summary.files, summary.bytes), (4, 9));
+        assert!(summary.skipped.is_empty() && summary.failed.is_empty());
+        let mut kept = kept.lock().unwrap();
+        assert!(kept.remove("asked").is_some());
+        let octets = "application/octet-stream".to_owned();
+        let expected = BTreeMap::from([
+            ("/v1/kv/p/a%20b.json".to_owned(), ("application/json".to_owned(), Bytes::from("{}"))),
+            ("/v1/kv/p/busy".to_owned(), (octets.clone(), Bytes::from("later"))),
+            ("/v1/kv/p/deep/er/c%25d".to_owned(), (octets.clone(), Bytes::from_static(b"\x00\xff"))),
+            ("/v1/kv/p/empty".to_owned(), (octets, Bytes::new())),
+        ]);
+        assert_eq!(*kept, expected);
+    }
+
+    #[tokio::test]
+    async fn too_large_is_skipped_and_refused_fails() {
+        let (remote, _) = fake_node().await;
+        let summary = imported(&remote, &[("large", &[b'x'; 101]), ("no", b"refused"), ("yes", b"1")]).await;
+        assert_eq!(summary.files, 1);
+        assert_eq!(summary.skipped.iter().map(|one| &one.reason).collect::<Vec<_>>(), [&Reason::TooLarge]);
+        assert_eq!(
+            summary.failed.iter().map(|(_, why)| why.as_str()).collect::<Vec<_>>(),
+            ["resolve them first"]
+        );
+    }
+
+    #[test]
+    fn the_summary_says_what_was_done_left_out_and_not_written() {
+        let summary = Summary {
+            files: 2,
+            bytes: 2048,
+            took: Duration::from_millis(1_230),
+            skipped: vec![Skipped { path: "/etc/link".into(), reason: Reason::Symlink }],
+            failed: vec![("/etc/x".into(), "resolve them first".into())],
+            there: 1,
+            left: 3,
+        };
+        insta::assert_snapshot!(summary.text(Screen::PLAIN), @r"
+    imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were there already
+    skipped 1:
+    skipped  why              path
+    1        a symbolic link  /etc/link
+    not written: /etc/x: resolve them first
+    gave up: too many in a row failed; 3 more were left
+    ");
+    }
+}

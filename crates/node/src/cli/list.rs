@@ -13,9 +13,8 @@ use serde::{Serialize, Serializer};
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::keys;
+use super::keys::{self, Text};
 use super::output::{self, Coloured, Screen, escaped, harmless, json_line};
-use super::text::Text;
 
 /// How many rows are printed at once.
 const ROWS_A_PRINT: usize = 1_000;
@@ -247,7 +246,7 @@ fn columns(row: &Shown) -> [String; 6] {
 // Keys as a tree of folders, drawn as they come: nothing is kept but the path of the last one.
 
 /// What has been drawn.
-pub(crate) struct Tree {
+struct Tree {
     /// How many bytes stand before what is drawn: the folders that all keys are in.
     before: usize,
     /// The parts of the last key, each folder with its slash.

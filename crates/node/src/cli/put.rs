@@ -15,9 +15,9 @@ use serde::Serialize;
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::import::content_type;
+use super::keys::{self, Text};
 use super::options::{Copies, WriteFlags};
-use super::text::Text;
-use super::{keys, output};
+use super::output;
 use crate::settings::VALUE_BYTES_LIMIT;
 
 /// Write a value: the argument, a file, or stdin

@@ -5,14 +5,16 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, ValueHint};
+use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::config;
 use super::error::CliError;
+use super::output::{self, Colour, Coloured, Screen, harmless};
 use super::signals::StopSignals;
 use crate::exit::{EXIT_INTERRUPTED, Fatal};
-use crate::settings::{self, Flags, Loaded};
+use crate::settings::setting::Setting;
+use crate::settings::{self, Flags, Loaded, table};
 use crate::{driver, logging};
 
 /// Run one node
@@ -46,7 +48,7 @@ pub(crate) async fn run(arguments: Serve) -> Result<(), CliError> {
     let loaded =
         settings::load(&arguments.flags, std::env::vars_os(), config.as_deref()).map_err(Fatal::from)?;
     if arguments.print_config {
-        return config::print(&loaded, arguments.json);
+        return print_config(&loaded, arguments.json);
     }
     let Loaded { settings, warnings, .. } = loaded;
     logging::start(&settings)?;
@@ -132,4 +134,53 @@ fn is_ignored() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & HANGUP != 0)
+}
+
+// `--print-config`: the settings that hold, and who said each.
+
+/// One setting of `serve --print-config --json`.
+#[derive(Debug, Serialize)]
+struct SettingRow {
+    key: &'static str,
+    /// As a flag would say it; null for no value.
+    value: Option<String>,
+    /// default, file, environment or flag.
+    source: &'static str,
+    /// The flag, the variable, or the file with line and column; null for a default.
+    said_by: Option<String>,
+    #[serde(skip)]
+    shown: String,
+}
+
+impl SettingRow {
+    fn new(loaded: &Loaded, setting: &Setting) -> Self {
+        let by = loaded.said_by(setting);
+        let value = (setting.show)(&loaded.settings);
+        Self {
+            key: setting.key,
+            shown: value.clone().unwrap_or_else(|| format!("({})", setting.default_shown())),
+            value,
+            source: by.map_or("default", |by| by.kind()),
+            said_by: by.map(ToString::to_string),
+        }
+    }
+
+    fn cells(&self) -> Vec<Coloured> {
+        let by = self.said_by.as_deref().map_or_else(|| "default".to_owned(), harmless);
+        let colour = if self.said_by.is_some() { Colour::Bold } else { Colour::Dim };
+        vec![Coloured::plain(self.key), Coloured::of(colour, harmless(&self.shown)), Coloured::plain(by)]
+    }
+}
+
+/// Shows what holds and who said it.
+fn print_config(loaded: &Loaded, json: bool) -> Result<(), CliError> {
+    let rows: Vec<SettingRow> = table::all().map(|setting| SettingRow::new(loaded, setting)).collect();
+    for warning in &loaded.warnings {
+        output::say(&format!("mangrove: {}", harmless(warning)));
+    }
+    if json {
+        return output::print_json(&rows);
+    }
+    let rows = rows.iter().map(SettingRow::cells).collect();
+    output::print(Screen::stdout().table(&["setting", "value", "said by"], rows))
 }

@@ -1,10 +1,9 @@
 //! `mangrove status`: every member, and whether they hold the same data.
 
-mod table;
-
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use api::WarningType;
 use clap::Args;
 use client::{
     AgreementView, ClusterView, DamageView, Forgetting, Liveness, MemberView, NodeView, ScrubView, WaitsFor,
@@ -14,8 +13,6 @@ use futures_util::StreamExt;
 use jiff::Timestamp;
 use serde::Serialize;
 
-use self::table::Report;
-pub(crate) use self::table::since;
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::output::{self, Colour, Coloured, Screen, bytes_shown, harmless};
@@ -164,7 +161,7 @@ pub(crate) struct Row {
     pub(crate) forgetting: Option<Forgetting>,
     /// Members that take no connection of it, and what they say, in its own word.
     #[serde(skip)]
-    pub(crate) apart: Vec<(String, String)>,
+    apart: Vec<(String, String)>,
     /// The program's version, in its own word.
     pub(crate) version: Option<String>,
 }
@@ -180,7 +177,7 @@ impl Row {
     }
 
     /// What the asked node has heard of a member.
-    pub(crate) fn heard(member: &MemberView, asked: &NodeView) -> Self {
+    fn heard(member: &MemberView, asked: &NodeView) -> Self {
         Self {
             id: member.id.to_string(),
             name: member.name.clone(),
@@ -479,12 +476,287 @@ async fn lines(remote: &Remote, json: bool) -> Result<(), CliError> {
     }
 }
 
+// What `status` shows: every member's own word where it answered, else what the asked node has heard.
+
+/// How many characters of a root people are shown; `--json` has it whole.
+const ROOT_CHARS: usize = 12;
+
+/// On a terminal of fewer characters moments are not shown exactly.
+const EXACT_CHARS: usize = 100;
+
+/// The whole of `status --json`.
+#[derive(Debug, Serialize)]
+struct Report {
+    cluster: Option<String>,
+    /// Whether all members answered and all roots are equal, in the word of a member.
+    identical: bool,
+    /// Every member holds all that any member held then, as the asked node knows it; RFC 3339.
+    converged_at: Option<String>,
+    members: Vec<Row>,
+}
+
+impl Report {
+    fn new(cluster: Option<String>, members: Vec<Row>) -> Self {
+        let roots: BTreeSet<Option<&str>> =
+            members.iter().filter(|row| row.belongs()).map(Row::own_root).collect();
+        let all_ready = members.iter().filter(|row| row.belongs()).all(|row| row.ready != Some(false));
+        // What a node that was removed has heard of the others is old.
+        let asked_belongs = members.iter().all(|row| !row.asked || row.belongs());
+        let identical =
+            cluster.is_some() && asked_belongs && all_ready && roots.len() == 1 && !roots.contains(&None);
+        Self { cluster, identical, converged_at: None, members }
+    }
+
+    fn belonging(&self) -> impl Iterator<Item = &Row> {
+        self.members.iter().filter(|row| row.belongs())
+    }
+
+    /// The root that most members have, where at least two have it.
+    fn common_root(&self) -> Option<(&str, usize)> {
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for root in self.belonging().filter_map(|row| row.root.as_deref()) {
+            *counts.entry(root).or_default() += 1;
+        }
+        let alone = self.belonging().count() == 1;
+        counts.into_iter().filter(|(_, count)| alone || *count > 1).max_by_key(|(_, count)| *count)
+    }
+
+    /// The table and one sentence under it, as of `now`.
+    fn text(&self, screen: Screen, now: Timestamp) -> String {
+        let common = self.common_root().map(|(root, _)| root);
+        // On a narrow terminal how long ago something was says more than when.
+        let (proven, when): (_, fn(&str, Timestamp) -> String) = match screen.width {
+            Some(..EXACT_CHARS) => ("proven identical", ago),
+            _ => ("last proven identical", since),
+        };
+        let rows = self.members.iter().map(|row| row.cells(common, &|at| when(at, now))).collect();
+        let header = ["name", "liveness", "keys", "root", proven, "repair", "http"];
+        let mut text = screen.table(&header, rows) + "\n";
+        let mut say = |colour: Option<Colour>, line: &str| {
+            let line = screen.wrapped(line, usize::MAX);
+            text += &colour.map_or_else(|| line.clone(), |colour| screen.paint(colour, &line));
+            text.push('\n');
+        };
+        let (colour, sentence) = self.sentence();
+        say(Some(colour), &sentence);
+        if let Some(at) = self.converged_at.as_deref().filter(|_| self.belonging().count() > 1) {
+            say(None, &format!("what was written until {} is on every member", since(at, now)));
+        }
+        for row in self.members.iter().filter(|row| row.ready == Some(false)) {
+            let reason = row.reason.as_deref().unwrap_or("it does not say why");
+            say(Some(Colour::Red), &format!("{} is not ready: {}", harmless(&row.name), harmless(reason)));
+        }
+        for row in &self.members {
+            let lines = [row.disk_shown(), row.damage_shown(now), row.clock_shown()];
+            row.warnings_shown(now)
+                .chain(lines.into_iter().flatten())
+                .for_each(|line| say(Some(Colour::Yellow), &line));
+        }
+        for (row, other, why) in
+            self.members.iter().flat_map(|row| row.apart.iter().map(move |(o, w)| (row, o, w)))
+        {
+            let line = format!(
+                "{} cannot connect to {}, and deletes wait for that: {}; run programs of one version",
+                harmless(&row.name),
+                harmless(other),
+                harmless(why)
+            );
+            say(Some(Colour::Red), &line);
+        }
+        // One that is no member any more knows nothing of what the others wait for.
+        let removed = self.members.iter().any(|row| row.liveness == REMOVED);
+        if let Some(line) = waiting(&self.members, now).filter(|_| !removed) {
+            say(Some(Colour::Yellow), &line);
+        }
+        text
+    }
+
+    /// How things stand, in one sentence.
+    fn sentence(&self) -> (Colour, String) {
+        let all = self.belonging().count();
+        let silent: Vec<String> =
+            self.belonging().filter(|row| !row.answered).map(|row| harmless(&row.name)).collect();
+        if self.cluster.is_none() {
+            return (Colour::Yellow, "not a member of a cluster yet".to_owned());
+        }
+        if let Some(removed) = self.members.iter().find(|row| row.liveness == REMOVED) {
+            let name = harmless(&removed.name);
+            let said = format!(
+                "{name} is no member any more, and knows the others only as they were then: ask one of them, with \
+                 --endpoint"
+            );
+            return (Colour::Red, said);
+        }
+        if self.identical && all == 1 {
+            return (Colour::Green, "one member: nothing to compare with".to_owned());
+        }
+        if self.identical {
+            return (Colour::Green, format!("all {all} roots are equal: the members hold the same data"));
+        }
+        let roots = match self.common_root() {
+            Some((_, equal)) => format!("{equal} of {all} roots are equal"),
+            None => format!("the {all} roots differ"),
+        };
+        if silent.is_empty() && self.belonging().any(|row| row.ready == Some(false)) {
+            return (Colour::Red, roots);
+        }
+        if silent.is_empty() && self.belonging().any(Row::is_isolated) {
+            return (Colour::Red, format!("{roots}, and repair does not reach all members"));
+        }
+        if silent.is_empty() {
+            return (Colour::Yellow, format!("{roots}; repair brings them together"));
+        }
+        let heard = if silent.len() == 1 {
+            "does not answer: its keys are not known, its root is as last heard"
+        } else {
+            "do not answer: their keys are not known, their roots are as last heard"
+        };
+        (Colour::Red, format!("{} {heard}; {roots}", silent.join(", ")))
+    }
+}
+
+impl Row {
+    fn belongs(&self) -> bool {
+        self.liveness != "left" && self.liveness != REMOVED
+    }
+
+    /// Its root in its own word.
+    fn own_root(&self) -> Option<&str> {
+        self.root.as_deref().filter(|_| self.answered)
+    }
+
+    /// `when` says a moment in words.
+    fn cells(&self, common: Option<&str>, when: &dyn Fn(&str) -> String) -> Vec<Coloured> {
+        let name = harmless(&self.name);
+        let liveness = match self.liveness.as_str() {
+            "alive" => Colour::Green,
+            "suspect" => Colour::Yellow,
+            _ => Colour::Red,
+        };
+        let identical = match &self.last_identical {
+            _ if self.asked => "(the node asked)".to_owned(),
+            Some(moment) => when(moment),
+            None => "never".to_owned(),
+        };
+        vec![
+            Coloured::plain(name),
+            match self.ready {
+                _ if self.leaving => {
+                    Coloured::of(Colour::Yellow, format!("{}, leaving", harmless(&self.liveness)))
+                }
+                Some(false) => Coloured::of(Colour::Red, format!("{}, not ready", harmless(&self.liveness))),
+                _ => Coloured::of(liveness, harmless(&self.liveness)),
+            },
+            Coloured::plain(self.keys.map_or_else(|| "?".to_owned(), |keys| keys.to_string())),
+            self.root_cell(common),
+            Coloured::plain(identical),
+            Coloured::plain(self.repair_shown()),
+            Coloured::plain(self.http.as_deref().map_or_else(|| "?".to_owned(), harmless)),
+        ]
+    }
+
+    /// Whether it has met no other member for a while.
+    fn is_isolated(&self) -> bool {
+        self.warnings.iter().any(|warning| warning.kind == WarningType::Isolated.name())
+    }
+
+    fn warnings_shown(&self, now: Timestamp) -> impl Iterator<Item = String> {
+        self.warnings.iter().map(move |Warning { since: began, detail, .. }| {
+            let began = began.as_deref().map_or_else(String::new, |at| format!(", since {}", since(at, now)));
+            format!("{} warns{began}: {}", harmless(&self.name), harmless(detail))
+        })
+    }
+
+    /// That clients cannot store values there.
+    fn disk_shown(&self) -> Option<String> {
+        let name = harmless(&self.name);
+        self.disk_nearly_full.then(|| {
+            format!(
+                "the disk of {name} is nearly full: it refuses values, and takes deletes and repair alone"
+            )
+        })
+    }
+
+    /// What it has lost of its records since its process began, and what became of that.
+    fn damage_shown(&self, now: Timestamp) -> Option<String> {
+        let damage = self.damage.as_ref()?;
+        let found = damage.found_at.as_deref().map_or_else(|| "?".to_owned(), |at| since(at, now));
+        let became = match (damage.healed, damage.held_by_none) {
+            (false, _) => "not healed yet".to_owned(),
+            (true, _) if damage.records == 0 => "healed from the others".to_owned(),
+            (true, 0) => "healed: all of it is held again, from the others".to_owned(),
+            (true, none) => {
+                format!("{} held again, from the others, {none} held by nobody else", damage.held_again)
+            }
+        };
+        let kept = damage.kept_in.as_deref().map_or_else(String::new, |file| {
+            format!("; the damaged bytes are kept in {} there", harmless(file))
+        });
+        Some(format!(
+            "{} lost records, {found}: {}; {became}{kept}",
+            harmless(&self.name),
+            harmless(&damage.what)
+        ))
+    }
+
+    /// That its clock, or the asked node's, is wrong.
+    fn clock_shown(&self) -> Option<String> {
+        let ahead = self.clock_ahead_ms.div_ceil(1_000);
+        let name = harmless(&self.name);
+        (ahead > 0).then(|| {
+            format!(
+                "timestamps from {name} were {ahead} s ahead of the asked node's clock; check both clocks"
+            )
+        })
+    }
+
+    fn repair_shown(&self) -> String {
+        let state = self.repair.as_deref().map_or_else(|| "-".to_owned(), harmless);
+        match &self.progress {
+            Some(progress) => format!("{state}, {progress}"),
+            None => state,
+        }
+    }
+
+    fn root_cell(&self, common: Option<&str>) -> Coloured {
+        let Some(root) = self.root.as_deref().filter(|root| !root.is_empty()) else {
+            return Coloured::of(Colour::Yellow, "?");
+        };
+        let agrees = common == Some(root);
+        let short: String = harmless(root).chars().take(ROOT_CHARS).collect();
+        let mark = if agrees { "=" } else { "≠" };
+        let heard = if self.answered { "" } else { " (heard)" };
+        let colour = if agrees && self.answered { Colour::Green } else { Colour::Yellow };
+        Coloured::of(colour, format!("{short} {mark}{heard}"))
+    }
+}
+
+/// A moment relative to `now` and exact.
+pub(crate) fn since(moment: &str, now: Timestamp) -> String {
+    match moment.parse::<Timestamp>() {
+        Ok(then) => format!("{} ({then:.0})", ago(moment, now)),
+        Err(_) => harmless(moment),
+    }
+}
+
+/// A moment relative to `now`.
+fn ago(moment: &str, now: Timestamp) -> String {
+    let Ok(then) = moment.parse::<Timestamp>() else { return harmless(moment) };
+    let seconds = now.as_second().saturating_sub(then.as_second());
+    match seconds {
+        ..0 => "just now".to_owned(),
+        0..120 => format!("{seconds} s ago"),
+        120..7_200 => format!("{} min ago", seconds / 60),
+        7_200..172_800 => format!("{} h ago", seconds / 3_600),
+        _ => format!("{} days ago", seconds / 86_400),
+    }
+}
+
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use client::PairView;
 
     use super::*;
-    use crate::cli::status::table::tests::{ROOT, now, row};
 
     fn forgetting(why: WaitsWhy) -> Forgetting {
         let waits_for = WaitsFor {
@@ -597,5 +869,208 @@ mod tests {
         );
         agreement.pairs.truncate(1);
         assert_eq!(pairs(Screen::PLAIN, &agreement, now), None, "the table of members says it");
+    }
+
+    pub(in super::super) fn row(name: &str, root: &str) -> Row {
+        Row {
+            id: format!("id-{name}"),
+            name: name.to_owned(),
+            liveness: "alive".to_owned(),
+            leaving: false,
+            answered: true,
+            ready: Some(true),
+            reason: None,
+            warnings: Vec::new(),
+            asked: name == "n1",
+            keys: Some(1204),
+            tombstones: Some(0),
+            scrub: None,
+            damage: None,
+            disk_nearly_full: false,
+            root: Some(root.to_owned()),
+            last_identical: (name != "n1").then(|| "2026-01-02T03:04:05.678Z".to_owned()),
+            clock_ahead_ms: 0,
+            repair: None,
+            progress: None,
+            http: Some("127.0.0.1:7710".to_owned()),
+            gossip: None,
+            forgetting: None,
+            apart: Vec::new(),
+            version: None,
+        }
+    }
+
+    pub(in super::super) fn now() -> Timestamp {
+        "2026-01-02T03:04:08Z".parse().unwrap()
+    }
+
+    pub(in super::super) const ROOT: &str = "5f3a9c21d4e0aabbccddeeff00112233";
+
+    #[test]
+    fn equal_roots_are_marked_and_said() {
+        let report = Report::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]);
+        assert!(report.identical);
+        insta::assert_snapshot!(report.text(Screen::PLAIN, now()), @r"
+    name  liveness  keys  root            last proven identical           repair  http
+    n1    alive     1204  5f3a9c21d4e0 =  (the node asked)                -       127.0.0.1:7710
+    n2    alive     1204  5f3a9c21d4e0 =  3 s ago (2026-01-02T03:04:05Z)  -       127.0.0.1:7710
+
+    all 2 roots are equal: the members hold the same data
+    ");
+    }
+
+    #[test]
+    fn all_of_it_fits_a_terminal_of_80_characters() {
+        let fitting = Screen { width: Some(80), ..Screen::PLAIN };
+        let damaged = Row {
+            ready: Some(false),
+            reason: Some("no space is left on the device. ".repeat(5)),
+            ..row("n2", ROOT)
+        };
+        insta::assert_snapshot!(Report::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT)]).text(fitting, now()), @r"
+    name  liveness  keys  root            proven identical  repair  http
+    n1    alive     1204  5f3a9c21d4e0 =  (the node asked)  -       127.0.0.1:7710
+    n2    alive     1204  5f3a9c21d4e0 =  3 s ago           -       127.0.0.1:7710
+
+    all 2 roots are equal: the members hold the same data
+    ");
+        let running =
+            Row { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+        let text =
+            Report::new(Some("c".into()), vec![row("n1", ROOT), damaged, running]).text(fitting, now());
+        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(
+            text.contains("\n    http: 127.0.0.1:7710\n") && text.contains("running, bulk 25 %"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_member_that_differs_and_one_that_is_silent_are_said() {
+        let silent = Row {
+            answered: false,
+            ready: None,
+            liveness: "down".into(),
+            keys: None,
+            last_identical: None,
+            ..row("n4", "00ff00ff00ff00ff00ff00ff00ff00ff")
+        };
+        let running =
+            Row { repair: Some("running".into()), progress: Some("bulk 25 %".into()), ..row("n3", "77") };
+        let report = Report::new(Some("c".into()), vec![row("n1", ROOT), row("n2", ROOT), running, silent]);
+        assert!(!report.identical);
+        insta::assert_snapshot!(report.text(Screen::PLAIN, now()), @r"
+    name  liveness  keys  root                    last proven identical           repair              http
+    n1    alive     1204  5f3a9c21d4e0 =          (the node asked)                -                   127.0.0.1:7710
+    n2    alive     1204  5f3a9c21d4e0 =          3 s ago (2026-01-02T03:04:05Z)  -                   127.0.0.1:7710
+    n3    alive     1204  77 ≠                    3 s ago (2026-01-02T03:04:05Z)  running, bulk 25 %  127.0.0.1:7710
+    n4    down      ?     00ff00ff00ff ≠ (heard)  never                           -                   127.0.0.1:7710
+
+    n4 does not answer: its keys are not known, its root is as last heard; 2 of 4 roots are equal
+    ");
+    }
+
+    #[test]
+    fn one_that_was_removed_vouches_for_nobody() {
+        let removed = Row {
+            liveness: REMOVED.into(),
+            ready: Some(false),
+            reason: Some("it was removed.".into()),
+            ..row("n1", ROOT)
+        };
+        let report = Report::new(Some("c".into()), vec![row("n2", ROOT), row("n3", ROOT), removed]);
+        assert!(!report.identical);
+        let text = report.text(Screen::PLAIN, now());
+        let said = "n1 is no member any more, and knows the others only as they were then: ask one of them, with \
+                    --endpoint\nn1 is not ready: it was removed.\n";
+        assert!(text.ends_with(said), "{text}");
+    }
+
+    #[test]
+    fn one_that_is_leaving_shows_as_such() {
+        let leaving = Row {
+            leaving: true,
+            ready: Some(false),
+            reason: Some("n2 is leaving.".into()),
+            ..row("n2", ROOT)
+        };
+        let text = Report::new(Some("c".into()), vec![row("n1", ROOT), leaving]).text(Screen::PLAIN, now());
+        assert!(
+            text.contains("alive, leaving") && text.ends_with("n2 is not ready: n2 is leaving.\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn what_was_lost_and_what_became_of_it_is_said() {
+        let damage = client::DamageView {
+            found_at: Some("2026-01-02T03:03:08Z".into()),
+            what: "2 records were damaged, among them k: it does not match its digest".into(),
+            records: 2,
+            held_again: 2,
+            held_by_none: 0,
+            healed: true,
+            kept_in: Some("/var/lib/mangrove/damaged".into()),
+        };
+        let said = |damage: client::DamageView| {
+            let row = Row { damage: Some(damage), ..row("n1", ROOT) };
+            Report::new(Some("c".into()), vec![row])
+                .text(Screen::PLAIN, now())
+                .lines()
+                .last()
+                .unwrap()
+                .to_owned()
+        };
+        insta::assert_snapshot!(said(damage.clone()), @"n1 lost records, 60 s ago (2026-01-02T03:03:08Z): 2 records were damaged, among them k: it does not match its digest; healed: all of it is held again, from the others; the damaged bytes are kept in /var/lib/mangrove/damaged there");
+        let some = client::DamageView { held_again: 1, held_by_none: 1, kept_in: None, ..damage.clone() };
+        assert!(said(some).ends_with("; 1 held again, from the others, 1 held by nobody else"));
+        assert!(
+            said(client::DamageView { healed: false, kept_in: None, ..damage }).ends_with("not healed yet")
+        );
+    }
+
+    #[test]
+    fn a_disk_that_is_nearly_full_is_said_by_name() {
+        let full = Row { disk_nearly_full: true, ..row("n2", ROOT) };
+        let text = Report::new(Some("c".into()), vec![row("n1", ROOT), full]).text(Screen::PLAIN, now());
+        assert!(
+            text.ends_with(
+                "\nthe disk of n2 is nearly full: it refuses values, and takes deletes and repair alone\n"
+            ),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn a_clock_that_is_ahead_is_said_by_name() {
+        let fast = Row { clock_ahead_ms: 3_599_001, ..row("n2", ROOT) };
+        let text = Report::new(Some("c".into()), vec![row("n1", ROOT), fast]).text(Screen::PLAIN, now());
+        assert!(text.ends_with(
+            "timestamps from n2 were 3600 s ahead of the asked node's clock; check both clocks\n"
+        ));
+        assert_eq!(text.matches("clock").count(), 2);
+    }
+
+    #[test]
+    fn moments_are_relative_and_exact() {
+        let at = |seconds: i64| {
+            since("2026-01-02T03:04:05Z", Timestamp::from_second(1_767_323_045 + seconds).unwrap())
+        };
+        assert_eq!(at(-5), "just now (2026-01-02T03:04:05Z)");
+        assert_eq!(at(300), "5 min ago (2026-01-02T03:04:05Z)");
+        assert_eq!(at(10_000), "2 h ago (2026-01-02T03:04:05Z)");
+        assert_eq!(at(400_000), "4 days ago (2026-01-02T03:04:05Z)");
+        assert_eq!(since("\u{1b}x", now()), "\u{fffd}x");
+    }
+
+    #[test]
+    fn a_pair_that_cannot_talk_is_named() {
+        let apart =
+            vec![("n2".to_owned(), "wire versions 2 to 2 were offered, this node speaks 3 to 4".to_owned())];
+        let rows = vec![Row { apart, ..row("n1", ROOT) }, row("n2", ROOT)];
+        let text = Report::new(Some("c".into()), rows).text(Screen::PLAIN, now());
+        let said = "n1 cannot connect to n2, and deletes wait for that: wire versions 2 to 2 were offered, this node speaks 3 \
+                    to 4; run programs of one version\n";
+        assert!(text.ends_with(said), "{text}");
     }
 }

@@ -9,8 +9,8 @@ use command::why::explained_write;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
+use super::keys::unusable;
 use super::output::{self, Coloured, Screen, harmless};
-use super::text::unusable;
 use crate::access_token::AccessToken as Token;
 use crate::secret::Secrets;
 
@@ -76,7 +76,7 @@ struct New {
 
 /// List valid access tokens
 #[derive(Debug, Args)]
-pub(crate) struct List {
+struct List {
     /// Print one JSON document
     #[arg(long)]
     json: bool,

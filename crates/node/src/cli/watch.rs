@@ -12,10 +12,9 @@ use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::keys;
+use super::keys::{self, Text};
 use super::output::{self, Colour, Screen, escaped, harmless};
 use super::signals::StopSignals;
-use super::text::Text;
 
 /// Show what changes under a prefix, until Ctrl-C
 ///
@@ -49,7 +48,7 @@ pub(crate) struct Watch {
 
 /// One event.
 #[derive(Debug, Default, Serialize)]
-pub(crate) struct Row<'a> {
+struct Row<'a> {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
@@ -63,7 +62,7 @@ pub(crate) struct Row<'a> {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Put<'a> {
+struct Put<'a> {
     size: u64,
     etag: &'a str,
     content_type: Option<&'a str>,

@@ -1,23 +1,32 @@
 //! Taking an export back into a cluster. What becomes of each value the node decides that is asked; nothing is replaced, and
 //! what was deleted since comes back only when somebody says so who was shown how much that is (H18).
 
+use std::collections::HashSet;
+use std::future::ready;
 use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
 
+use api::CHANGES_MAX;
+use bytes::Bytes;
 use clap::Args;
-use client::{ImportOptions, Refused};
+use client::{
+    Changed, Client, DeleteOptions, Error, ImportOptions, Imported, KeyRange, Listing, Operation, Refused,
+    Show,
+};
 use command::outlet::is_read_once;
+use command::why::{explained, explained_write, not_now};
+use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
-use model::{ExportHead, ExportItem, ExportWriter, Exported};
+use model::{ExportHead, ExportItem, ExportWriter, Exported, Key, Token};
+use serde::Serialize;
 
-use super::super::endpoint::{Endpoints, Remote};
-use super::super::error::CliError;
-use super::super::keys;
-use super::super::output::{self, Screen, bytes_shown, counted};
-use super::super::progress::Progress;
-use super::outcome::Outcome;
-use super::restore;
-use super::retry::{Way, import_part};
+use crate::cli::endpoint::{Endpoints, Remote};
+use crate::cli::error::CliError;
 use crate::cli::export::ExportFile;
+use crate::cli::keys;
+use crate::cli::output::{self, Colour, Coloured, Screen, bytes_shown, counted, harmless};
+use crate::cli::progress::Progress;
 
 /// A request ends with the entry that brings it to this many bytes, or to so many entries.
 const PART_BYTES: usize = 1 << 20;
@@ -39,7 +48,7 @@ pub(crate) struct Back {
 
     /// With --restore: also delete keys that are newer than the export
     #[arg(long, requires = "restore", conflicts_with = "from")]
-    pub(super) delete_added: bool,
+    delete_added: bool,
 
     /// Do not ask
     #[arg(long, conflicts_with = "dir")]
@@ -69,7 +78,7 @@ pub(super) async fn run(
     }
     let remote = endpoints.one().await?;
     let run = Run { remote: &remote, file, from: how.from, prefix, json };
-    let outcome = if how.restore { restore::run(&run, how).await? } else { bring(&run, how).await? };
+    let outcome = if how.restore { restore(&run, how).await? } else { bring(&run, how).await? };
     if json {
         output::print_json(&outcome)?;
     } else {
@@ -234,5 +243,316 @@ impl Part {
         outcome.looked_at(self.entries, self.values);
         outcome.add(imported);
         Ok(())
+    }
+}
+
+// `import --restore`: keys become what they were in an export, whatever was written since.
+
+/// Keys that are deleted at a time.
+const KEYS_A_BATCH: usize = 1_000;
+
+/// Says first what it takes away, and asks, unless it was told not to.
+async fn restore(run: &Run<'_>, how: &Back) -> Result<Outcome, CliError> {
+    if how.dry_run || !how.yes {
+        let would = pass(run, how.delete_added, true).await?;
+        if how.dry_run {
+            return Ok(would);
+        }
+        if let Some(what) = would.takes_away() {
+            output::confirm(false, true, &what)?;
+        }
+    }
+    pass(run, how.delete_added, false).await
+}
+
+/// All of it once. Keys are deleted only once the export was read to its end.
+async fn pass(run: &Run<'_>, delete_added: bool, dry_run: bool) -> Result<Outcome, CliError> {
+    // Some bytes a key. Of two with one token, which nobody will meet, the one that came since would stay.
+    let mut exported: HashSet<Token> = HashSet::new();
+    let see = |one: &Exported| {
+        if delete_added {
+            exported.insert(one.key.token());
+        }
+        true
+    };
+    let mut outcome = run.all(Way::Restore { dry_run }, see).await?;
+    if delete_added {
+        let listing =
+            Listing { range: KeyRange::prefix(outcome.of.clone()), show: Show::Keys, ..Listing::default() };
+        let rows = run.remote.client.list_stream(&listing).map_ok(|row| row.name().clone());
+        let since = rows.try_filter(|key| ready(!exported.contains(&key.token())));
+        let mut since = pin!(since.try_chunks(KEYS_A_BATCH));
+        while let Some(keys) = since.next().await {
+            let keys = keys.map_err(|error| error.1)?;
+            outcome.deleted_added += keys.len() as u64;
+            if dry_run {
+                let change = |key: &Key| Changed { key: key.to_percent(), change: DELETED.to_owned() };
+                outcome.name(keys.iter().map(change));
+            } else {
+                delete_all(&run.remote.client, &keys).await?;
+            }
+        }
+    }
+    Ok(outcome)
+}
+
+/// Deletes keys, at most as many as a batch takes: all that the node holds of each.
+async fn delete_all(client: &Client, keys: &[Key]) -> Result<(), CliError> {
+    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
+    let all: Vec<Operation> = keys.iter().map(delete).collect();
+    let outcomes = client.batch(&all).await.map_err(explained_write)?;
+    match outcomes.into_iter().find_map(Result::err) {
+        Some(problem) => Err(explained_write(Error::Problem(Box::new(problem)))),
+        None => Ok(()),
+    }
+}
+
+// When an import asks a node again, and for how long.
+
+/// Waits between attempts: longer than a node takes to start, for most data.
+const WAITS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
+
+/// What an import does about what has changed since the export.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Way {
+    /// It leaves that alone, as far as these say.
+    Import(ImportOptions),
+    /// Keys become what they were.
+    Restore { dry_run: bool },
+}
+
+impl Way {
+    fn is_dry(self) -> bool {
+        match self {
+            Self::Import(options) => options.dry_run,
+            Self::Restore { dry_run } => dry_run,
+        }
+    }
+
+    /// Whether a part may be sent again after this. One of a restore that was sent may be done: repeated, it would replace what
+    /// was written since.
+    fn may_repeat(self, error: &Error) -> bool {
+        let harmless = self.is_dry() || matches!(self, Self::Import(_));
+        not_now(error) || (harmless && matches!(error, Error::Unreachable { .. }))
+    }
+}
+
+/// Fails where no node answers, also after some seconds in which one may start. To be asked before anything that waits longer:
+/// that is for a node that goes away meanwhile.
+pub(super) async fn answers(client: &Client) -> Result<(), CliError> {
+    for wait in [200, 400, 800, 1_600].map(Duration::from_millis) {
+        match client.healthy().await {
+            Err(Error::Unreachable { sent: false, .. }) => tokio::time::sleep(wait).await,
+            // What else may be wrong the first request says.
+            _ => return Ok(()),
+        }
+    }
+    match client.healthy().await {
+        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explained(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Takes back a part of an export. Tried again for half a minute where the node does not answer, as far as that does no harm.
+async fn import_part(client: &Client, part: Bytes, way: Way) -> Result<Imported, CliError> {
+    for wait in WAITS_MS {
+        match take_back(client, part.clone(), way).await {
+            Ok(imported) => return Ok(imported),
+            Err(error) if way.may_repeat(&error) => {
+                tokio::time::sleep(Duration::from_millis(wait)).await;
+            }
+            Err(error) => return Err(explained_write(error)),
+        }
+    }
+    take_back(client, part, way).await.map_err(explained_write)
+}
+
+async fn take_back(client: &Client, part: Bytes, way: Way) -> Result<Imported, Error> {
+    match way {
+        Way::Import(options) => client.import(part, options).await,
+        Way::Restore { dry_run } => client.restore(part, dry_run).await,
+    }
+}
+
+// What an import of an export came to, and how that is said.
+
+/// Refused entries that are shown one by one.
+const REFUSED_MAX: usize = 1_000;
+
+/// The whole of `import FILE --json`.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct Outcome {
+    /// Keys of the file that were looked at.
+    entries: u64,
+    /// Values that these have: as many as all that is said of values below.
+    total: u64,
+    #[serde(flatten)]
+    pub(crate) values: Imported,
+    /// How many entries were refused; the first thousand are named.
+    pub(crate) refused_entries: u64,
+    /// Keys that came since the export, and were deleted.
+    deleted_added: u64,
+    /// What all keys begin with that could have been looked at.
+    #[serde(skip)]
+    of: Vec<u8>,
+}
+
+impl Outcome {
+    fn looked_at(&mut self, entries: u64, values: u64) {
+        self.entries += entries;
+        self.total += values;
+    }
+
+    /// Adds what a node has answered.
+    fn add(&mut self, imported: Imported) {
+        let Imported { brought, brought_back, there, restored, newer, deleted, expired, refused, changes } =
+            imported;
+        let values = &mut self.values;
+        values.brought += brought;
+        values.brought_back += brought_back;
+        values.there += there;
+        values.restored += restored;
+        values.newer += newer;
+        values.deleted += deleted;
+        values.expired += expired;
+        self.name(changes);
+        refused.into_iter().for_each(|one| self.refuse(one));
+    }
+
+    /// Names keys that would be written or deleted, as many as are named.
+    fn name(&mut self, changes: impl IntoIterator<Item = Changed>) {
+        let room = CHANGES_MAX.saturating_sub(self.values.changes.len());
+        self.values.changes.extend(changes.into_iter().take(room));
+    }
+
+    fn refuse(&mut self, refused: Refused) {
+        self.refused_entries += 1;
+        if self.values.refused.len() < REFUSED_MAX {
+            self.values.refused.push(refused);
+        }
+    }
+
+    fn written(&self) -> u64 {
+        self.values.brought + self.values.brought_back + self.values.restored
+    }
+
+    /// How far it is, in words.
+    fn done(&self, dry_run: bool) -> String {
+        let (values, keys) = (counted(self.total, "value", "values"), counted(self.entries, "key", "keys"));
+        let (written, there) = (self.written(), self.values.there);
+        let done = if dry_run { "to be written" } else { "written" };
+        format!("{values} of {keys} looked at, {written} {done}, {there} there already")
+    }
+
+    /// What a restore takes away from others, in words; none where it only adds.
+    fn takes_away(&self) -> Option<String> {
+        let Imported { restored, brought_back, .. } = self.values;
+        let parts = [
+            (restored, "writes", "over newer ones", "value", "values"),
+            (brought_back, "brings back", "whose keys were deleted since", "value", "values"),
+            (self.deleted_added, "deletes", "that came since", "key", "keys"),
+        ];
+        let said = |&(count, does, which, one, several): &(u64, &str, &str, &str, &str)| {
+            (count > 0).then(|| format!("{does} {} {which}", counted(count, one, several)))
+        };
+        let parts: Vec<String> = parts.iter().filter_map(said).collect();
+        (!parts.is_empty()).then(|| format!("this {} (--dry-run names them)", parts.join(", ")))
+    }
+
+    /// All of it in words. The counts of values add up to those looked at.
+    fn text(&self, dry_run: bool, screen: Screen) -> String {
+        let Imported { newer, deleted, expired, refused, .. } = &self.values;
+        let mut lines = vec![screen.paint(Colour::Green, &self.done(dry_run))];
+        let mut tell = |count: u64, what: &str| {
+            if count > 0 {
+                lines.push(format!("{} {what}", counted(count, "value", "values")));
+            }
+        };
+        tell(*newer, "left out: replaced by newer ones since; to write over these say --restore");
+        tell(*deleted, "left out: deleted since; to bring such back say --bring-back");
+        tell(*expired, "left out: expired");
+        let said = self.written() + self.values.there + newer + deleted + expired;
+        tell(self.total.saturating_sub(said), "left out: refused");
+        if self.deleted_added > 0 {
+            let (done, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.deleted_added);
+            lines.push(format!("{done}: {} that came since the export", counted(keys, "key", "keys")));
+        }
+        lines.extend(refused.iter().map(|one| {
+            screen.paint(Colour::Red, &harmless(&format!("refused: {}: {}", one.key, one.reason)))
+        }));
+        self.changes(screen) + &lines.join("\n") + "\n"
+    }
+
+    /// A table of the keys that would change; empty where none is named.
+    fn changes(&self, screen: Screen) -> String {
+        let changes = &self.values.changes;
+        if changes.is_empty() {
+            return String::new();
+        }
+        let becomes = |change: &str| match change {
+            "brought" => "written: it is missing".to_owned(),
+            "brought_back" => "brought back: it was deleted since".to_owned(),
+            "restored" => "as it was: written over what is newer".to_owned(),
+            DELETED => "deleted: it came since".to_owned(),
+            other => harmless(other),
+        };
+        let mut rows: Vec<_> = changes.iter().map(|one| (harmless(&one.key), becomes(&one.change))).collect();
+        rows.sort();
+        let rows = rows.into_iter().map(|(key, change)| vec![Coloured::plain(key), Coloured::plain(change)]);
+        let table = screen.table(&["key", "becomes"], rows.collect());
+        let more = if changes.len() < CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };
+        format!("{table}{more}\n")
+    }
+}
+
+/// The change of a key that came since the export.
+const DELETED: &str = "deleted";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_that_was_sent_is_not_repeated() {
+        let lost = |sent| Error::Unreachable { endpoint: "a".to_owned(), reason: "closed".to_owned(), sent };
+        let restore = |dry_run| Way::Restore { dry_run };
+        assert!(!restore(false).may_repeat(&lost(true)));
+        assert!(restore(false).may_repeat(&lost(false)) && restore(true).may_repeat(&lost(true)));
+        assert!(Way::Import(ImportOptions::default()).may_repeat(&lost(true)));
+    }
+
+    #[test]
+    fn what_became_of_the_values_adds_up_and_says_what_to_do() {
+        let refused = vec![Refused { key: "a%20b".into(), reason: "too long".into() }];
+        let mut outcome = Outcome::default();
+        outcome.looked_at(12, 14);
+        outcome.add(Imported { brought: 2, there: 7, deleted: 3, refused, ..Imported::default() });
+        insta::assert_snapshot!(outcome.text(false, Screen::PLAIN), @r"
+        14 values of 12 keys looked at, 2 written, 7 there already
+        3 values left out: deleted since; to bring such back say --bring-back
+        2 values left out: refused
+        refused: a%20b: too long
+        ");
+        assert_eq!(outcome.takes_away(), None);
+    }
+
+    #[test]
+    fn what_a_restore_would_do_is_named_by_key() {
+        let change = |key: &str, change: &str| Changed { key: key.into(), change: change.into() };
+        let changes = vec![change("app/b", "restored"), change("app/a", "brought_back")];
+        let mut outcome = Outcome { deleted_added: 1, ..Outcome::default() };
+        outcome.looked_at(3, 3);
+        outcome.add(Imported { restored: 1, brought_back: 1, there: 1, changes, ..Imported::default() });
+        outcome.name([change("app/new", DELETED)]);
+        insta::assert_snapshot!(outcome.text(true, Screen::PLAIN), @r"
+        key      becomes
+        app/a    brought back: it was deleted since
+        app/b    as it was: written over what is newer
+        app/new  deleted: it came since
+
+        3 values of 3 keys looked at, 2 to be written, 1 there already
+        to be deleted: 1 key that came since the export
+        ");
+        insta::assert_snapshot!(outcome.takes_away().unwrap(), @"this writes 1 value over newer ones, brings back 1 value whose keys were deleted since, deletes 1 key that came since (--dry-run names them)");
     }
 }
