@@ -1,4 +1,7 @@
-//! How far long work is, on stderr: a bar where a person watches, a line now and then where it is piped.
+//! How far long work is: a bar where a person watches, a line now and then where output is piped. On stderr, so that stdout
+//! holds the result alone.
+//!
+//! [`Progress`] counts steps and words them itself; a [`StatusLine`] shows what its caller says.
 
 use std::io::IsTerminal;
 use std::sync::Mutex;
@@ -66,5 +69,54 @@ fn bar(what: &str, total: u64) -> ProgressBar {
         bar.set_style(style);
     }
     bar.set_message(what.to_owned());
+    bar
+}
+
+/// Between two lines of a [`StatusLine`] where output is piped.
+const STATUS_EVERY: Duration = Duration::from_secs(2);
+
+/// Long work in the words of whoever does it. Its end need not be known.
+#[derive(Debug)]
+pub struct StatusLine {
+    bar: Option<ProgressBar>,
+    is_silent: bool,
+    last_line: Instant,
+}
+
+impl StatusLine {
+    /// Of work that is done at `whole`; 0 where that is not known. `is_silent`: no lines where there is no terminal.
+    pub fn new(whole: u64, is_silent: bool) -> Self {
+        let bar = std::io::stderr().is_terminal().then(|| status_bar(whole));
+        Self { bar, is_silent, last_line: Instant::now() }
+    }
+
+    /// So much is done. `text` is called only if it is shown.
+    pub fn show(&mut self, done: u64, text: impl FnOnce() -> String) {
+        if let Some(bar) = &self.bar {
+            bar.set_position(done);
+            bar.set_message(text());
+        } else if !self.is_silent && self.last_line.elapsed() >= STATUS_EVERY {
+            self.last_line = Instant::now();
+            output::say(&text());
+        }
+    }
+}
+
+impl Drop for StatusLine {
+    /// Whatever ends the work, the bar does not stay.
+    fn drop(&mut self) {
+        if let Some(bar) = &self.bar {
+            bar.finish_and_clear();
+        }
+    }
+}
+
+fn status_bar(whole: u64) -> ProgressBar {
+    let target = ProgressDrawTarget::stderr();
+    let bar = ProgressBar::with_draw_target(Some(whole).filter(|whole| *whole > 0), target);
+    let template = if whole > 0 { "{wide_bar} {msg}  {eta} left" } else { "{spinner} {msg}" };
+    if let Ok(style) = ProgressStyle::with_template(template) {
+        bar.set_style(style);
+    }
     bar
 }

@@ -23,7 +23,6 @@ mod list;
 mod manual;
 mod members;
 mod options;
-mod progress;
 mod put;
 mod quarantine;
 #[cfg(test)]

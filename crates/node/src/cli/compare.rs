@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use client::{Client, TreeRange};
+use command::progress::StatusLine;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::hex::hex;
@@ -17,7 +18,6 @@ use serde::Serialize;
 use super::endpoint::Remote;
 use super::error::CliError;
 use super::output::{self, Colour, Coloured, Screen, harmless};
-use super::progress::Progress;
 
 /// Between two looks at the same.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -62,7 +62,7 @@ struct Pending {
 pub(crate) async fn compare(
     nodes: &[Node],
     patience: Duration,
-    progress: &mut Progress,
+    progress: &mut StatusLine,
 ) -> Result<Compared, CliError> {
     let began = Instant::now();
     let mut found = walk(nodes, progress).await?;
@@ -274,7 +274,7 @@ enum Range {
 }
 
 /// Looks where the nodes differ.
-async fn walk(nodes: &[Node], progress: &mut Progress) -> Result<Found, CliError> {
+async fn walk(nodes: &[Node], progress: &mut StatusLine) -> Result<Found, CliError> {
     let mut found = Found::default();
     let root = ask(nodes, "").await?;
     if let [first, rest @ ..] = root.as_slice()

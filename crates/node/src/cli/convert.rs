@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueHint};
+use command::progress::StatusLine;
 use storage::{Converted, DataDir, EngineKind, EngineOptions};
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen, counted};
-use super::progress::Progress;
 use crate::settings::Settings;
 
 /// Have another storage engine keep the data of a node that is stopped
@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
         return output::print(format!("{shown} is kept by {} already\n", to.name()));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
-    let (began, mut progress) = (Instant::now(), Progress::new(1 << 32, false));
+    let (began, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
     let mut show = |done: Converted| progress.show(done.part, || counted(done.rows, "row", "rows"));
     let converted = storage::convert(&dir.engine(), to, &options, &mut show);
     drop(progress);

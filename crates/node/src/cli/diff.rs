@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use command::progress::StatusLine;
 
 use super::compare::{self, Node, Report};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::progress::Progress;
 
 /// How long a node may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ pub(crate) async fn run(arguments: Diff) -> Result<(), CliError> {
             return Err(CliError::Refused("both are the same node: name another one".to_owned()));
         }
     }
-    let mut progress = Progress::new(compare::WHOLE, arguments.json);
+    let mut progress = StatusLine::new(compare::WHOLE, arguments.json);
     let compared = compare::compare(&nodes, arguments.patience, &mut progress).await?;
     drop(progress);
     Report::new(&nodes, compared, Vec::new()).end(arguments.json)

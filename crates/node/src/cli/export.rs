@@ -13,6 +13,7 @@ use std::time::Instant;
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
 use command::outlet::{Outlet, is_read_once, is_stdout};
+use command::progress::StatusLine;
 use command::why;
 use futures_util::StreamExt;
 use model::{ExportDamage, ExportEnd, ExportHead, ExportItem, ExportReader, RANGES, ShownHash};
@@ -23,7 +24,6 @@ use super::error::CliError;
 use super::import::{self, Reason, Run, Skipped, SkippedView, Way};
 use super::keys;
 use super::output::{self, Colour, Screen, bytes_shown, counted};
-use super::progress::Progress;
 use super::signals::StopSignals;
 
 /// Write all keys to a file, with siblings, expiries and history, or to a folder, or compare such a file with the cluster
@@ -117,7 +117,7 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
 async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> Result<Summary, CliError> {
     let began = Instant::now();
     let whole = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
-    let mut progress = Progress::new(whole, json);
+    let mut progress = StatusLine::new(whole, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut cluster) = (0, String::new());
     let mut pieces = std::pin::pin!(remote.client.export(prefix).await?);
@@ -328,7 +328,7 @@ async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, Cli
 /// Reads all of the file: whether it is of a prefix, whose data it is, and its end.
 fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportEnd), CliError> {
     let mut file = ExportFile::open(path, None)?;
-    let mut progress = Progress::new(file.bytes, json);
+    let mut progress = StatusLine::new(file.bytes, json);
     let mut end = ExportEnd::default();
     while let Some(item) = file.next()? {
         if let ExportItem::End(last) = item {
@@ -407,7 +407,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
     fs::create_dir_all(folder).map_err(unusable)?;
     let mut files = Files { folder, written: HashSet::new() };
     let (mut summary, mut left, mut progress) =
-        (FolderSummary::default(), Vec::new(), Progress::new(0, json));
+        (FolderSummary::default(), Vec::new(), StatusLine::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
     let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {

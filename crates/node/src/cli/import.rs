@@ -90,7 +90,7 @@ async fn import(target: &impl Target, found: Found, jobs: usize) -> Summary {
     let (started, mut left) = (Instant::now(), found.files.len());
     let mut summary = Summary { skipped: found.skipped, ..Summary::default() };
     let mut progress =
-        Progress::new(found.files.len() as u64, found.files.iter().map(|file| file.bytes).sum());
+        FileProgress::new(found.files.len() as u64, found.files.iter().map(|file| file.bytes).sum());
     let mut outcomes = futures_util::stream::iter(found.files)
         .map(|file| async move { (walk::write(target, &file).await, file) })
         .buffer_unordered(jobs);
@@ -268,14 +268,14 @@ pub(crate) fn content_type(path: &Path) -> &'static str {
 const LINE_EVERY: Duration = Duration::from_secs(2);
 
 /// Shown on stderr, so that stdout holds the result alone.
-struct Progress {
+struct FileProgress {
     bar: Option<ProgressBar>,
     files: u64,
     done: u64,
     last_line: Instant,
 }
 
-impl Progress {
+impl FileProgress {
     fn new(files: u64, bytes: u64) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| bar(bytes));
         Self { bar, files, done: 0, last_line: Instant::now() }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use clap::Args;
 use client::MemberView;
+use command::progress::StatusLine;
 use futures_util::future::join_all;
 
 use super::compare::{self, Absent, Compared, Node, Report};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::progress::Progress;
 
 /// How long a member may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -47,7 +47,7 @@ pub(crate) async fn run(arguments: Verify) -> Result<(), CliError> {
             }
         }
     }
-    let mut progress = Progress::new(compare::WHOLE, arguments.json);
+    let mut progress = StatusLine::new(compare::WHOLE, arguments.json);
     let compared = match nodes.len() {
         0 => Compared::default(),
         _ => compare::compare(&nodes, arguments.patience, &mut progress).await?,

@@ -15,6 +15,7 @@ use client::{
     Show,
 };
 use command::outlet::is_read_once;
+use command::progress::StatusLine;
 use command::why::{explained, explained_write, not_now};
 use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
@@ -26,7 +27,6 @@ use crate::cli::error::CliError;
 use crate::cli::export::ExportFile;
 use crate::cli::keys;
 use crate::cli::output::{self, Colour, Coloured, Screen, bytes_shown, counted, harmless};
-use crate::cli::progress::Progress;
 
 /// A request ends with the entry that brings it to this many bytes, or to so many entries.
 const PART_BYTES: usize = 1 << 20;
@@ -130,7 +130,7 @@ impl Run<'_> {
         mut wanted: impl FnMut(&Exported) -> bool,
     ) -> Result<Outcome, CliError> {
         let mut file = ExportFile::open(self.file, self.from)?;
-        let mut progress = Progress::new(file.bytes, self.json);
+        let mut progress = StatusLine::new(file.bytes, self.json);
         let mut outcome = Outcome { of: self.of(&file.head)?, ..Outcome::default() };
         let mut part = Part::new(&file);
         // An export has the cluster's own keys, too: no import takes them.
