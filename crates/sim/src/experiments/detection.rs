@@ -10,7 +10,7 @@ use model::{ClusterId, NodeId};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::host::HostId;
+use super::host;
 use crate::network::{Network, NetworkConfig};
 use crate::world::{EventQueue, RngSource};
 
@@ -279,8 +279,4 @@ impl Hearts {
 
 fn id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
-}
-
-fn host(node: usize) -> HostId {
-    HostId(u16::try_from(node + 1).unwrap_or(u16::MAX))
 }

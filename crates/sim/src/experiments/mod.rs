@@ -18,6 +18,8 @@ pub(crate) mod watch;
 
 use std::time::Duration;
 
+use crate::host::HostId;
+
 /// The network is in two parts for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cut {
@@ -41,3 +43,7 @@ pub const WRITES_EVERY: Duration = Duration::from_millis(50);
 pub const NODES_MAX: usize = 50_000;
 /// The greatest number of whole nodes.
 pub const WHOLE_NODES_MAX: usize = 2_000;
+
+fn host(node: usize) -> HostId {
+    HostId(u16::try_from(node + 1).unwrap_or(u16::MAX))
+}

@@ -9,9 +9,8 @@ use model::{Key, NodeId};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::{Cut, WRITES_EVERY};
+use super::{Cut, WRITES_EVERY, host};
 use crate::client::key;
-use crate::host::HostId;
 use crate::network::{Network, NetworkConfig};
 use crate::world::{EventQueue, RngSource};
 
@@ -215,8 +214,4 @@ impl Spreading<'_> {
             told_max: self.told_max,
         }
     }
-}
-
-fn host(node: usize) -> HostId {
-    HostId(u16::try_from(node + 1).unwrap_or(u16::MAX))
 }

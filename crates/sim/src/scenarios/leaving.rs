@@ -1,13 +1,11 @@
 //! Hazards of members that leave, and of members that are removed.
 
-use std::time::Duration;
-
 use gossip::core::Serving;
 use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{Hlc, NodeId};
 
-use super::{Scenario, h, secs, without_rumors};
+use super::{Scenario, cut, h, secs, without_rumors};
 use crate::checks::Violation;
 use crate::client::{Answer, Token, key};
 use crate::disk::Kept;
@@ -77,10 +75,6 @@ fn forgetting(setting: &mut Setting) {
 fn forgetting_soon(setting: &mut Setting) {
     forgetting(setting);
     setting.core.grace = secs(1);
-}
-
-fn cut(group: &[u16], time: Duration) -> Fault {
-    Fault::Cut { group: group.iter().copied().map(HostId).collect(), one_way: false, time }
 }
 
 impl World {

@@ -31,6 +31,7 @@ use model::{Hlc, Key};
 
 use crate::checks::Violation;
 use crate::client::{Answer, Token};
+use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
 use crate::run::Outcome;
 use crate::world::{Setting, World, seed_name};
@@ -96,6 +97,10 @@ const fn secs(seconds: u64) -> Duration {
 
 const fn h(number: u16) -> HostId {
     HostId(number)
+}
+
+fn cut(group: &[u16], time: Duration) -> Fault {
+    Fault::Cut { group: group.iter().copied().map(HostId).collect(), one_way: false, time }
 }
 
 impl World {

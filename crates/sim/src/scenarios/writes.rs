@@ -8,7 +8,7 @@ use gossip::rules::Rule;
 use gossip::session::Prefer;
 use model::{Dot, Entry, Expiry, Hlc};
 
-use super::{Scenario, as_it_is, h, secs, without_rumors};
+use super::{Scenario, as_it_is, cut, h, secs, without_rumors};
 use crate::checks::Violation;
 use crate::client::{Answer, key};
 use crate::fault::Fault;
@@ -58,10 +58,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         play: a_delete_before_the_value,
     },
 ];
-
-fn cut(group: &[u16], time: Duration) -> Fault {
-    Fault::Cut { group: group.iter().copied().map(HostId).collect(), one_way: false, time }
-}
 
 fn a_restored_disk_writes_again(world: &mut World) -> Result<(), Violation> {
     world.cluster(3)?;
