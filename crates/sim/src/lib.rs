@@ -22,7 +22,7 @@
 //!
 //! | here | in the program |
 //! |---|---|
-//! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` and `seed_check.rs` ask the seeds |
+//! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` asks the seeds |
 //! | `driver` | `crates/node/src/driver/protocol.rs`, which does the core's actions |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives |
 //! | `client`, `reading` | `crates/node/src/driver/service.rs`, which answers writes and reads |

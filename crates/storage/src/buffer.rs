@@ -16,8 +16,9 @@ use std::thread::JoinHandle;
 use bytes::Bytes;
 
 use crate::checksum;
-use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, range_is_empty};
-use crate::guard::guarded;
+use crate::engine::{
+    Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, guarded, range_is_empty,
+};
 
 /// So many writes, or bytes of values, are a run.
 const RUN_FROM: usize = 64;

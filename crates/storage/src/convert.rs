@@ -1,17 +1,15 @@
 //! From one engine to another: all rows are copied to a folder beside the old one, compared there, and that takes its place.
 
-use std::fs;
-use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use bytes::Bytes;
 
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
-use crate::kind::EngineKind;
 use crate::mend::{making, put_in_place};
-use crate::opening::EngineOptions;
+use crate::opening::{EngineKind, EngineOptions};
 use crate::small_file::gone;
 
 const DOING: &str = "convert the engine's folder";

@@ -16,23 +16,22 @@ mod front;
 mod pace;
 
 use std::collections::HashSet;
-use std::fmt;
-use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, Snapshot, UserValue};
 
 use self::front::Front;
 use self::pace::{Journal, Pace};
-use crate::engine::{Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, range_is_empty};
-use crate::guard::{Writes, damaged, guarded};
-use crate::kind::EngineKind;
+use crate::engine::{
+    Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, Writes, damaged, guarded, range_is_empty,
+};
 use crate::mark::{FailedWrite, Mark};
-use crate::opening::{self, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
+use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
     INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes, head, inline, read,
 };

@@ -17,7 +17,7 @@ use crate::scrub::Progress;
 use crate::small_file::{self, Contents};
 use crate::{
     Batch, DamagedRecord, Engine, Marks, MemoryEngine, Part, Quarantine, QuarantineReader, Quarantined,
-    Space, Store, keep_damaged, loss, read_all,
+    Space, Store, keep_damaged, mend, read_all,
 };
 
 const KEY: DigestKey = DigestKey([9; 32]);
@@ -65,7 +65,7 @@ fn small_files_keep_their_form() {
         Mark::open(&path).map(|(_, flushes)| flushes)
     });
 
-    loss::add_loss(&home.path().join("engine"), "a reason").unwrap();
+    mend::add_loss(&home.path().join("engine"), "a reason").unwrap();
     golden.writes("what an engine has lost", &read("engine.lost"));
 
     let rows = &entries()[..2];

@@ -21,9 +21,9 @@
 //! | `engine` | what the store needs of an engine |
 //! | `sled`, `fjall` | the engines on disk |
 //! | `buffer` | writes that wait in memory for them |
-//! | `kind`, `parts`, `guard` | which engine made a folder, how a value lies in one, and its panics |
+//! | `parts` | how a value lies in one |
 //! | `flusher`, `behind`, `mark` | group commit, the thread that syncs the log, and a count that proves it |
-//! | `opening`, `leftovers`, `mend`, `loss` | a folder in whatever state it is, and a note of what was lost |
+//! | `opening`, `leftovers`, `mend` | which engine made a folder, a folder in whatever state it is, and a note of what was lost |
 //! | `convert` | from one engine to another |
 //! | `memory` | the engine of tests |
 //! | `store` | entries, names, indexes and tree in step |
@@ -31,10 +31,9 @@
 //! | `changes` | the log of changed keys |
 //! | `scrub` | when to read what again |
 //! | `quarantine`, `damaged_file` | files for people |
-//! | `data_dir`, `small_file`, `beside` | the data directory, small files in it, and marks beside it |
+//! | `data_dir`, `small_file` | the data directory with the marks beside it, and small files in it |
 
 mod behind;
-mod beside;
 mod buffer;
 mod changes;
 mod checksum;
@@ -44,10 +43,7 @@ mod data_dir;
 mod engine;
 mod fjall;
 mod flusher;
-mod guard;
-mod kind;
 mod leftovers;
-mod loss;
 mod mark;
 mod memory;
 mod mend;
@@ -59,16 +55,16 @@ mod sled;
 pub mod small_file;
 mod store;
 
-pub use beside::{mark_beside, marked_elsewhere};
 pub use changes::Changes;
 pub use convert::{Converted, convert};
 pub use data_dir::{DataDir, DirError};
+pub use data_dir::{mark_beside, marked_elsewhere};
 pub use engine::{Batch, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Visit, VisitKey, Write};
 pub use fjall::FjallEngine;
 pub use flusher::{FLUSH_AT_LATEST, Flusher, Waiters, WhenDurable};
-pub use kind::EngineKind;
-pub use loss::{MovedAside, forget_losses, moved_aside};
 pub use memory::MemoryEngine;
+pub use mend::{MovedAside, forget_losses, moved_aside};
+pub use opening::EngineKind;
 pub use opening::{EngineOptions, OpenedEngine};
 pub use quarantine::{Quarantine, QuarantineError, QuarantineReader, Quarantined, quarantine_bytes};
 pub use scrub::{Progress, SCRUB_INTERVAL, Scrub, ScrubCounts, ScrubNext};

@@ -8,8 +8,7 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 
-use crate::engine::{EngineError, FIRST_BYTES_CHEAP, Space};
-use crate::guard::damaged;
+use crate::engine::{EngineError, FIRST_BYTES_CHEAP, Space, damaged};
 
 /// Values up to this many bytes lie in their page.
 pub(crate) const INLINE_BYTES_MAX: usize = 16 << 10;

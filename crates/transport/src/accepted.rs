@@ -17,18 +17,14 @@ use tokio::time::{sleep, timeout};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 use tokio_util::sync::CancellationToken;
 
-use super::counters::{Bad, add, add_many};
-use super::hello::{Answer, Asks, First, Hello, PRELUDE_BYTES, Purpose, Welcome};
-use super::incoming::{DriverGone, Incoming, JoinReply, Loss, Way};
-use super::questions;
-use super::shared::{Incarnation, Shared};
-use super::stream::{Patient, classify, codec, write_beat, write_frames};
+use crate::counters::{Bad, add, add_many};
 use crate::datagrams::plain;
-use crate::hello::{Refusal, RefusalCode};
-use crate::questions::Answerer;
-use crate::secured::{Moving, Proof, Reader, Secured, TLS_FIRST_BYTE, Writer, accept};
-use crate::shared::lock;
-use crate::tls_errors::TlsError;
+use crate::hello::{Answer, Asks, First, Hello, PRELUDE_BYTES, Purpose, Refusal, RefusalCode, Welcome};
+use crate::incoming::{DriverGone, Incoming, JoinReply, Loss, Way};
+use crate::questions::{self, Answerer};
+use crate::secured::{Moving, Proof, Reader, Secured, TLS_FIRST_BYTE, TlsError, Writer, accept};
+use crate::shared::{Incarnation, Shared, lock};
+use crate::stream::{Patient, classify, codec, write_beat, write_frames};
 use crate::writer::Closer;
 
 struct Accepted {

@@ -17,14 +17,14 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `peer`, `dial`, `writer` | the connection out; its queue is [`gossip::driver::outgoing`] |
+//! | `peer`, `dial`, `writer` | the connection out, and asking to join; its queue is [`gossip::driver::outgoing`] |
 //! | `accepted` | connections that come in, at most one for each peer |
-//! | `secured` | the streams under frames: TCP, or TLS |
+//! | `secured` | the streams under frames: TCP, or TLS, and why somebody is refused there |
 //! | `hello`, `twins` | the first exchange, and two processes that run as one node |
 //! | `incoming`, `isolation` | what the driver is told, and holding the node apart |
-//! | `questions`, `join` | short questions, and asking to join |
+//! | `questions` | short questions |
 //! | `datagrams`, `cipher`, `names` | heartbeats, how they are encrypted, and where they go |
-//! | `keys`, `secret`, `certificate`, `access_token`, `tls_errors` | what proves members and clients, and why somebody is refused |
+//! | `keys`, `secret`, `certificate`, `access_token` | what proves members and clients |
 //! | `stream`, `shared` | reading and writing within time, and what the tasks share |
 //! | `gate` | nothing leaves before it is durable |
 //! | `limits`, `counters`, `log_throttle` | every bound, what is counted, and what is logged once a minute |
@@ -42,7 +42,6 @@ mod gate;
 mod hello;
 mod incoming;
 mod isolation;
-mod join;
 mod keys;
 mod limits;
 mod log_throttle;
@@ -53,7 +52,6 @@ pub mod secret;
 mod secured;
 mod shared;
 mod stream;
-mod tls_errors;
 mod twins;
 mod writer;
 
@@ -65,10 +63,10 @@ use bytes::Bytes;
 use counters::add;
 pub use counters::{Bad, Counters, Snapshot};
 use datagrams::{Addressed, Datagram};
+pub use dial::JoinError;
 pub use gossip::driver::outgoing::OutFrame;
 use incoming::Handoff;
 pub use incoming::{Inbox, Incoming, JoinReply, Loss, Way};
-pub use join::JoinError;
 pub use keys::{Certificates, Keys, KeysError, provider};
 pub use limits::{Limits, WIRE_FORGETS};
 use model::NodeId;
@@ -303,7 +301,7 @@ impl Transport {
     /// # Errors
     /// [`JoinError`] says what happened at the address that got furthest. Nothing has changed.
     pub async fn join(&self, address: &str, request: Bytes) -> Result<Bytes, JoinError> {
-        let asked = self.shared.isolation.unless(join::join(&self.shared, address, &request)).await;
+        let asked = self.shared.isolation.unless(dial::join(&self.shared, address, &request)).await;
         asked.unwrap_or_else(|| Err(JoinError::isolated(address)))
     }
 

@@ -14,7 +14,7 @@ use tokio_util::codec::LengthDelimitedCodec;
 
 use super::counters::Bad;
 use super::incoming::Loss;
-use crate::tls_errors::TlsError;
+use crate::secured::TlsError;
 
 /// What each side sends now and then to say that it is alive: a frame without bytes.
 const BEAT: [u8; 4] = [0; 4];

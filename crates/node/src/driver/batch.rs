@@ -12,9 +12,8 @@ use storage::Seq;
 
 use super::listing::WRITES_AT_A_TIME;
 use super::member::ActiveMember;
-use super::outcome::version;
 use super::quorum::Quorum;
-use super::service::{NodeService, Taking, apply, failed, put};
+use super::service::{NodeService, Taking, apply, failed, put, version};
 
 /// What the values read in one batch may weigh together, in bytes: one of the greatest size.
 const VALUES_BYTES_MAX: usize = 16 << 20;

@@ -14,7 +14,7 @@ use model::NodeId;
 use storage::{Store, StoreError};
 
 use super::member::ActiveMember;
-use super::removed::unsearched;
+use super::readiness::unsearched;
 use super::replies::Unanswered;
 use crate::named::named;
 

@@ -17,7 +17,7 @@ use transport::Transport;
 
 use super::at_disk::AtDisk;
 use super::clock::{IncarnationClock, Timeline};
-use super::damage::Damage;
+use super::damage::{Damage, Scrubbing};
 use super::drill::Drills;
 use super::files::NodeFiles;
 use super::history::History;
@@ -25,11 +25,10 @@ use super::measures::Measuring;
 use super::news::SharedNews;
 use super::replies::Replies;
 use super::requests::Requests;
-use super::scrub::Scrubbing;
 use super::space::Space;
 use super::traces::Traces;
+use super::unmet::Refusals;
 use super::watches::Watches;
-use crate::driver::unmet::Refusals;
 
 /// A member at work: what clients' requests need of it.
 pub struct ActiveMember {

@@ -2,40 +2,35 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `files` | the data directory |
 //! | `arrivals` | what the transport brings, decoded and unpacked beside the protocol's thread |
 //! | `at_disk` | the store on the threads that answer clients |
 //! | `batch` | batches of clients' operations |
+//! | `bootstrap` | a node without a cluster finds one; a member checks its seeds |
 //! | `clock` | the clock and its reservation |
 //! | `copies` | another process that runs as this node |
-//! | `damage` | what was found damaged, and what became of it |
+//! | `damage` | looking for damage, what was found, and what became of it |
 //! | `drill` | holding the node apart, to practise |
-//! | `opening` | a start before the disk with the data is there; the store, whatever state its folder is in |
+//! | `files` | the data directory |
+//! | `ground` | the data directory and the ports, once they are free; the transport's thread |
 //! | `history` | how things stood over the last hour |
+//! | `https` | the certificate that clients are shown |
+//! | `keys` | what proves the node to the others, looked at again |
+//! | `leave_evict` | leaving and evicting, in words |
+//! | `limits` | connections, by the files that may be open |
 //! | `listing` | listings, counts, and deletes of many keys |
-//! | `bootstrap` | a node without a cluster finds one |
-//! | `seed_check` | a member asks its seeds whether they are of its cluster |
-//! | `ground` | the data directory and the ports, once they are free |
 //! | `measures` | what the node measures of itself, for `/metrics` |
 //! | `member` | what the node is at the moment |
 //! | `merges` | the threads that merge what a session brings |
-//! | `leave_evict` | leaving and evicting, in words |
 //! | `news` | clients' writes on their way to the protocol |
-//! | `outcome` | what a read or a write came to, as its client is told |
+//! | `opening` | a start before the disk with the data is there; the store, whatever state its folder is in |
 //! | `patience` | how long a start waits for what may pass |
 //! | `protocol` | the thread that runs the protocol |
-//! | `https` | the certificate that clients are shown |
-//! | `keys` | what proves the node to the others, looked at again |
-//! | `limits` | connections, by the files that may be open |
-//! | `readiness` | why it does not serve clients; what somebody should look into although the node serves |
-//! | `reread` | files that may change while the node runs |
-//! | `repairs` | what people see and ask of repair |
 //! | `quorum` | reads and writes that several members take part in |
+//! | `readiness` | why it does not serve clients; what somebody should look into although the node serves |
+//! | `repairs` | what people see and ask of repair |
 //! | `replies` | requests that wait for the protocol's answer |
-//! | `removed` | what a node says of itself that was removed |
-//! | `unmet` | peers that take no connection; why this node meets nobody, or members by connections alone |
 //! | `requests` | how long clients' requests take |
-//! | `scrub` | reading the store again, to find damage |
+//! | `reread` | files that may change while the node runs |
 //! | `service` | what the HTTP API asks of the node |
 //! | `serving` | the API before the node, and what follows the node as long as it serves |
 //! | `shown` | what people see of the node and its cluster |
@@ -44,8 +39,8 @@
 //! | `tokens` | access tokens |
 //! | `traces` | spans for a collector of traces |
 //! | `transfer` | exports and imports |
-//! | `transport_runtime` | the transport's own thread |
 //! | `tree` | what the node holds in a range, as keyed hashes |
+//! | `unmet` | peers that take no connection; why this node meets nobody, or members by connections alone |
 //! | `watches` | whoever follows keys is told what changes |
 
 mod arrivals;
@@ -69,18 +64,14 @@ mod member;
 mod merges;
 mod news;
 mod opening;
-mod outcome;
 mod patience;
 mod protocol;
 mod quorum;
 mod readiness;
-mod removed;
 mod repairs;
 mod replies;
 mod requests;
 mod reread;
-mod scrub;
-mod seed_check;
 mod service;
 mod serving;
 mod shown;
@@ -89,7 +80,6 @@ mod systemd;
 mod tokens;
 mod traces;
 mod transfer;
-mod transport_runtime;
 mod tree;
 mod unmet;
 mod watches;
@@ -161,7 +151,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     }
     // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
     let holder: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
-    let taking = Ground::take(&settings, transport_runtime::gate(Arc::clone(&holder)));
+    let taking = Ground::take(&settings, ground::gate(Arc::clone(&holder)));
     let Some(ground) = shutdown.run_until_cancelled(taking).await.transpose()? else { return Ok(()) };
     let Ground { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         ground;
@@ -203,7 +193,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let data = crate::settings::values::whole(&node.settings.data_dir);
     tracing::info!(name = %node.request.name, id = %node_id, http = %http, gossip = %node.transport.local_address(), data = %data.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     let server = node.serve(listener, tls, &draining);
-    removed::told_again(meta.as_ref());
+    readiness::told_again(meta.as_ref());
     let ended = node.live(meta, &mut inbox, &shutdown, &draining).await;
     draining.cancel();
     let _ = server.await;
@@ -279,7 +269,7 @@ impl Node {
         let (status, seen) = watch::channel(not_yet(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
             .map_err(|error| Fatal::Failed(format!("no thread for the flusher: {error}")))?;
-        let scrubbing = scrub::Scrubbing::new(self.settings.scrub_bytes_per_second, &store, began_ms);
+        let scrubbing = damage::Scrubbing::new(self.settings.scrub_bytes_per_second, &store, began_ms);
         let member = Arc::new(ActiveMember {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
@@ -303,7 +293,7 @@ impl Node {
             refusals: Default::default(),
             files: Arc::clone(&self.files),
         });
-        scrub::Scrubbing::begin(&member)?;
+        damage::Scrubbing::begin(&member)?;
         self.node_state.measuring.hear_flushes(&member.store);
         watches::begin(&member, tokens.1.clone());
         let env = Env { now: member.line.now(), store: &member.store, time: &*member.clock };
@@ -356,7 +346,7 @@ impl Node {
         let ended = tokio::select! {
             () = shutdown.cancelled() => Ok(Ended::Stopped),
             engine = damage::until_damaged(&member) => Ok(Ended::Damaged(engine)),
-            dissolved = seed_check::until_dissolved(self, &member, with_data) => dissolved.map(|()| Ended::Dissolved),
+            dissolved = bootstrap::until_dissolved(self, &member, with_data) => dissolved.map(|()| Ended::Dissolved),
             copy = self.until_copy(&member) => Err(copy),
             ended = &mut told => return has_left(ended),
         };

@@ -10,8 +10,8 @@ use super::check::{self, Readable};
 use super::pace::{Journal, journal, journals, table_bytes};
 use super::{FLUSHES, Trees, count};
 use crate::leftovers;
-use crate::loss::beside;
 use crate::mark::{FailedWrite, Mark};
+use crate::mend::beside;
 use crate::opening::EngineOptions;
 use crate::small_file::{create_dir_durably, gone, sync_files_in, sync_parent};
 

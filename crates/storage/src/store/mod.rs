@@ -6,13 +6,12 @@
 //! | `merge` | many entries in one critical section |
 //! | `versions` | whether a record is still what was read before that section |
 //! | `record` | how an entry lies in the engine |
-//! | `damage` | stopping, and taking damaged records out |
-//! | `open`, `pass` | opening, its pass over all records, and what a clean stop leaves for it |
+//! | `damage` | looking for damaged records, stopping, and taking them out |
+//! | `open` | opening, its pass over all records, and what a clean stop leaves for it |
 //! | `views` | the store as of one instant |
 //! | `bulk`, `list` | many entries at once, and live keys in order |
 //! | `names` | names that wait in memory, and those that a crash has left wrong |
 //! | `purge` | forgetting deletes and expired values |
-//! | `scrub` | looking for damaged records |
 
 mod bulk;
 mod change;
@@ -21,10 +20,8 @@ mod list;
 mod merge;
 mod names;
 mod open;
-mod pass;
 mod purge;
 mod record;
-mod scrub;
 mod versions;
 mod views;
 
@@ -36,6 +33,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 pub use bulk::{RangeRows, Stored};
 use change::{Section, Tally, Was};
+pub use damage::Scrubbed;
 pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
 pub use merge::MergedBatch;
 use merkle::{FrozenView, RangeDigest, Tree};
@@ -43,7 +41,6 @@ use model::{DigestKey, Entry, Hlc, Key};
 pub use names::WAITING_NAMES_BYTES_MAX;
 use names::WaitingNames;
 pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
-pub use scrub::Scrubbed;
 use thiserror::Error;
 use versions::{Version, Versions};
 pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};

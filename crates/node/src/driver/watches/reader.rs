@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::line::Taken;
 use super::{Found, Seated, Table, Told, Wants, Watches, expiring, serves};
 use crate::driver::member::ActiveMember;
-use crate::driver::outcome::versions;
+use crate::driver::service::versions;
 
 /// Where nothing happens, this often something is said, so that both sides notice a connection that is dead.
 const BEAT_EVERY: Duration = Duration::from_secs(15);
