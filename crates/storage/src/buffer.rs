@@ -265,8 +265,8 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         self.shared.newest(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
     }
 
-    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get_first(space, key), Ok)
+    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get_small(space, key), Ok)
     }
 
     fn range(

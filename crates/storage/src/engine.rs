@@ -163,11 +163,11 @@ pub trait Engine: Send + Sync {
     /// When the engine cannot tell: what it read is damaged, or reading failed. Nothing changes.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// At least the first [`FIRST_BYTES_CHEAP`] bytes of that value, or all of a shorter one. A large value is not read for them.
+    /// [`Part::Small`] of that value: a large one is not read.
     ///
     /// # Errors
     /// As [`Engine::get`].
-    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         self.get(space, key)
     }
 

@@ -33,7 +33,7 @@ use crate::engine::{
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes, head, inline, read,
+    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, small, head, inline, read,
 };
 
 /// Where each tree holds the number of the last flush. No key of a space begins so.
@@ -279,11 +279,11 @@ impl Engine for FjallEngine {
         })
     }
 
-    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         const DOING: &str = "read a value";
         guarded(DOING, || {
             let stored = self.trees.of(space).get(self::key(space, key)).map_err(|e| failed(DOING, e))?;
-            stored.map(|stored| first_bytes(&stored)).transpose()
+            stored.map(|stored| small(&stored.into())).transpose()
         })
     }
 

@@ -84,11 +84,11 @@ pub(crate) fn read(stored: &[u8]) -> Option<Stored<'_>> {
     }
 }
 
-/// The first bytes of the value that was stored as these bytes: see [`crate::Engine::get_first`].
-pub(crate) fn first_bytes(stored: &[u8]) -> Result<Bytes, EngineError> {
-    let (Stored::Inline(first) | Stored::Cut(Head { first, .. })) =
+/// [`crate::Part::Small`] of the value that was stored as these bytes.
+pub(crate) fn small(stored: &Bytes) -> Result<Bytes, EngineError> {
+    let (Stored::Inline(small) | Stored::Cut(Head { first: small, .. })) =
         read(stored).ok_or_else(|| damaged("read a value", "no stored form"))?;
-    Ok(Bytes::copy_from_slice(first.get(..FIRST_BYTES_CHEAP).unwrap_or(first)))
+    Ok(stored.slice_ref(small))
 }
 
 /// The key of a part. Part 0 says whose the parts are; the value's bytes follow from part 1 on.

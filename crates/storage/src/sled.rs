@@ -36,7 +36,7 @@ use crate::leftovers;
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, first_bytes,
+    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, small,
     head, inline, owner, part_count, part_key, read, read_owner, read_part_key,
 };
 use crate::small_file::{create_dir_durably, gone, sync_dir, sync_files_in, sync_parent};
@@ -326,8 +326,8 @@ impl Engine for SledEngine {
         self.with_stored(space, key, |stored| self.whole(space, key, stored))
     }
 
-    fn get_first(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_stored(space, key, |stored| first_bytes(&stored).map(Some))
+    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_stored(space, key, |stored| small(&Bytes::from_owner(stored)).map(Some))
     }
 
     fn range(

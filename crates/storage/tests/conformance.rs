@@ -185,12 +185,12 @@ fn first_bytes_are_at_least_those_asked_for(engine: &dyn Engine) {
         };
         engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Small, &mut visit).unwrap();
         assert_eq!(small, value(size, 1)[..if size > 16 << 10 { FIRST_BYTES_CHEAP } else { size }]);
-        let first = engine.get_first(Space::Entries, b"k").unwrap().unwrap();
+        let first = engine.get_small(Space::Entries, b"k").unwrap().unwrap();
         assert!(
             first.len() >= FIRST_BYTES_CHEAP.min(size) && value(size, 1).starts_with(&first),
             "of {size}"
         );
-        assert_eq!(engine.get_first(Space::Entries, b"other").unwrap(), None);
+        assert_eq!(engine.get_small(Space::Entries, b"other").unwrap(), None);
         for asked in [0, 16, FIRST_BYTES_CHEAP, FIRST_BYTES_CHEAP + 1, 39_000, 1 << 20] {
             let mut got = Vec::new();
             let mut visit = |_: &[u8], value: &[u8]| {
@@ -211,7 +211,7 @@ fn a_large_value_on_disk_is_not_read_for_its_first_bytes() {
     for Home { engine, .. } in &[EngineKind::Sled, EngineKind::Fjall].map(on_disk) {
         put(&**engine, Space::Entries, b"k", &value(1 << 20, 1));
         engine.flush().unwrap();
-        let first = engine.get_first(Space::Entries, b"k").unwrap().unwrap();
+        let first = engine.get_small(Space::Entries, b"k").unwrap().unwrap();
         assert_eq!(first, value(1 << 20, 1)[..FIRST_BYTES_CHEAP]);
     }
 }

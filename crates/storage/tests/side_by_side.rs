@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use model::{Entry, Key};
+use storage::EngineKind;
 
 use crate::common::slow::slow;
 use crate::common::*;
@@ -41,3 +42,23 @@ fn a_merge_keeps_what_came_while_it_read() {
         assert_holds(&store, &all(&both(&ours, &theirs)).into_iter().collect());
     }
 }
+
+/// Of a large record an engine on disk gives a few bytes before the lock is taken.
+fn records_of_every_size_are_replaced_and_merged_into(kind: EngineKind) {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, mut map) = (open(engine(kind, &dir.path().join("engine"))), Map::new());
+    let sizes = [0, 1, 16_000, 16_384, 17_000, 300_000].map(|size| single(dot(1, 1), &vec![7; size]));
+    let held: Vec<_> = sizes.into_iter().zip(0..).map(|(entry, n)| (key(format!("k{n}")), entry)).collect();
+    store.merge(&held).unwrap();
+    let (merged, added) = (single(dot(1, 100), b"merged"), single(dot(1, 101), b"added"));
+    for (key, entry) in held {
+        store.flush().unwrap();
+        store.merge(&[(key.clone(), merged.clone())]).unwrap();
+        store.flush().unwrap();
+        store.update(&key, |held| Ok::<_, ()>(Some(both(&held, &added)))).unwrap();
+        map.insert(key, both(&both(&entry, &merged), &added));
+    }
+    assert_holds(&store, &map);
+}
+
+on_each_engine!(records_of_every_size_are_replaced_and_merged_into);

@@ -11,7 +11,7 @@ use model::{Entry, Key};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// More would wait for the store's lock: only hashing and encoding are done outside of it.
+/// More would wait for the store's lock: tree, sketch and names change under it.
 const THREADS_MAX: usize = 2;
 /// Merges that one thread has at a time, so that the next is there when one ends. A heartbeat may have to wait for all of them.
 const UNDER_WAY_MAX: usize = 2;

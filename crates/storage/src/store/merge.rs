@@ -13,7 +13,7 @@ use crate::store::{Held, Purged, Seq, Store, StoreError, Version};
 
 /// Entries merged in one critical section at most. A client's write may have to wait for one section.
 const ROWS_A_SECTION: usize = 128;
-/// Bytes of entries merged in one critical section, about, unless a single one has more; and of the records that are read before it.
+/// Bytes of entries merged in one critical section, about, unless a single one has more.
 const BYTES_A_SECTION: usize = 256 << 10;
 /// The names of a batch with so many entries wait in memory: see `names`.
 const NAMES_WAIT_FROM: usize = 256;
@@ -114,12 +114,12 @@ impl Store {
         let mut section = Section::with_room(incoming.len());
         section.names_wait = names_wait;
         let of_keys: Vec<_> = incoming.chunk_by(|a, b| a.at == b.at).collect();
-        let (mut before, mut clashes) = (self.read_before(&of_keys)?.into_iter(), 0);
+        let (before, mut clashes) = (self.read_before(&of_keys)?, 0);
         let mut state = self.lock_to_write()?;
         let horizon = self.marks().horizon;
-        for of_key in of_keys {
+        for (of_key, before) in of_keys.into_iter().zip(before) {
             let Some(first) = of_key.first() else { continue };
-            let held = self.held_now((first.key, first.token, &first.at), before.next())?;
+            let held = self.held_now((first.key, first.token, &first.at), before)?;
             clashes += self.merge_key(held, of_key, (horizon, &state.purged), &mut section, changed);
         }
         if section.changes.is_empty() {
@@ -131,21 +131,15 @@ impl Store {
         Ok(clashes)
     }
 
-    /// What is held of the first of these keys, or of all, read outside of the critical section.
-    fn read_before(&self, of_keys: &[&[Incoming<'_>]]) -> Result<Vec<(Version, Held)>, StoreError> {
+    /// What is held of each of these keys, read outside of the critical section.
+    fn read_before(&self, of_keys: &[&[Incoming<'_>]]) -> Result<Vec<(Version, Option<Held>)>, StoreError> {
         self.refuse_if_stopped()?;
         let keys = of_keys.iter().filter_map(|of_key| of_key.first());
         // All of them first: one read may say that many keys are absent.
-        let versions: Vec<Version> = keys.clone().map(|first| self.versions.of(first.token)).collect();
-        let (mut read, mut ahead, mut bytes) = (Vec::with_capacity(versions.len()), Ahead::default(), 0);
-        for (first, version) in keys.zip(versions) {
-            let held =
-                self.read_ascending(&mut ahead, (first.key, &first.at), read.len() + 1 < of_keys.len())?;
-            bytes += held.record_len;
-            read.push((version, held));
-            if bytes >= BYTES_A_SECTION {
-                break;
-            }
+        let mut read: Vec<_> = keys.clone().map(|first| (self.versions.of(first.token), None)).collect();
+        let mut ahead = Ahead::default();
+        for (number, (first, (_, held))) in (1..).zip(keys.zip(&mut read)) {
+            *held = self.read_ascending(&mut ahead, (first.key, &first.at), number < of_keys.len())?;
         }
         Ok(read)
     }
@@ -218,18 +212,18 @@ impl Store {
         (entry, Some(digest))
     }
 
-    /// Reads a record, where each key read lies behind the one before. `more`: others follow.
+    /// Reads a small record, where each key read lies behind the one before. `more`: others follow.
     fn read_ascending(
         &self,
         ahead: &mut Ahead,
         (key, at): (&Key, &[u8]),
         more: bool,
-    ) -> Result<Held, StoreError> {
+    ) -> Result<Option<Held>, StoreError> {
         if ahead.is_empty_at(at) {
-            return Ok(Held::nothing());
+            return Ok(Some(Held::nothing()));
         }
-        let held = self.read(key, at)?;
-        if more && held.digest.is_none() && ahead.is_worth_asking() {
+        let held = self.read_small(key, at)?;
+        if more && held.as_ref().is_some_and(|held| held.digest.is_none()) && ahead.is_worth_asking() {
             let mut next = None;
             let mut visit = |key: &[u8], _: &[u8]| {
                 next = Some(key.into());

@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 pub use bulk::{RangeRows, Stored};
+use bytes::Bytes;
 use change::{Section, Tally, Was};
 pub use damage::Scrubbed;
 pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
@@ -47,7 +48,8 @@ pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
 
 use crate::changes::{Changes, SharedLog};
 use crate::checksum::Checksum;
-use crate::engine::{Engine, EngineError, Part, Space};
+use crate::engine::{Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space};
+use crate::parts::INLINE_BYTES_MAX;
 use crate::store::damage::Stopping;
 pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Loss, SetAside};
 use crate::store::purge::Expiring;
@@ -80,7 +82,7 @@ pub struct Updated {
 /// Entries and names in an engine, and the tree over them in memory.
 ///
 /// One mutex is the critical section of every write: decide, hand the record to the engine, update the tree and every
-/// open view. Reads of single keys do not take it, and a write reads what it replaces before it does. Nothing is durable before a flush: see [`Seq`].
+/// open view. Reads of single keys do not take it, and a write reads a small record that it replaces before it does. Nothing is durable before a flush: see [`Seq`].
 ///
 /// A write puts a live key's name and the rows of indexes before its entry, and removes those that it no longer needs
 /// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
@@ -152,9 +154,9 @@ impl Store {
         self.refuse_if_stopped()?;
         let token = key.token().0;
         let at = record::entry_key(token, key.as_bytes());
-        let before = (self.versions.of(token), self.read(key, &at)?);
+        let before = (self.versions.of(token), self.read_small(key, &at)?);
         let mut state = self.lock_to_write()?;
-        let held = self.held_now((key, token, &at), Some(before))?;
+        let held = self.held_now((key, token, &at), before)?;
         let was = Was::of(&held, &at, &state.purged);
         let unchanged = |entry| Updated { entry, seq: self.counted(), changed: false };
         let Some(next) = decide(held.entry).map_err(UpdateError::Decision)? else {
@@ -287,7 +289,19 @@ impl Store {
 
     /// Reads the record at an engine key. What cannot be read stops the store.
     fn read(&self, key: &Key, at: &[u8]) -> Result<Held, StoreError> {
-        let record = self.engine.get(Space::Entries, at).map_err(|error| {
+        self.verified(key, self.engine.get(Space::Entries, at))
+    }
+
+    /// The same before the critical section; none of a large record, since each writer that waits for the lock would hold a copy.
+    fn read_small(&self, key: &Key, at: &[u8]) -> Result<Option<Held>, StoreError> {
+        match self.engine.get_small(Space::Entries, at) {
+            Ok(Some(part)) if part.len() == FIRST_BYTES_CHEAP || part.len() > INLINE_BYTES_MAX => Ok(None),
+            record => self.verified(key, record).map(Some),
+        }
+    }
+
+    fn verified(&self, key: &Key, record: Result<Option<Bytes>, EngineError>) -> Result<Held, StoreError> {
+        let record = record.map_err(|error| {
             self.stop(&format!("the record of {key} cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
@@ -299,14 +313,14 @@ impl Store {
         Ok(Held { digest: Some(digest), entry, record_len: record.len() })
     }
 
-    /// In the critical section: the record as it was read `before`, or as it is now if it may have changed since.
+    /// In the critical section: the record as it was read `before`, or as it is now if it was not or may have changed since.
     fn held_now(
         &self,
         (key, token, at): (&Key, u64, &[u8]),
-        before: Option<(Version, Held)>,
+        before: (Version, Option<Held>),
     ) -> Result<Held, StoreError> {
         match before {
-            Some((version, held)) if version == self.versions.of(token) => Ok(held),
+            (version, Some(held)) if version == self.versions.of(token) => Ok(held),
             _ => self.read(key, at),
         }
     }

@@ -332,7 +332,7 @@ impl Frozen for View<'_> {
             let at = record::entry_key(token, key);
             // Most keys that are asked for are not there, which a read of one key tells soonest.
             let record =
-                self.store.engine.get_first(Space::Entries, &at).map_err(|error| self.unreadable(&error))?;
+                self.store.engine.get_small(Space::Entries, &at).map_err(|error| self.unreadable(&error))?;
             let head = record
                 .map(|record| record::read_head(&record).ok_or_else(|| self.cut_short()))
                 .transpose()?;
