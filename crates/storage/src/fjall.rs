@@ -7,7 +7,8 @@
 //! - It takes damaged files for something else, and deletes others for it. So its folder is made as a whole, and looked at before it
 //!   is opened: see `folder` and `check`.
 //! - In its batches a key may stand once, and no key is empty: see [`last_writes`] and [`key`].
-//! - It reads a value to give any of it. So a large one lies in a tree of its own, with a head in its place.
+//! - It reads a value to give any of it. So a large one lies in a tree of its own, with a head in its place. Its snapshots may show
+//!   half of a batch, so one of the two without the other: see `FjallEngine::whole`.
 //! - It panics on some damaged bytes: every call is guarded.
 
 mod check;
@@ -23,7 +24,7 @@ use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, Snapshot, UserValue};
+use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValue};
 
 use self::front::Front;
 use self::pace::{Journal, Pace};
@@ -33,7 +34,7 @@ use crate::engine::{
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, small, head, inline, read,
+    INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline, read, small,
 };
 
 /// Where each tree holds the number of the last flush. No key of a space begins so.
@@ -47,6 +48,8 @@ pub struct FjallEngine {
     db: Database,
     /// For flushes alone: whoever writes must not wait for it.
     commit: Mutex<Commit>,
+    /// Held while a batch enters the trees.
+    applying: Mutex<()>,
     failed: FailedWrite,
     /// Whether a large value has ever been seen: where there is none nobody looks for one.
     has_large: AtomicBool,
@@ -102,45 +105,50 @@ impl FjallEngine {
     /// The whole value that `stored`, just read under this key, stands for; none if it is gone by now.
     fn whole(&self, tree: &Keyspace, key: &[u8], stored: UserValue) -> Result<Option<Bytes>, EngineError> {
         const DOING: &str = "read a value";
+        if let Some(value) = self.value_of(key, stored)? {
+            return Ok(Some(value));
+        }
+        // Replaced while it was read, or damaged: between two batches the head tells.
+        let _no_batch_under_way = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(stored) = tree.get(key).map_err(|e| failed(DOING, e))? else { return Ok(None) };
+        self.value_of(key, stored)?
+            .map(Some)
+            .ok_or_else(|| damaged(DOING, "a large value is not that of its head"))
+    }
+
+    /// The value that `stored` is, or is the head of; none where the large value under this key is another.
+    fn value_of(&self, key: &[u8], stored: UserValue) -> Result<Option<Bytes>, EngineError> {
+        const DOING: &str = "read a value";
         match read(&stored) {
             None => Err(damaged(DOING, "no stored form")),
             Some(Stored::Inline(_)) => Ok(Some(Bytes::from(stored).slice(INLINE_HEAD_BYTES..))),
-            Some(Stored::Cut(_)) => {
-                // The head and the value as of one moment: either may just be replaced.
-                let now = self.db.snapshot();
-                let Some(stored) = now.get(tree, key).map_err(|e| failed(DOING, e))? else { return Ok(None) };
-                match read(&stored) {
-                    None => Err(damaged(DOING, "no stored form")),
-                    Some(Stored::Inline(_)) => Ok(Some(Bytes::from(stored).slice(INLINE_HEAD_BYTES..))),
-                    Some(Stored::Cut(head)) => self.large(&now, key, head.len, head.first).map(Some),
-                }
+            Some(Stored::Cut(head)) => {
+                let value = self.trees.large.get(key).map_err(|e| failed(DOING, e))?;
+                let fits =
+                    |value: &UserValue| value.len() as u64 == head.len && value.starts_with(head.first);
+                Ok(value.filter(fits).map(Bytes::from))
             }
         }
     }
 
-    fn large(&self, now: &Snapshot, key: &[u8], len: u64, first: &[u8]) -> Result<Bytes, EngineError> {
-        const DOING: &str = "read a large value";
-        let value = now.get(&self.trees.large, key).map_err(|e| failed(DOING, e))?;
-        let value = value.filter(|value| value.len() as u64 == len && value.starts_with(first));
-        value.map(Bytes::from).ok_or_else(|| damaged(DOING, "a large value is not that of its head"))
-    }
-
     fn visit_stored(
         &self,
-        now: &Snapshot,
-        (key, stored): (&[u8], &[u8]),
+        tree: &Keyspace,
+        (key, stored): (&[u8], UserValue),
         part: Part,
         visit: Visit<'_>,
     ) -> Result<ControlFlow<()>, EngineError> {
         let own = key.get(1..).unwrap_or_default();
-        match (read(stored), part) {
+        match (read(&stored), part) {
             (None, _) => Err(damaged("read a range", "no stored form")),
             (Some(Stored::Inline(value)), _) => Ok(visit(own, value)),
             (Some(Stored::Cut(head)), Part::Small) => Ok(visit(own, head.first)),
             (Some(Stored::Cut(head)), Part::First(bytes)) if bytes <= head.first.len() => {
                 Ok(visit(own, head.first))
             }
-            (Some(Stored::Cut(head)), _) => Ok(visit(own, &self.large(now, key, head.len, head.first)?)),
+            (Some(Stored::Cut(_)), _) => Ok(self
+                .whole(tree, key, stored)?
+                .map_or(ControlFlow::Continue(()), |value| visit(own, &value))),
         }
     }
 
@@ -191,7 +199,9 @@ impl FjallEngine {
         for write in last_writes(batch.writes()) {
             bytes += self.add(&mut writes, write)?;
         }
+        let applying = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
         writes.commit()?;
+        drop(applying);
         for write in batch.writes() {
             if let Write::Put { space, key, .. } = write
                 && let Some(front) = self.front(*space)
@@ -248,6 +258,7 @@ impl OnDisk for FjallEngine {
             trees,
             db,
             commit: Mutex::new(commit),
+            applying: Mutex::new(()),
             failed: failed_write,
             has_large: AtomicBool::new(has_large),
             fronts: Default::default(),
@@ -311,13 +322,13 @@ impl Engine for FjallEngine {
             if range_is_empty(begin.as_ref().map(Vec::as_slice), end.as_ref().map(Vec::as_slice)) {
                 return Ok(());
             }
-            let now = self.db.snapshot();
-            for row in now.range(self.trees.of(space), (begin, end.clone())) {
+            let (now, tree) = (self.db.snapshot(), self.trees.of(space));
+            for row in now.range(tree, (begin, end.clone())) {
                 let (key, stored) = row.into_inner().map_err(|e| failed(DOING, e))?;
                 if let Some((front, read)) = front.take() {
                     front.found(read, &key);
                 }
-                if self.visit_stored(&now, (&key, &stored), part, visit)?.is_break() {
+                if self.visit_stored(tree, (&key, stored), part, visit)?.is_break() {
                     break;
                 }
             }

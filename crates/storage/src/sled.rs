@@ -36,8 +36,8 @@ use crate::leftovers;
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
-    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, small,
-    head, inline, owner, part_count, part_key, read, read_owner, read_part_key,
+    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline,
+    owner, part_count, part_key, read, read_owner, read_part_key, small,
 };
 use crate::small_file::{create_dir_durably, gone, sync_dir, sync_files_in, sync_parent};
 

@@ -308,6 +308,14 @@ fn readers_never_see_half_a_value(engine: &dyn Engine) {
     });
 }
 
+/// Without the buffer, in which readers find most values that are being replaced.
+#[test]
+fn readers_of_fjall_itself_never_see_half_a_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = storage::FjallEngine::open(&dir.path().join("engine"), &Default::default()).unwrap();
+    readers_never_see_half_a_value(&opened.engine);
+}
+
 fn writes() -> impl Strategy<Value = Write> {
     let key = prop::collection::vec(any::<u8>(), 0..3);
     let len = prop_oneof![6 => 0..100_usize, 1 => 16_300..16_500_usize, 1 => 30_000..60_000_usize];
