@@ -19,6 +19,10 @@ pub const WIRE_VERSION: u8 = 5;
 /// The longest frame, in bytes. Larger entries travel in parts.
 pub const FRAME_BYTES_MAX: usize = 4 << 20;
 
+/// Data beyond so many bytes is unpacked only once a session has accepted it: unpacked it may take forty times the memory. Twice what a
+/// sender gathers for a frame, so this concerns single large values only.
+pub const UNPACKED_AHEAD_BYTES_MAX: usize = 256 << 10;
+
 /// Everything that members say to each other over a connection.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Frame {
@@ -79,10 +83,13 @@ pub enum Frame {
 }
 
 impl Frame {
-    /// The same frame, with its data unpacked if it has any: work that the core is spared then.
+    /// The same frame, with its data unpacked if it has any, and not too much: work that the core is spared then.
     #[must_use]
     pub fn unpacked(mut self) -> Self {
-        if let Self::Session { body: SessionFrame::Data(data), .. } = &mut self {
+        if let Self::Session { body, .. } = &mut self
+            && body.data_bytes() <= UNPACKED_AHEAD_BYTES_MAX as u64
+            && let SessionFrame::Data(data) = body
+        {
             data.unpack();
         }
         self
@@ -175,6 +182,18 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, WireError> {
 mod tests {
     use super::*;
     use crate::session::AbortReason;
+
+    #[test]
+    fn data_is_unpacked_ahead_up_to_a_bound_and_stays_the_same_on_the_wire() {
+        for (bytes, is_unpacked) in [(UNPACKED_AHEAD_BYTES_MAX, true), (UNPACKED_AHEAD_BYTES_MAX + 1, false)]
+        {
+            let body = SessionFrame::Data(Bytes::from(vec![0; bytes]).into());
+            let frame = Frame::Session { id: SessionId { initiator: NodeId(1), number: 7 }, body };
+            let unpacked = frame.clone().unpacked();
+            assert_eq!(unpacked != frame, is_unpacked, "{bytes} bytes");
+            assert_eq!(encode(&unpacked), encode(&frame));
+        }
+    }
 
     #[test]
     fn the_bytes_of_a_session_frame_are_counted_without_making_them() {

@@ -24,7 +24,7 @@
 //! |---|---|
 //! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` asks the seeds |
 //! | `driver` | `crates/node/src/driver/protocol.rs`, which does the core's actions |
-//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives |
+//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives; the driver's `arrivals.rs` decodes |
 //! | `client`, `reading` | `crates/node/src/driver/service.rs`, which answers writes and reads |
 //!
 //! Change both together: what differs is not simulated.

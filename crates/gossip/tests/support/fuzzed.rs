@@ -24,6 +24,7 @@ pub fn decoders(data: &[u8]) {
             // One that is longer in our own words is not sent by anybody.
             let Ok(again) = wire::encode(&frame) else { return };
             assert_eq!(wire::decode(&again).as_ref(), Ok(&frame));
+            assert_eq!(wire::encode(&frame.unpacked()), Ok(again));
         }
         Some("join-request") => {
             let Ok(request) = JoinRequest::decode(bytes) else { return };

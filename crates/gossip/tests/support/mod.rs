@@ -308,7 +308,7 @@ impl Cluster {
     /// A frame of the hijacked member.
     pub fn inject(&mut self, from: NodeId, to: NodeId, frame: Frame) {
         let bytes = wire::encode(&frame).unwrap();
-        let (incarnation, frame) = (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap());
+        let (incarnation, frame) = (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap().unpacked());
         self.event(to, Event::Frame { from, incarnation, frame });
     }
 
@@ -367,7 +367,7 @@ impl Cluster {
                 match packet {
                     Packet::Heartbeat(bytes) => self.event(to, Event::Heartbeat { bytes }),
                     Packet::Frame { from, incarnation, bytes } => {
-                        match wire::decode(&bytes) {
+                        match wire::decode(&bytes).map(wire::Frame::unpacked) {
                             Ok(frame) => self.event(to, Event::Frame { from, incarnation, frame }),
                             // As the driver does it: the connection ends, on both sides.
                             Err(_) => {

@@ -1,6 +1,8 @@
 //! What the transport brings, with its frames decoded. Other threads decode and unpack the large ones while the protocol's thread
 //! handles those in front of them. The order stays; heartbeats overtake, as they do in the inbox.
 
+use std::ops::RangeInclusive;
+
 use futures_util::future::{BoxFuture, ready};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
@@ -8,8 +10,8 @@ use gossip::wire::{self, Frame, WireError};
 use model::{NodeId, WriterId};
 use transport::{Inbox, Incoming};
 
-/// A smaller frame is unpacked sooner than a thread wakes.
-const LARGE_BYTES: usize = 32 << 10;
+/// Frames for another thread. A smaller one is unpacked sooner than a thread wakes; a larger one is left to its session.
+const LARGE_BYTES: RangeInclusive<usize> = 32 << 10..=wire::UNPACKED_AHEAD_BYTES_MAX;
 /// Arrivals that are out of the inbox and not handled yet. Unpacked, a frame takes more memory than the inbox has counted for it.
 const AHEAD_MAX: usize = 3;
 
@@ -44,7 +46,7 @@ impl Arrivals {
                 incoming = self.inbox.recv(), if self.ahead.len() < AHEAD_MAX => incoming,
             };
             let incoming = incoming.ok_or("the transport ended")?;
-            if matches!(&incoming, Incoming::Frame { bytes, .. } if bytes.len() >= LARGE_BYTES) {
+            if matches!(&incoming, Incoming::Frame { bytes, .. } if LARGE_BYTES.contains(&bytes.len())) {
                 let unpacked = tokio::task::spawn_blocking(|| Arrival::of(incoming));
                 self.ahead.push_back(unpacked.map(|done| done.map_err(|error| error.to_string())).boxed());
             } else if self.ahead.is_empty() || matches!(incoming, Incoming::Datagram { .. }) {
@@ -100,9 +102,8 @@ mod tests {
         let ((sender, _inbox), (receiver, inbox)) = (node(1).await, node(2).await);
         sender.set_contact(NodeId(2), &receiver.local_address().to_string());
         for number in 0..200 {
-            let bytes = vec![7; [1 << 20, 1, LARGE_BYTES, 1, 1][number as usize % 5]].into();
-            let (id, body) =
-                (SessionId { initiator: NodeId(1), number }, SessionFrame::Piece { left: 0, bytes });
+            let bytes: bytes::Bytes = vec![7; [200_000, 1, 40_000, 1, 300_000][number as usize % 5]].into();
+            let (id, body) = (SessionId { initiator: NodeId(1), number }, SessionFrame::Data(bytes.into()));
             let bytes = wire::encode(&Frame::Session { id, body }).unwrap();
             sender
                 .try_send(NodeId(2), OutFrame { bytes, after: storage::Seq(0), may_be_lost: false })
