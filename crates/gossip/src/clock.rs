@@ -129,12 +129,6 @@ impl Clock {
     pub fn reservation(&self) -> Hlc {
         self.reserved
     }
-
-    /// How far the clock is ahead of the wall clock, milliseconds; 0 when it is not. Large after the wall
-    /// clock stepped back.
-    pub fn ahead_ms(&self, now_wall_ms: u64) -> u64 {
-        self.last.millis().saturating_sub(wall(now_wall_ms).millis())
-    }
 }
 
 fn wall(now_wall_ms: u64) -> Hlc {
@@ -325,7 +319,6 @@ mod tests {
         let before = tick(&mut clock, NOON);
         let after = tick(&mut clock, NOON - 3_600_000);
         assert_eq!(after, before.next().unwrap());
-        assert_eq!(clock.ahead_ms(NOON - 3_600_000), 3_600_000);
     }
 
     #[test]
