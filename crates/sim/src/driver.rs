@@ -1,18 +1,23 @@
-//! What the program's driver does, in virtual time: hands events to the core and does what it says, in order.
+//! What runs a host's core, in virtual time: its timers, its merges and its flushes.
 
 use std::rc::Rc;
 use std::time::Duration;
 
-use gossip::core::{Action, Env, Event};
-use gossip::driver::merges::{action_waits, event_waits};
+use bytes::Bytes;
+use gossip::core::{Action, Answered, Env, Event, ReplyId, Status};
+use gossip::driver::merges::event_waits;
 use gossip::driver::news::{NEWS_EVERY, News};
+use gossip::driver::outgoing::{OutFrame, QueueFull};
+use gossip::driver::runtime::{self, Runtime};
 use gossip::driver::store;
 use gossip::meta::Meta;
+use gossip::wire::Frame;
+use model::{Entry, Key, NodeId};
 use rand::RngExt;
 use storage::{FLUSH_AT_LATEST, Seq, Store};
 
 use crate::disk::Record;
-use crate::host::{Death, HostId, Out, State, Waiter};
+use crate::host::{Death, HostId, Member, Out, State, Waiter};
 use crate::world::{Due, World};
 
 /// Microseconds until a record is on a disk that is well.
@@ -23,6 +28,101 @@ const MERGE_TAKES: std::ops::Range<u64> = 1..3_000;
 const RECORD_TAKES_AT_MOST: Duration = Duration::from_secs(3);
 /// The shortest time between a timer that is overdue and its next look.
 const TURN: Duration = Duration::from_micros(20);
+
+/// The world as one host's core has it.
+struct OnHost<'a> {
+    world: &'a mut World,
+    id: HostId,
+}
+
+impl OnHost<'_> {
+    fn member(&mut self) -> Option<&mut Member> {
+        self.world.hosts.get_mut(&self.id)?.member_mut()
+    }
+}
+
+impl Runtime for OnHost<'_> {
+    fn wait_for_merges(&mut self) -> Result<(), String> {
+        self.world.end_merges(self.id);
+        Ok(())
+    }
+
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
+        match concurrent {
+            true => self.world.begin_merge(self.id, op, entries),
+            false => self.world.merge(self.id, op, &entries),
+        }
+        Ok(())
+    }
+
+    fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
+        self.world.quarantine(self.id, op, entries);
+    }
+
+    fn step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
+        self.world.step(self.id, step);
+    }
+
+    fn await_durable(&mut self, op: u64, seq: Seq) {
+        self.world.await_durable(self.id, seq, Waiter::Core(op));
+    }
+
+    fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
+        self.world.persist(self.id, Rc::from(meta)).then_some(()).ok_or_else(|| "the disk is full".into())
+    }
+
+    fn send_heartbeat(&mut self, _: NodeId, address: &str, bytes: Bytes) {
+        self.world.send_heartbeat(self.id, address, &bytes);
+    }
+
+    fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
+        self.world.send(self.id, to, frame, out)
+    }
+
+    fn contact(&mut self, peer: NodeId, address: String) {
+        let Some(out) = self.member().map(|member| member.outs.entry(peer).or_default()) else { return };
+        if out.address != address {
+            out.address = address;
+            out.backoff.restart();
+            self.world.is_there(self.id, peer);
+        }
+    }
+
+    fn disconnect(&mut self, peer: NodeId, forget: bool) {
+        self.world.close(self.id, peer);
+        if forget && let Some(member) = self.member() {
+            member.outs.remove(&peer);
+        }
+    }
+
+    fn reply(&mut self, reply: ReplyId, answer: Bytes) {
+        self.world.reply(self.id, reply, answer);
+    }
+
+    fn answer(&mut self, reply: ReplyId, answer: Answered) {
+        let Self { world, id } = self;
+        world.trace.say(world.now, || format!("{id} answers {answer:?}"));
+        world.answered(*id, reply, answer);
+    }
+
+    fn publish(&mut self, status: Status) {
+        if let Some(member) = self.member() {
+            member.status = Some(status);
+        }
+    }
+
+    /// Its clients learn from the status, which comes with the same actions; their writes are at once.
+    fn close_writes(&mut self) {
+        let (host, run) = (self.id, self.world.run_of(self.id));
+        self.world
+            .event_queue
+            .push(self.world.now, Due::Tell { host, run, event: Box::new(Event::WritesClosed) });
+    }
+
+    fn left(&mut self) {
+        self.world.has_left(self.id);
+    }
+}
 
 impl World {
     /// Hands an event to a host's core, if there is one.
@@ -89,67 +189,13 @@ impl World {
             if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.dies(id) {
                 return;
             }
-            if action_waits(&action) {
-                self.end_merges(id);
-            }
-            match action {
-                Action::SendHeartbeat { address, bytes, .. } => self.send_heartbeat(id, &address, &bytes),
-                Action::Send { to, frame, after } => self.send(id, to, &frame, after),
-                Action::Reply { reply, answer } => self.reply(id, reply, answer),
-                Action::Answer { reply, answer } => {
-                    self.trace.say(self.now, || format!("{id} answers {answer:?}"));
-                    self.answered(id, reply, answer);
-                }
-                Action::CloseWrites => {
-                    // Its clients learn from the status, which comes with the same actions; theirs are at once.
-                    let (now, run) = (self.now, self.run_of(id));
-                    self.event_queue
-                        .push(now, Due::Tell { host: id, run, event: Box::new(Event::WritesClosed) });
-                }
-                Action::Left => return self.has_left(id),
-                Action::Merge { op, entries, concurrent: true } => self.begin_merge(id, op, entries),
-                Action::Merge { op, entries, concurrent: false } => self.merge(id, op, &entries),
-                Action::Quarantine { op, entries } => self.quarantine(id, op, &entries),
-                Action::Advance { op, marks, rows } => {
-                    self.step(id, |store| store::advance(store, op, marks, rows));
-                }
-                Action::Forget { op, upto, rows } => {
-                    self.step(id, |store| store::forget(store, op, upto, rows));
-                }
-                Action::Maintain => self.step(id, |store| store::maintain(store).unwrap_or(Event::Wake)),
-                Action::AwaitDurable { op, seq } => self.await_durable(id, seq, Waiter::Core(op)),
-                Action::Persist(meta) => {
-                    if !self.persist(id, Rc::new(*meta)) {
-                        return self.crash_of_itself(id, "its record cannot be written");
-                    }
-                }
-                Action::Keep(meta) => {
-                    self.persist(id, Rc::new(*meta));
-                }
-                Action::Contact { peer, address } => {
-                    let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-                    let out = member.outs.entry(peer).or_insert_with(Out::default);
-                    if out.address != address {
-                        out.address = address;
-                        out.backoff.restart();
-                        self.is_there(id, peer);
-                    }
-                }
-                Action::Disconnect { peer, forget } => {
-                    self.close(id, peer);
-                    if forget && let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) {
-                        member.outs.remove(&peer);
-                    }
-                }
-                Action::Publish(status) => {
-                    let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-                    member.status = Some(*status);
-                }
+            if let Err(why) = runtime::act(&mut OnHost { world: self, id }, action) {
+                return self.crash_of_itself(id, &why);
             }
         }
     }
 
-    fn send_heartbeat(&mut self, id: HostId, address: &str, bytes: &bytes::Bytes) {
+    fn send_heartbeat(&mut self, id: HostId, address: &str, bytes: &Bytes) {
         let Some(to) = self.net.at(address) else { return };
         if let Some(watch) = &mut self.watch {
             watch.datagram(id, bytes.len());
@@ -192,7 +238,7 @@ impl World {
         true
     }
 
-    fn begin_merge(&mut self, id: HostId, op: u64, entries: Vec<(model::Key, model::Entry)>) {
+    fn begin_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
         let run = self.run_of(id);
         // Numbers of its own, so that the disk's are the same with and without it.
         let mut rng = self.rng_source.of("merge", (u64::from(id.0), op));
@@ -218,7 +264,7 @@ impl World {
         }
     }
 
-    pub(crate) fn merge(&mut self, id: HostId, op: u64, entries: &[(model::Key, model::Entry)]) {
+    pub(crate) fn merge(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         let (event, clashes) = store::merge(&member.store, op, entries);
@@ -232,17 +278,17 @@ impl World {
     }
 
     /// Takes a step of forgetting, or of upkeep. The checkers look at what it changed.
-    fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Event) {
+    fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
-        let event = step(&member.store);
+        let event = step(&member.store).unwrap_or(Event::Wake);
         self.see_forgotten(id);
         self.flush_some_time(id);
         self.event_queue.push(now, Due::Tell { host: id, run, event: Box::new(event) });
     }
 
     /// Takes siblings out of the store that this node alone holds. The file that they go to is durable before.
-    fn quarantine(&mut self, id: HostId, op: u64, entries: &[(model::Key, model::Entry)]) {
+    fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         let event = store::quarantined(&member.store, op, entries);
@@ -293,7 +339,7 @@ impl World {
         }
     }
 
-    pub(crate) fn gather_news(&mut self, id: HostId, key: model::Key) {
+    pub(crate) fn gather_news(&mut self, id: HostId, key: Key) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         if member.news.push(key) {
@@ -303,7 +349,7 @@ impl World {
     }
 
     /// The core learns of clients' writes.
-    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut News) -> Vec<model::Key>) {
+    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut News) -> Vec<Key>) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.news_last = now;

@@ -494,21 +494,21 @@ pub(crate) struct Link {
 
 impl World {
     /// Queues a frame for a peer.
-    pub(crate) fn send(&mut self, host: HostId, to: NodeId, frame: &Frame, after: Seq) {
-        let may_be_lost = frame.may_be_lost();
-        let Ok(bytes) = wire::encode(frame) else { return self.close(host, to) };
-        let now = self.now;
+    pub(crate) fn send(
+        &mut self,
+        host: HostId,
+        to: NodeId,
+        frame: &Frame,
+        out: OutFrame,
+    ) -> Result<(), QueueFull> {
         if let Some(watch) = &mut self.watch {
-            watch.frame(host, frame, bytes.len());
+            watch.frame(host, frame, out.bytes.len());
         }
-        let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        let Some(out) = member.outs.get_mut(&to) else { return };
-        let room = (QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX);
-        match out.queue.push(OutFrame { bytes, after, may_be_lost }, now, room) {
-            Ok(()) => self.pump(host, to),
-            Err(QueueFull) if may_be_lost => {}
-            Err(QueueFull) => self.close(host, to),
-        }
+        let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
+        let Some(peer) = member.and_then(|member| member.outs.get_mut(&to)) else { return Ok(()) };
+        peer.queue.push(out, self.now, (QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX))?;
+        self.pump(host, to);
+        Ok(())
     }
 
     /// Sends what may leave, and sees to it that the rest will.

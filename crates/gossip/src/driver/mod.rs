@@ -9,6 +9,7 @@
 //! | [`opening`] | how a member begins, on what its disk holds |
 //! | [`outgoing`] | frames that wait for a peer, and pauses between attempts to connect |
 //! | [`requests`] | whether a member serves clients, how many take part in a request, and how a write is made |
+//! | [`runtime`] | what becomes of each action, and what the program and the simulator provide for that |
 //! | [`seeds`] | when a member asks its seeds, and what it makes of their answers |
 //! | [`store`] | what the core wants done to the store |
 
@@ -18,5 +19,6 @@ pub mod news;
 pub mod opening;
 pub mod outgoing;
 pub mod requests;
+pub mod runtime;
 pub mod seeds;
 pub mod store;

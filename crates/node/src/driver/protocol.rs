@@ -6,13 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gossip::core::{Action, Core, Env, Event, ReplyId, Status};
-use gossip::driver::merges::{action_waits, event_waits};
+use bytes::Bytes;
+use gossip::core::{Action, Answered, Core, Env, Event, ReplyId, Status};
+use gossip::driver::merges::event_waits;
 use gossip::driver::news::NEWS_EVERY;
+use gossip::driver::outgoing::QueueFull;
+use gossip::driver::runtime::{self, Runtime};
 use gossip::driver::store;
-use gossip::wire::{self, Frame};
-use model::{Entry, Key};
-use storage::{Seq, StoreError};
+use gossip::meta::Meta;
+use gossip::wire::Frame;
+use model::{Entry, Key, NodeId};
+use storage::{Seq, Store, StoreError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -131,117 +135,9 @@ impl Protocol {
         self.act(actions, work)
     }
 
-    fn act(&mut self, actions: Vec<Action>, Work { merges, tell }: &mut Work) -> Result<(), String> {
-        for action in actions {
-            if action_waits(&action) {
-                merges.wait()?;
-            }
-            match action {
-                Action::SendHeartbeat { to, address, bytes } => self.transport.send_to(to, &address, bytes),
-                Action::Send { to, frame, after } => match wire::encode(&frame) {
-                    Ok(bytes) => {
-                        self.trace_answer(to, &frame, after);
-                        self.send(to, OutFrame { bytes, after, may_be_lost: frame.may_be_lost() });
-                    }
-                    Err(error) => {
-                        tracing::error!(%to, %error, "a frame cannot be sent; the connection is ended");
-                        self.transport.close(to);
-                    }
-                },
-                Action::Reply { reply, answer } => {
-                    if let Some(reply) = self.replies.remove(&reply) {
-                        reply.send(answer);
-                    }
-                }
-                Action::Answer { reply, answer } => self.member.replies.answer(reply, answer),
-                Action::CloseWrites => self.close_writes(tell.clone()),
-                Action::Left => self.left = true,
-                Action::Merge { op, entries, concurrent } => merges.merge(op, entries, concurrent)?,
-                Action::Quarantine { op, entries } => {
-                    let _ = tell.send(self.quarantine(op, &entries));
-                }
-                Action::Advance { op, marks, rows } => {
-                    let _ = tell.send(store::advance(&self.member.store, op, marks, rows));
-                }
-                Action::Forget { op, upto, rows } => {
-                    let _ = tell.send(store::forget(&self.member.store, op, upto, rows));
-                }
-                Action::Maintain => {
-                    if let Some(stopped) = store::maintain(&self.member.store) {
-                        let _ = tell.send(stopped);
-                    }
-                }
-                Action::AwaitDurable { op, seq } => self.await_durable(op, seq, tell.clone()),
-                Action::Persist(meta) => self
-                    .files
-                    .save_meta(&meta)
-                    .map_err(|error| format!("the node's record cannot be written: {error}"))?,
-                Action::Keep(meta) => {
-                    if let Err(error) = self.files.save_meta(&meta) {
-                        tracing::warn!(%error, "when members were last proven identical could not be kept");
-                    }
-                }
-                Action::Contact { peer, address } => self.transport.set_contact(peer, &address),
-                Action::Disconnect { peer, forget: false } => self.transport.close(peer),
-                Action::Disconnect { peer, forget: true } => self.transport.forget(peer),
-                Action::Publish(status) => {
-                    self.status.send_replace(*status);
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Into the file first, durably.
-    fn quarantine(&self, op: u64, entries: &[(Key, Entry)]) -> Event {
-        let (cluster, now) = (self.member.cluster, self.member.line.now().wall_ms);
-        if let Err(error) = self.files.quarantine(cluster, now, entries) {
-            return Event::StoreStopped { reason: error.to_string() };
-        }
-        store::quarantined(&self.member.store, op, entries)
-    }
-
-    /// Ends the span of a question that this frame answers.
-    fn trace_answer(&mut self, to: model::NodeId, frame: &Frame, after: Seq) {
-        if let Some(traces) = &self.node_state.traces
-            && let Some(question) = self.traced.answered(to, frame)
-        {
-            traces.answered(question, &self.member.flusher, after);
-        }
-    }
-
-    fn send(&self, to: model::NodeId, frame: OutFrame) {
-        let may_be_lost = frame.may_be_lost;
-        match self.transport.try_send(to, frame) {
-            Ok(()) | Err(SendError::NoAddress | SendError::Stopping) => {}
-            Err(_) if may_be_lost => tracing::debug!(%to, "no room for a rumor or a question"),
-            // A session must never see a later frame where an earlier one is missing: the connection ends, and
-            // with it, on both sides, every session that ran over it.
-            Err(error @ (SendError::Full | SendError::Length)) => {
-                tracing::warn!(%to, %error, "the connection is ended");
-                self.transport.close(to);
-            }
-        }
-    }
-
-    /// What clients write now is answered 503; those that came before are waited for.
-    fn close_writes(&self, tell: mpsc::UnboundedSender<Event>) {
-        let member = Arc::clone(&self.member);
-        tokio::spawn(async move {
-            member.writes.close().await;
-            let _ = tell.send(Event::WritesClosed);
-        });
-    }
-
-    fn await_durable(&self, op: u64, seq: Seq, tell: mpsc::UnboundedSender<Event>) {
-        let then = move |durable: Result<(), StoreError>| {
-            let event = match durable {
-                Ok(()) => Event::Durable { op },
-                Err(error) => Event::StoreStopped { reason: error.to_string() },
-            };
-            let _ = tell.send(event);
-        };
-        self.member.flusher.when_durable(seq, Box::new(then));
+    fn act(&mut self, actions: Vec<Action>, work: &mut Work) -> Result<(), String> {
+        let mut machine = Machine { protocol: self, work };
+        actions.into_iter().try_for_each(|action| runtime::act(&mut machine, action))
     }
 
     /// What the transport tells, in the core's terms.
@@ -293,6 +189,107 @@ impl Protocol {
             }
             Incoming::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
         }
+    }
+}
+
+/// The threads, sockets and files on which a protocol's actions are done.
+struct Machine<'a> {
+    protocol: &'a mut Protocol,
+    work: &'a mut Work,
+}
+
+impl Runtime for Machine<'_> {
+    fn wait_for_merges(&mut self) -> Result<(), String> {
+        self.work.merges.wait()
+    }
+
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
+        self.work.merges.merge(op, entries, concurrent)
+    }
+
+    /// Into the file first, durably.
+    fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
+        let Protocol { member, files, .. } = &self.protocol;
+        let event = match files.quarantine(member.cluster, member.line.now().wall_ms, entries) {
+            Ok(()) => store::quarantined(&member.store, op, entries),
+            Err(error) => Event::StoreStopped { reason: error.to_string() },
+        };
+        let _ = self.work.tell.send(event);
+    }
+
+    fn step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
+        if let Some(event) = step(&self.protocol.member.store) {
+            let _ = self.work.tell.send(event);
+        }
+    }
+
+    fn await_durable(&mut self, op: u64, seq: Seq) {
+        let tell = self.work.tell.clone();
+        let then = move |durable: Result<(), StoreError>| {
+            let event = match durable {
+                Ok(()) => Event::Durable { op },
+                Err(error) => Event::StoreStopped { reason: error.to_string() },
+            };
+            let _ = tell.send(event);
+        };
+        self.protocol.member.flusher.when_durable(seq, Box::new(then));
+    }
+
+    fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
+        self.protocol.files.save_meta(&meta).map_err(|error| error.to_string())
+    }
+
+    fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes) {
+        self.protocol.transport.send_to(to, address, bytes);
+    }
+
+    fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
+        let Protocol { node_state, traced, member, transport, .. } = &mut self.protocol;
+        if let Some(traces) = &node_state.traces
+            && let Some(question) = traced.answered(to, frame)
+        {
+            traces.answered(question, &member.flusher, out.after);
+        }
+        match transport.try_send(to, out) {
+            Ok(()) | Err(SendError::NoAddress | SendError::Stopping) => Ok(()),
+            Err(SendError::Full | SendError::Length) => Err(QueueFull),
+        }
+    }
+
+    fn contact(&mut self, peer: NodeId, address: String) {
+        self.protocol.transport.set_contact(peer, &address);
+    }
+
+    fn disconnect(&mut self, peer: NodeId, forget: bool) {
+        let transport = &self.protocol.transport;
+        if forget { transport.forget(peer) } else { transport.close(peer) }
+    }
+
+    fn reply(&mut self, reply: ReplyId, answer: Bytes) {
+        if let Some(reply) = self.protocol.replies.remove(&reply) {
+            reply.send(answer);
+        }
+    }
+
+    fn answer(&mut self, reply: ReplyId, answer: Answered) {
+        self.protocol.member.replies.answer(reply, answer);
+    }
+
+    fn publish(&mut self, status: Status) {
+        self.protocol.status.send_replace(status);
+    }
+
+    /// What clients write now is answered 503; those that came before are waited for.
+    fn close_writes(&mut self) {
+        let (member, tell) = (Arc::clone(&self.protocol.member), self.work.tell.clone());
+        tokio::spawn(async move {
+            member.writes.close().await;
+            let _ = tell.send(Event::WritesClosed);
+        });
+    }
+
+    fn left(&mut self) {
+        self.protocol.left = true;
     }
 }
 
