@@ -1,6 +1,8 @@
 //! Storage engines, at real nodes: a cluster of both, a directory of the other one, and a way over.
 
-use crate::support::{Cluster, QUICK, SOON, mangrove, run};
+use jiff::Timestamp;
+
+use crate::support::{Cluster, QUICK, SOON, Workload, mangrove, run};
 
 #[test]
 fn a_cluster_may_have_several_engines_and_each_directory_keeps_its_own() {
@@ -49,4 +51,32 @@ fn a_node_is_converted_and_goes_on_with_all_it_had() {
     }
     let none = run(mangrove().arg("convert").arg(cluster.home()).arg("fjall"), SOON).expect(2).stderr;
     assert!(none.contains("no data directory"), "{none}");
+}
+
+/// As docs/engines.md says it. Clients go on writing at the other nodes, and at the end all nodes are killed at once.
+#[test]
+fn one_node_after_the_other_changes_its_engine_and_nothing_acknowledged_is_lost() {
+    let mut cluster = Cluster::start(3, QUICK);
+    let mut ledgers = Vec::new();
+    for changing in 0..3 {
+        let (others, prefix) = (cluster.apis_but(changing), format!("w{changing}"));
+        Workload::prepare(others[0], &prefix);
+        cluster.wait_equal_roots();
+        let workload = Workload::start(&others, 2, &prefix);
+        workload.wait_more(&others, 30);
+        let aside = cluster.home().join(format!("sled-{changing}"));
+        let node = &mut cluster.nodes[changing];
+        node.stop();
+        std::fs::rename(node.data_dir.join("engine"), aside).unwrap();
+        node.flags.extend(["--engine".to_owned(), "fjall".to_owned()]);
+        node.start_ready();
+        workload.wait_more(&others, 30);
+        if changing == 2 {
+            cluster.nodes.iter_mut().for_each(|node| node.kill9());
+            cluster.start_all();
+        }
+        ledgers.push(workload.finish());
+        cluster.wait_proven(Timestamp::now());
+    }
+    ledgers.iter().for_each(|ledger| ledger.assert_kept_by(&cluster.apis()));
 }
