@@ -3,13 +3,13 @@
 use std::ffi::OsString;
 use std::pin::pin;
 
+use api::{CountView, FolderView, NameView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
 use clap::Args;
 use client::{KeyRange, Listed, Listing, Row, Show};
 use futures_util::StreamExt;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
@@ -70,88 +70,22 @@ pub(crate) struct List {
     endpoints: Endpoints,
 }
 
-/// One key.
+/// One key in JSON: a [`Listed`] without its dot.
 #[derive(Debug, Serialize)]
-struct KeyRow {
+struct KeyRow<'a> {
     /// Percent-encoded.
     key: String,
     /// Bytes of the latest value.
     size: u64,
-    etag: String,
-    content_type: Option<String>,
-    time: Option<String>,
+    etag: &'a str,
+    content_type: Option<&'a str>,
+    time: Option<&'a str>,
     siblings: usize,
-    /// RFC 3339; null where it does not.
-    expires: Option<String>,
-    /// The latest value, where it was asked for; in base64.
-    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "base64")]
-    value: Option<Bytes>,
-}
-
-/// A folder, or a key of which nothing more is known.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Name {
-    /// Percent-encoded, like the other one.
-    Prefix(String),
-    Key(String),
-}
-
-#[derive(Debug, Serialize)]
-struct Count {
-    count: u64,
-}
-
-/// What is printed for a row.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum Shown {
-    Key(KeyRow),
-    Name(Name),
-}
-
-impl Shown {
-    fn of(row: Row) -> Self {
-        match row {
-            Row::Item(listed) => Self::Key(KeyRow::new(listed)),
-            Row::Key(key) => Self::Name(Name::Key(key.to_percent())),
-            Row::Folder(folder) => Self::Name(Name::Prefix(folder.to_percent())),
-        }
-    }
-
-    fn name(&self) -> &str {
-        match self {
-            Self::Key(row) => &row.key,
-            Self::Name(Name::Prefix(name) | Name::Key(name)) => name,
-        }
-    }
-
-    /// The value in one line, where it was asked for.
-    fn text(&self) -> Option<String> {
-        match self {
-            Self::Key(row) => row.value.as_deref().map(escaped),
-            Self::Name(_) => None,
-        }
-    }
-}
-
-impl KeyRow {
-    fn new(listed: Listed) -> Self {
-        Self {
-            value: listed.value,
-            key: listed.key.to_percent(),
-            size: listed.size,
-            etag: listed.etag,
-            content_type: listed.content_type,
-            time: listed.time,
-            siblings: listed.siblings,
-            expires: listed.expires,
-        }
-    }
-}
-
-fn base64<S: Serializer>(value: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
-    value.as_deref().map(|value| STANDARD.encode(value)).serialize(to)
+    /// RFC 3339; null if it does not expire.
+    expires: Option<&'a str>,
+    /// The latest value in base64, if it was asked for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
 }
 
 pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
@@ -160,7 +94,7 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
     if arguments.count {
         let count = remote.client.count(&listing.range).await?;
         return if arguments.json {
-            output::print_json(&Count { count })
+            output::print_json(&CountView { count })
         } else {
             output::print(format!("{count}\n"))
         };
@@ -180,7 +114,7 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
         if arguments.tree {
             output::print(good.iter().map(|row| tree.lines(row.name().as_bytes())).collect::<String>())?;
         } else {
-            output::print(shown(screen, good.into_iter().map(Shown::of).collect(), &arguments)?)?;
+            output::print(shown(screen, good, &arguments)?)?;
         }
         if let Some(error) = failed {
             return Err(error.into());
@@ -211,36 +145,57 @@ impl List {
 }
 
 /// Some rows. On a terminal `--long` is a table, piped it is one line a key, so that pages join seamlessly.
-fn shown(screen: Screen, rows: Vec<Shown>, arguments: &List) -> Result<String, CliError> {
+fn shown(screen: Screen, rows: Vec<Row>, arguments: &List) -> Result<String, CliError> {
     if arguments.json {
-        return rows.iter().map(json_line).collect();
+        return rows.into_iter().map(document).collect();
     }
-    let cells = |row: &Shown| -> Vec<String> {
-        let known = if arguments.long { Vec::from(columns(row)) } else { vec![row.name().to_owned()] };
-        known.into_iter().chain(row.text()).map(|cell| harmless(&cell)).collect()
+    let cells = |row: &Row| -> Vec<String> {
+        let mut cells = vec![row.name().to_percent()];
+        if arguments.long {
+            cells.extend(columns(row));
+        }
+        if let Row::Item(Listed { value: Some(value), .. }) = row {
+            cells.push(escaped(value));
+        }
+        cells.iter().map(|cell| harmless(cell)).collect()
     };
     if arguments.long && screen.terminal {
         let mut header = vec!["key", "bytes", "written", "values", "content type", "expires"];
         header.extend(arguments.values.then_some("value"));
-        let row = |row: &Shown| cells(row).into_iter().map(Coloured::plain).collect();
+        let row = |row: &Row| cells(row).into_iter().map(Coloured::plain).collect();
         return Ok(screen.table(&header, rows.iter().map(row).collect()));
     }
     Ok(rows.iter().map(|row| cells(row).join("\t") + "\n").collect())
 }
 
-fn columns(row: &Shown) -> [String; 6] {
-    let Shown::Key(row) = row else {
-        let none = || "-".to_owned();
-        return [row.name().to_owned(), none(), none(), none(), none(), none()];
-    };
+/// What `--long` shows behind the key.
+fn columns(row: &Row) -> [String; 5] {
+    let Row::Item(listed) = row else { return ["-"; 5].map(str::to_owned) };
     [
-        row.key.clone(),
-        row.size.to_string(),
-        row.time.clone().unwrap_or_else(|| "?".to_owned()),
-        row.siblings.to_string(),
-        row.content_type.clone().unwrap_or_else(|| "-".to_owned()),
-        row.expires.clone().unwrap_or_else(|| "never".to_owned()),
+        listed.size.to_string(),
+        listed.time.clone().unwrap_or_else(|| "?".to_owned()),
+        listed.siblings.to_string(),
+        listed.content_type.clone().unwrap_or_else(|| "-".to_owned()),
+        listed.expires.clone().unwrap_or_else(|| "never".to_owned()),
     ]
+}
+
+/// A row for programs.
+fn document(row: Row) -> Result<String, CliError> {
+    match row {
+        Row::Key(key) => json_line(&NameView { key }),
+        Row::Folder(prefix) => json_line(&FolderView { prefix }),
+        Row::Item(listed) => json_line(&KeyRow {
+            key: listed.key.to_percent(),
+            size: listed.size,
+            etag: &listed.etag,
+            content_type: listed.content_type.as_deref(),
+            time: listed.time.as_deref(),
+            siblings: listed.siblings,
+            expires: listed.expires.as_deref(),
+            value: listed.value.map(|value| STANDARD.encode(value)),
+        }),
+    }
 }
 
 // Keys as a tree of folders, drawn as they come: nothing is kept but the path of the last one.
@@ -278,7 +233,9 @@ impl Tree {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use clap::Parser;
+    use model::Key;
 
     use super::*;
 
@@ -288,18 +245,19 @@ mod tests {
         list: List,
     }
 
-    fn rows(value: Option<&'static str>) -> Vec<Shown> {
-        let key = KeyRow {
+    fn rows(value: Option<&'static str>) -> Vec<Row> {
+        let listed = Listed {
             value: value.map(Bytes::from),
-            key: "etc/a%20b".into(),
+            key: Key::new("etc/a b").unwrap(),
             size: 12,
             etag: "e".into(),
             content_type: None,
+            dot: "1.0@01".into(),
             time: Some("2026-01-02T03:04:05.678Z".into()),
             siblings: 2,
             expires: Some("2026-01-03T00:00:00.000Z".into()),
         };
-        vec![Shown::Key(key), Shown::Name(Name::Prefix("etc/d/".into()))]
+        vec![Row::Item(listed), Row::Folder(Key::new("etc/d/").unwrap())]
     }
 
     fn listed(arguments: &[&str]) -> String {
