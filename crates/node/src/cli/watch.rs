@@ -2,8 +2,6 @@
 
 use std::ffi::OsString;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use client::{Change, Listed, WatchEvent, WatchOptions};
 use futures_util::StreamExt;
@@ -52,26 +50,14 @@ struct Row<'a> {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
+    /// Of a delete.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(flatten)]
-    put: Option<Put<'a>>,
+    put: Option<Listed>,
     /// Of a reset, and of a lost connection.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
-}
-
-#[derive(Debug, Serialize)]
-struct Put<'a> {
-    size: u64,
-    etag: &'a str,
-    content_type: Option<&'a str>,
-    dot: &'a str,
-    time: Option<&'a str>,
-    siblings: usize,
-    expires: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
 }
 
 pub(crate) async fn run(arguments: Watch) -> Result<(), CliError> {
@@ -151,17 +137,7 @@ fn document(event: &WatchEvent) -> Result<String, CliError> {
     match &event.change {
         Change::Put { listed, value } => {
             row.event = "put";
-            row.key = Some(listed.key.to_percent());
-            row.put = Some(Put {
-                size: listed.size,
-                etag: &listed.etag,
-                content_type: listed.content_type.as_deref(),
-                dot: &listed.dot,
-                time: listed.time.as_deref(),
-                siblings: listed.siblings,
-                expires: listed.expires.as_deref(),
-                value: value.as_ref().map(|value| STANDARD.encode(value)),
-            });
+            row.put = Some(Listed { value: value.clone(), ..listed.clone() });
         }
         Change::Delete { key } => (row.event, row.key) = ("delete", Some(key.to_percent())),
         Change::Reset { reason } => (row.event, row.reason) = ("reset", Some(reason.as_str())),
