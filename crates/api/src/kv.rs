@@ -38,7 +38,8 @@ pub struct Sibling {
     pub expires: Option<String>,
 }
 
-/// A key alone: the event `delete`, and a row of a listing of keys as a client reads it.
+/// A key alone: the event `delete`, and a row of a listing of keys as a client reads it. Unlike [`crate::NameView`] it
+/// lets unknown fields pass, which a later node may send.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KeyForm {
     /// The key, percent-encoded in JSON.

@@ -25,7 +25,7 @@ pub use cluster::{
 };
 pub use kv::{Interruption, KeyForm, Sibling, SiblingsView};
 pub use list::{
-    CountView, DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView,
+    CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView, PageView,
     RangeDeleted, RowView, Show,
 };
 pub use operations::{Content, ResultView, ResultsView};

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use model::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::text;
+use crate::{Problem, text};
 
 /// A range of keys, in key order. [`KeyRange::default`] is all of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,6 +76,22 @@ pub enum RowView {
     Name(NameView),
     /// A folder.
     Folder(FolderView),
+}
+
+/// The last line.
+#[allow(missing_docs, reason = "`/openapi.json` describes it with its request, and would repeat a comment")]
+#[derive(Debug, Serialize)]
+#[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
+pub struct LastLine {
+    pub complete: bool,
+    /// How many lines were before it.
+    pub count: u64,
+    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
+    #[serde(with = "text::next")]
+    #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
+    pub next: Option<Key>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub problem: Option<Problem>,
 }
 
 /// A key alone.

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use api::{
-    Content, CountView, DeletedView, FolderView, ItemView, KeyRange, ListView, Listed, NameView, PageView,
-    RangeDeleted, RowView, Show,
+    Content, CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView,
+    PageView, RangeDeleted, RowView, Show,
 };
 use axum::RequestExt;
 use axum::body::Body;
@@ -227,20 +227,6 @@ struct Lines {
     pub access: Access,
 }
 
-/// The last line.
-#[derive(Serialize)]
-#[cfg_attr(test, derive(utoipa::ToSchema))]
-#[cfg_attr(test, schema(as = LastLine))]
-struct End {
-    complete: bool,
-    /// How many lines were before it.
-    count: u64,
-    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
-    next: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    problem: Option<api::Problem>,
-}
-
 /// The answer, once its first page is there; without its body where that is not wanted.
 async fn stream<S: Service>(app: &App<S>, mut lines: Lines, parts: &Parts) -> Result<Response, Problem> {
     let place = app.place_to_stream()?;
@@ -294,9 +280,8 @@ impl Lines {
             self.limit = self.limit.saturating_sub(rows);
             let next = match page.next.take() {
                 Some(next) if self.limit > 0 => next,
-                last => {
-                    let next = last.as_ref().map(Key::to_percent);
-                    let end = End { complete: true, count, next, problem: None };
+                next => {
+                    let end = LastLine { complete: true, count, next, problem: None };
                     return tell.send(self.text(page, Some(&end))).await;
                 }
             };
@@ -307,9 +292,8 @@ impl Lines {
             page = match following {
                 Ok(page) => page,
                 Err(error) => {
-                    let problem = self.access.told(Problem::from(error));
-                    let (next, problem) = (Some(next.to_percent()), Some(problem.document()));
-                    let end = End { complete: false, count, next, problem };
+                    let problem = Some(self.access.told(Problem::from(error)).document());
+                    let end = LastLine { complete: false, count, next: Some(next), problem };
                     return tell.send(self.text(ListPage::default(), Some(&end))).await;
                 }
             };
@@ -325,7 +309,7 @@ impl Lines {
         }
     }
 
-    fn text(&self, page: ListPage, end: Option<&End>) -> Bytes {
+    fn text(&self, page: ListPage, end: Option<&LastLine>) -> Bytes {
         let mut text = Vec::with_capacity(page.rows.len() * 256 + 64);
         for row in page.rows {
             add(&mut text, &row_view(row, self.as_text));
@@ -389,9 +373,8 @@ pub(crate) fn listed(key: Key, item: ListItem) -> Listed {
 
 #[cfg(test)]
 pub(crate) mod described {
-    use super::End;
     use crate::openapi::describe::*;
-    use api::{DeletedView, ListView, RowView};
+    use api::{DeletedView, LastLine, ListView, RowView};
 
     pub(crate) fn operations() -> Vec<At> {
         vec![At("/v1/kv", Get, list()), At("/v1/kv", Delete, delete())]
@@ -409,7 +392,7 @@ pub(crate) mod described {
                 StatusCode::OK,
                 "A page, a count, or lines.",
                 &[],
-                [json::<ListView>(), lines::<RowView, End>()],
+                [json::<ListView>(), lines::<RowView, LastLine>()],
             )
             .refuses(&[COMMON, &[BadLimit]])
     }
