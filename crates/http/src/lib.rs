@@ -47,8 +47,8 @@ pub use options::{ReadOptions, TtlError, WriteOptions, parse_ttl};
 pub use problem::{ProblemKind, sentence};
 pub use server::{ServeOptions, serve};
 pub use service::{
-    ActRefused, BatchRequest, DeleteRequest, Deleted, Got, Limits, ListItem, ListPage, ListRequest, ListRow,
-    Operation, Outcome, Outcomes, PutRequest, Read, Service, ServiceError, Version, Written,
+    BatchRequest, DeleteRequest, Deleted, Got, Limits, ListItem, ListPage, ListRequest, ListRow, Operation,
+    Outcome, Outcomes, PutRequest, Read, Service, ServiceError, Version, Written,
 };
 pub use tokens::{TOKEN_NAME_BYTES_MAX, TokenRequest};
 pub use transfer::{EXPORT_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};

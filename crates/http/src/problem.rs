@@ -11,7 +11,7 @@ use model::Key;
 
 use crate::access::unauthorized;
 use crate::options::{COPIES, condition_failed};
-use crate::service::{ActRefused, ServiceError};
+use crate::service::ServiceError;
 
 /// Longest request target that is repeated in a problem's `instance`, in bytes.
 const INSTANCE_BYTES_MAX: usize = 2_048;
@@ -139,7 +139,7 @@ impl From<ServiceError> for Problem {
             ServiceError::BadToken { .. }
             | ServiceError::NoSuchToken { .. }
             | ServiceError::TokenExists { .. } => about_tokens(&error),
-            ServiceError::ActRefused { why, detail } => Problem::new(act_refused(why), detail),
+            ServiceError::ActRefused { why, detail } => Problem::new(why, detail),
             ServiceError::Timeout { reason } => Problem::passing(
                 Kind::Timeout,
                 format!("{} It may still be done: look before you ask again.", sentence(&reason)),
@@ -289,17 +289,6 @@ fn about_members(error: &ServiceError) -> Problem {
             "This node takes no drills. Start it with --allow-drills where people practise, not where strangers \
              reach its HTTP port.",
         ),
-    }
-}
-
-fn act_refused(why: ActRefused) -> ProblemKind {
-    match why {
-        ActRefused::NotAMember => ProblemKind::NotAMember,
-        ActRefused::LastMember => ProblemKind::LastMember,
-        ActRefused::NobodyStays => ProblemKind::NobodyStays,
-        ActRefused::Oneself => ProblemKind::Oneself,
-        ActRefused::MemberAnswers => ProblemKind::MemberAnswers,
-        ActRefused::NoMajority => ProblemKind::NoMajority,
     }
 }
 

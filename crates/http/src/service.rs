@@ -14,6 +14,7 @@ use crate::access::Access;
 use crate::layers::TracedRequest;
 use crate::metrics::Encoder;
 use crate::options::{ReadOptions, WriteOptions};
+use crate::problem::ProblemKind;
 use crate::tokens::TokenRequest;
 use crate::transfer::{ExportStream, ImportRequest};
 use crate::tree::{CompareView, TreePath};
@@ -592,8 +593,8 @@ pub enum ServiceError {
     /// 409: what an operator asks for would lose data, or might. Nothing has changed.
     #[error("refused: {detail}")]
     ActRefused {
-        /// Why.
-        why: ActRefused,
+        /// Why: a kind whose status is 409.
+        why: ProblemKind,
         /// What would be lost and what to do, in sentences, shown to the client.
         detail: String,
     },
@@ -639,21 +640,4 @@ pub enum ServiceError {
         /// What went wrong, for the log.
         reason: String,
     },
-}
-
-/// Why a node does not leave, or a member is not removed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ActRefused {
-    /// The node that is to leave is no member any more.
-    NotAMember,
-    /// It is the last member.
-    LastMember,
-    /// All others are leaving, too.
-    NobodyStays,
-    /// The member to be removed is the very node that is asked.
-    Oneself,
-    /// The member to be removed answers.
-    MemberAnswers,
-    /// Too few members promise it.
-    NoMajority,
 }

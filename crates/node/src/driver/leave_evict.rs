@@ -9,7 +9,7 @@ use gossip::core::{
     Status,
 };
 use gossip::liveness::LivenessState;
-use http_api::{ActRefused, Moment, ServiceError};
+use http_api::{Moment, ProblemKind, ServiceError};
 use model::NodeId;
 use storage::{Store, StoreError};
 
@@ -67,11 +67,11 @@ impl ActiveMember {
 
     fn leave_refused(&self, refusal: LeaveRefusal) -> ServiceError {
         let why = match refusal {
-            LeaveRefusal::LastMember => ActRefused::LastMember,
-            LeaveRefusal::NobodyStays => ActRefused::NobodyStays,
+            LeaveRefusal::LastMember => ProblemKind::LastMember,
+            LeaveRefusal::NobodyStays => ProblemKind::NobodyStays,
             LeaveRefusal::NotAMember => {
                 let detail = sentence_of(&self.removed(&self.status.borrow()));
-                return ServiceError::ActRefused { why: ActRefused::NotAMember, detail };
+                return ServiceError::ActRefused { why: ProblemKind::NotAMember, detail };
             }
             LeaveRefusal::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
         };
@@ -138,7 +138,7 @@ impl ActiveMember {
              it leaves at once and hands nothing over: {lost} would go into a quarantine file in its data directory, and \
              be lost to the others."
         );
-        Ok(ServiceError::ActRefused { why: ActRefused::Oneself, detail })
+        Ok(ServiceError::ActRefused { why: ProblemKind::Oneself, detail })
     }
 
     fn evict_refused(&self, name: &str, refusal: &EvictRefusal) -> ServiceError {
@@ -163,7 +163,7 @@ impl ActiveMember {
             | EvictRefusal::Oneself
             | EvictRefusal::NotAMember => ServiceError::NotReady { reason: refusal.to_string() },
             EvictRefusal::Answers => refused(
-                ActRefused::MemberAnswers,
+                ProblemKind::MemberAnswers,
                 format!(
                     "{name} answers, or was not looked for long enough. Have it leave (mangrove leave), or stop it first \
                      and ask again. {forced}."
@@ -171,7 +171,7 @@ impl ActiveMember {
             ),
             EvictRefusal::NoMajority(..) | EvictRefusal::TooFew { .. } | EvictRefusal::Promised(_) => {
                 refused(
-                    ActRefused::NoMajority,
+                    ProblemKind::NoMajority,
                     format!(
                         "{}. More than half of all members must promise it, those that are down counted in, so that two \
                      halves of a cluster never remove each other. Bring members back, or ask again. {forced}.",

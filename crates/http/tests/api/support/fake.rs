@@ -17,10 +17,11 @@ use api::{KeyRange, RangeDeleted};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::{
-    Access, AccessToken, ActRefused, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted,
-    Encoder, Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken,
-    Outcomes, PairView, PutRequest, Read, ReadOptions, Readiness, Rights, SampleView, Service, ServiceError,
-    TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteOptions, Written, metric,
+    Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Encoder,
+    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken, Outcomes,
+    PairView, ProblemKind, PutRequest, Read, ReadOptions, Readiness, Rights, SampleView, Service,
+    ServiceError, TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
+    metric,
 };
 use model::{Conditions, Dot, Hlc, HowMany, Key, NodeId, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
@@ -387,7 +388,7 @@ impl Service for Fake {
         self.enter().await?;
         if !force {
             let detail = format!("{member} answers. Stop it first.");
-            return Err(ServiceError::ActRefused { why: ActRefused::MemberAnswers, detail });
+            return Err(ServiceError::ActRefused { why: ProblemKind::MemberAnswers, detail });
         }
         Ok(Evicted {
             member,
