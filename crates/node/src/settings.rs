@@ -17,6 +17,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use gossip::rumor::FANOUT;
+use gossip::session::Prefer;
 use http_api::Hosts;
 use storage::EngineKind;
 use thiserror::Error;
@@ -54,17 +55,6 @@ pub enum Durability {
     /// Within about a second after: a crash of the process or of the machine can take the last acknowledged writes
     /// that only this node had.
     Interval,
-}
-
-/// How repair finds what differs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RepairMethod {
-    /// By whichever is cheaper for what seems to differ (the default).
-    Auto,
-    /// Always by the tree.
-    Tree,
-    /// By the sketch wherever it can be decoded.
-    Sketch,
 }
 
 /// How log lines are written.
@@ -168,7 +158,7 @@ pub struct Settings {
     /// 7 days.
     pub forget_grace: Duration,
     /// How repair finds what differs.
-    pub repair_method: RepairMethod,
+    pub repair_method: Prefer,
     /// How fast the node reads its store again to find damage, in bytes a second; 0 for not at all, else at least
     /// 64 KiB.
     pub scrub_bytes_per_second: u64,
@@ -235,7 +225,7 @@ impl Default for Settings {
             repair_governor: true,
             forget_deletes: true,
             forget_grace: Duration::from_secs(600),
-            repair_method: RepairMethod::Auto,
+            repair_method: Prefer::Auto,
             scrub_bytes_per_second: SCRUB_BYTES_PER_SECOND,
             disk_kept_free: None,
             allow_drills: false,
@@ -415,8 +405,8 @@ const ENGINES: &[(&str, EngineKind)] =
     &[(EngineKind::Sled.name(), EngineKind::Sled), (EngineKind::Fjall.name(), EngineKind::Fjall)];
 const DURABILITIES: &[(&str, Durability)] =
     &[("fsync", Durability::Fsync), ("interval", Durability::Interval)];
-const REPAIR_METHODS: &[(&str, RepairMethod)] =
-    &[("auto", RepairMethod::Auto), ("tree", RepairMethod::Tree), ("sketch", RepairMethod::Sketch)];
+const REPAIR_METHODS: &[(&str, Prefer)] =
+    &[("auto", Prefer::Auto), ("tree", Prefer::Tree), ("sketch", Prefer::Sketch)];
 
 // How much memory this process may use, and what follows from that where nobody says it.
 

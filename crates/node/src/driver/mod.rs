@@ -96,7 +96,7 @@ use gossip::core::{Core, CoreConfig, Env};
 use gossip::driver::opening::first_stamp;
 use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
-use gossip::session::{Prefer, SessionConfig};
+use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use member::{ActiveMember, NodeState, Writes, not_yet};
 use model::{TokenKey, WriterId};
@@ -108,7 +108,7 @@ use transport::{Inbox, Transport};
 
 use crate::driver::ground::Ground;
 use crate::exit::Fatal;
-use crate::settings::{Durability, Found, RepairMethod, Settings};
+use crate::settings::{Durability, Found, Settings};
 
 /// Events from requests and from the seed check that may wait for the protocol.
 const EVENTS_MAX: usize = 1_024;
@@ -368,11 +368,7 @@ impl Node {
         let sessions = SessionConfig {
             enabled: settings.anti_entropy,
             interval: settings.repair_interval,
-            prefer: match settings.repair_method {
-                RepairMethod::Auto => Prefer::Auto,
-                RepairMethod::Tree => Prefer::Tree,
-                RepairMethod::Sketch => Prefer::Sketch,
-            },
+            prefer: settings.repair_method,
             ..SessionConfig::default()
         };
         let fanout = if settings.rumors { settings.fanout } else { 0 };
