@@ -44,61 +44,59 @@ struct Untold {
     written: BTreeMap<Key, (Entry, bool)>,
 }
 
-impl NodeService {
-    pub(super) async fn batch_done(&self, request: BatchRequest) -> Result<Outcomes, ServiceError> {
-        let internal = |reason: String| ServiceError::Internal { reason };
-        let place = Arc::clone(&self.batches).acquire_owned().await;
-        let place = place.map_err(|error| internal(error.to_string()))?;
-        let service = self.clone();
-        // A client that goes away must not leave it half done; nor may it leave more behind than there are places.
-        let done = tokio::spawn(async move {
-            let _place = place;
-            service.all_done(request).await
-        });
-        let (mut done, copies) = done.await.map_err(|error| internal(error.to_string()))??;
-        if let Some((quorum, untold)) = copies {
-            done.copied(self, quorum, untold).await;
-        }
-        Ok(done.outcomes)
+pub(super) async fn batch(service: &NodeService, request: BatchRequest) -> Result<Outcomes, ServiceError> {
+    let internal = |reason: String| ServiceError::Internal { reason };
+    let place = Arc::clone(&service.batches).acquire_owned().await;
+    let place = place.map_err(|error| internal(error.to_string()))?;
+    let owned = service.clone();
+    // A client that goes away must not leave it half done; nor may it leave more behind than there are places.
+    let done = tokio::spawn(async move {
+        let _place = place;
+        all_done(&owned, request).await
+    });
+    let (mut done, copies) = done.await.map_err(|error| internal(error.to_string()))??;
+    if let Some((quorum, untold)) = copies {
+        done.copied(service, quorum, untold).await;
     }
+    Ok(done.outcomes)
+}
 
-    /// Does all operations. What others are to store, too, comes back with it.
-    async fn all_done(
-        &self,
-        request: BatchRequest,
-    ) -> Result<(Done, Option<(Quorum, Untold)>), ServiceError> {
-        let BatchRequest { operations, w, timeout, trace } = request;
-        let mut done = Done::default();
-        if operations.iter().all(|operation| matches!(operation, Operation::Get(_))) {
-            let member = self.serving()?;
-            for operation in operations {
-                if let Operation::Get(key) = operation {
-                    done.get(&member, &key).await;
-                    tokio::task::yield_now().await;
-                }
-            }
-            return Ok((done, None));
-        }
-        let taker = self.taking()?;
-        let member = &taker.0;
-        let quorum = member.quorum(w, timeout, trace)?;
-        let _under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
-        for (operation, at) in operations.into_iter().zip(1..) {
-            match operation {
-                Operation::Get(key) => done.get(member, &key).await,
-                Operation::Put(request) => match self.room() {
-                    Ok(()) => done.write(&taker, Operation::Put(request)).await,
-                    Err(full) => done.outcomes.push(Err(full)),
-                },
-                delete => done.write(&taker, delete).await,
-            }
-            if at % WRITES_AT_A_TIME == 0 {
+/// Does all operations. What others are to store, too, comes back with it.
+async fn all_done(
+    service: &NodeService,
+    request: BatchRequest,
+) -> Result<(Done, Option<(Quorum, Untold)>), ServiceError> {
+    let BatchRequest { operations, w, timeout, trace } = request;
+    let mut done = Done::default();
+    if operations.iter().all(|operation| matches!(operation, Operation::Get(_))) {
+        let member = service.serving()?;
+        for operation in operations {
+            if let Operation::Get(key) = operation {
+                done.get(&member, &key).await;
                 tokio::task::yield_now().await;
             }
         }
-        let untold = done.durable(member, quorum).await;
-        Ok((done, untold.filter(|_| !quorum.is_one()).map(|untold| (quorum, untold))))
+        return Ok((done, None));
     }
+    let taker = service.taking()?;
+    let member = &taker.0;
+    let quorum = member.quorum(w, timeout, trace)?;
+    let _under_way = member.writes.enter().ok_or_else(|| service.not_ready())?;
+    for (operation, at) in operations.into_iter().zip(1..) {
+        match operation {
+            Operation::Get(key) => done.get(member, &key).await,
+            Operation::Put(request) => match service.room() {
+                Ok(()) => done.write(&taker, Operation::Put(request)).await,
+                Err(full) => done.outcomes.push(Err(full)),
+            },
+            delete => done.write(&taker, delete).await,
+        }
+        if at % WRITES_AT_A_TIME == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    let untold = done.durable(member, quorum).await;
+    Ok((done, untold.filter(|_| !quorum.is_one()).map(|untold| (quorum, untold))))
 }
 
 impl Done {

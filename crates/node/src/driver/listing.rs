@@ -23,105 +23,103 @@ const DELETE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Writes between two pauses for other requests.
 pub(super) const WRITES_AT_A_TIME: usize = 32;
 
-impl NodeService {
-    pub(super) async fn listed(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        let ListRequest { range, reverse, delimiter, show, limit } = request;
-        let member = self.serving()?;
-        let time = member.expiry_time();
-        let now = Hlc::new(time.now_ms, u16::MAX);
-        let listing = Listing { reverse, delimiter, entries: show != Show::Keys, now, ..within(range) };
-        let shown = move |row| match row {
-            Row::Folder(folder) => Some(ListRow::Folder(folder)),
-            Row::Key(key, None) => Some(ListRow::Key(key, None)),
-            Row::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(item(&entry, time, show)?))),
+pub(super) async fn list(service: &NodeService, request: ListRequest) -> Result<ListPage, ServiceError> {
+    let ListRequest { range, reverse, delimiter, show, limit } = request;
+    let member = service.serving()?;
+    let time = member.expiry_time();
+    let now = Hlc::new(time.now_ms, u16::MAX);
+    let listing = Listing { reverse, delimiter, entries: show != Show::Keys, now, ..within(range) };
+    let shown = move |row| match row {
+        Row::Folder(folder) => Some(ListRow::Folder(folder)),
+        Row::Key(key, None) => Some(ListRow::Key(key, None)),
+        Row::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(item(&entry, time, show)?))),
+    };
+    read(member, listing, limit, move |page| ListPage {
+        rows: page.rows.into_iter().filter_map(shown).collect(),
+        next: page.next,
+    })
+    .await
+}
+
+pub(super) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
+    let now = Hlc::new(service.serving()?.expiry_time().now_ms, u16::MAX);
+    let mut listing = Listing { now, ..within(range) };
+    let mut count = 0;
+    loop {
+        let counted = |page: Page| (page.rows.len() as u64, page.next);
+        let (keys, next) = read(service.serving()?, listing.clone(), KEYS_A_COUNT, counted).await?;
+        count += keys;
+        let Some(next) = next else { return Ok(count) };
+        listing.start = Some(next.as_bytes().to_vec());
+    }
+}
+
+/// Once a part of it is done a failure is told as where to go on: whoever does meets it.
+pub(super) async fn delete_range(
+    service: &NodeService,
+    range: KeyRange,
+    limit: u64,
+) -> Result<RangeDeleted, ServiceError> {
+    let until = Instant::now() + DELETE_TIME_MAX;
+    // What has expired here may be shown elsewhere: it is deleted, too.
+    let mut listing = Listing { now: Hlc::ZERO, ..within(range) };
+    let (mut deleted, mut left) = (RangeDeleted::default(), limit);
+    loop {
+        let some = usize::try_from(left).map_or(KEYS_A_FLUSH, |left| left.min(KEYS_A_FLUSH));
+        let (gone, passed, next) = match some_deleted(service, &listing, some).await {
+            Ok(some) => some,
+            Err(error) if deleted.next.is_none() => return Err(error),
+            Err(_) => return Ok(deleted),
         };
-        read(member, listing, limit, move |page| ListPage {
-            rows: page.rows.into_iter().filter_map(shown).collect(),
-            next: page.next,
-        })
-        .await
-    }
-
-    pub(super) async fn counted(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        let now = Hlc::new(self.serving()?.expiry_time().now_ms, u16::MAX);
-        let mut listing = Listing { now, ..within(range) };
-        let mut count = 0;
-        loop {
-            let counted = |page: Page| (page.rows.len() as u64, page.next);
-            let (keys, next) = read(self.serving()?, listing.clone(), KEYS_A_COUNT, counted).await?;
-            count += keys;
-            let Some(next) = next else { return Ok(count) };
-            listing.start = Some(next.as_bytes().to_vec());
+        deleted.keys += gone;
+        left = left.saturating_sub(passed);
+        deleted.next = next;
+        let Some(next) = &deleted.next else { return Ok(deleted) };
+        if left == 0 || Instant::now() >= until {
+            return Ok(deleted);
         }
+        listing.start = Some(next.as_bytes().to_vec());
     }
+}
 
-    /// Once a part of it is done a failure is told as where to go on: whoever does meets it.
-    pub(super) async fn range_deleted(
-        &self,
-        range: KeyRange,
-        limit: u64,
-    ) -> Result<RangeDeleted, ServiceError> {
-        let until = Instant::now() + DELETE_TIME_MAX;
-        // What has expired here may be shown elsewhere: it is deleted, too.
-        let mut listing = Listing { now: Hlc::ZERO, ..within(range) };
-        let (mut deleted, mut left) = (RangeDeleted::default(), limit);
-        loop {
-            let some = usize::try_from(left).map_or(KEYS_A_FLUSH, |left| left.min(KEYS_A_FLUSH));
-            let (gone, passed, next) = match self.some_deleted(&listing, some).await {
-                Ok(some) => some,
-                Err(error) if deleted.next.is_none() => return Err(error),
-                Err(_) => return Ok(deleted),
+/// Deletes the first keys of a listing, with one flush: how many had something to show, how many there were, and
+/// where the next ones begin.
+async fn some_deleted(
+    service: &NodeService,
+    listing: &Listing,
+    keys_max: usize,
+) -> Result<(u64, u64, Option<Key>), ServiceError> {
+    let taker: Taking = service.taking()?;
+    let member = &taker.0;
+    let Page { rows, next } = read(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
+    let _under_way = member.writes.enter().ok_or_else(|| service.not_ready())?;
+    let (mut next, mut last) = (next, None);
+    let (mut gone, mut passed, mut changed) = (0, 0, Vec::new());
+    for (row, at) in rows.iter().zip(1..) {
+        let Row::Key(key, _) = row else { continue };
+        let (was_empty, updated) =
+            match apply(&taker, key, None, &Conditions::default(), &Change::Delete).await {
+                Ok(applied) => applied,
+                Err(error) if last.is_none() => return Err(error),
+                Err(_) => {
+                    next = Some(key.clone());
+                    break;
+                }
             };
-            deleted.keys += gone;
-            left = left.saturating_sub(passed);
-            deleted.next = next;
-            let Some(next) = &deleted.next else { return Ok(deleted) };
-            if left == 0 || Instant::now() >= until {
-                return Ok(deleted);
-            }
-            listing.start = Some(next.as_bytes().to_vec());
+        (last, passed) = (last.max(Some(updated.seq)), at);
+        if updated.changed {
+            changed.push(key);
+            gone += u64::from(!was_empty);
+        }
+        if at % WRITES_AT_A_TIME == 0 {
+            tokio::task::yield_now().await;
         }
     }
-
-    /// Deletes the first keys of a listing, with one flush: how many had something to show, how many there were, and
-    /// where the next ones begin.
-    async fn some_deleted(
-        &self,
-        listing: &Listing,
-        keys_max: usize,
-    ) -> Result<(u64, u64, Option<Key>), ServiceError> {
-        let taker: Taking = self.taking()?;
-        let member = &taker.0;
-        let Page { rows, next } = read(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
-        let _under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
-        let (mut next, mut last) = (next, None);
-        let (mut gone, mut passed, mut changed) = (0, 0, Vec::new());
-        for (row, at) in rows.iter().zip(1..) {
-            let Row::Key(key, _) = row else { continue };
-            let (was_empty, updated) =
-                match apply(&taker, key, None, &Conditions::default(), &Change::Delete).await {
-                    Ok(applied) => applied,
-                    Err(error) if last.is_none() => return Err(error),
-                    Err(_) => {
-                        next = Some(key.clone());
-                        break;
-                    }
-                };
-            (last, passed) = (last.max(Some(updated.seq)), at);
-            if updated.changed {
-                changed.push(key);
-                gone += u64::from(!was_empty);
-            }
-            if at % WRITES_AT_A_TIME == 0 {
-                tokio::task::yield_now().await;
-            }
-        }
-        if let Some(seq) = last {
-            member.durable(seq).await.map_err(|error| member.write_failed(&error))?;
-        }
-        changed.into_iter().for_each(|key| member.news.tell(key.clone()));
-        Ok((gone, passed as u64, next))
+    if let Some(seq) = last {
+        member.durable(seq).await.map_err(|error| member.write_failed(&error))?;
     }
+    changed.into_iter().for_each(|key| member.news.tell(key.clone()));
+    Ok((gone, passed as u64, next))
 }
 
 fn within(range: KeyRange) -> Listing {

@@ -23,12 +23,12 @@ use storage::{StoreError, UpdateError, Updated};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::batch::{BATCHES_MAX, COPIES_MAX};
+use super::batch::{self, BATCHES_MAX, COPIES_MAX};
 use super::clock::wall_ms;
 use super::member::{ActiveMember, NodeState};
 use super::transfer::{self, EXPORTS_MAX};
 use super::tree::{self, TREE_READS_MAX};
-use super::watches;
+use super::{listing, tokens, watches};
 
 /// The node as the HTTP API sees it.
 #[derive(Clone)]
@@ -235,19 +235,19 @@ impl Service for NodeService {
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        self.listed(request).await
+        listing::list(self, request).await
     }
 
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        self.counted(range).await
+        listing::count(self, range).await
     }
 
     async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        self.range_deleted(range, limit).await
+        listing::delete_range(self, range, limit).await
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<Outcomes, ServiceError> {
-        self.batch_done(request).await
+        batch::batch(self, request).await
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<Watch, ServiceError> {
@@ -285,19 +285,19 @@ impl Service for NodeService {
     }
 
     async fn access(&self, token: &str) -> Result<Access, ServiceError> {
-        self.access_by(token).await
+        tokens::access(self, token).await
     }
 
     async fn tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
-        self.tokens_listed().await
+        tokens::tokens(self).await
     }
 
     async fn make_token(&self, request: TokenRequest) -> Result<NewAccessToken, ServiceError> {
-        self.token_made(request).await
+        tokens::make_token(self, request).await
     }
 
     async fn revoke_token(&self, name: String) -> Result<(), ServiceError> {
-        self.token_revoked(&name).await
+        tokens::revoke_token(self, &name).await
     }
 
     async fn cluster(&self) -> ClusterView {

@@ -77,92 +77,93 @@ fn unknown() -> ServiceError {
     }
 }
 
-impl NodeService {
-    /// What a token allows now. Two of one name, made while the nodes that made them could not hear each other, hold both.
-    pub(super) async fn access_by(&self, text: &str) -> Result<Access, ServiceError> {
-        let token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadToken {
-            reason: "that is no access token as `mangrove token new` makes them, or it was cut".into(),
-        })?;
-        let hash = token.hash();
-        if token.name == OPERATOR {
-            let operators = self.node_state.operators();
-            let rights = Rights { admin: true, ..Rights::default() };
-            return match operators.contains(&hash) {
-                true => Ok(Access { name: Some(token.name), rights }),
-                false => Err(ServiceError::BadToken {
-                    reason: "that access token is made from another cluster secret than this node has".into(),
-                }),
-            };
-        }
-        // Also of one that does not serve: who looks after nodes needs it most then. Keys are refused later.
-        let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
-        let Some(key) = key(&token.name) else { return Err(unknown()) };
-        let held = member.at_disk.run(|| member.store.get(&key)).await;
-        let held = held.map_err(|error| failed(&error))?.ok_or_else(unknown)?;
-        let shown = coordinator::shown(&held, member.expiry_time().now_ms);
-        let mut records = shown.iter().filter_map(|sibling| Record::read(sibling));
-        let found = records.find(|(of, _)| *of == hash).ok_or_else(unknown)?;
-        Ok(Access { name: Some(token.name), rights: found.1 })
-    }
-
-    pub(super) async fn tokens_listed(&self) -> Result<Vec<http_api::AccessToken>, ServiceError> {
-        let member = self.serving()?;
-        let listed = tokio::task::spawn_blocking(move || listed(&member)).await;
-        listed.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
-    }
-
-    pub(super) async fn token_made(&self, request: TokenRequest) -> Result<NewAccessToken, ServiceError> {
-        let TokenRequest { name, rights, ttl } = request;
-        let exists = || ServiceError::TokenExists { name: name.clone() };
-        let key = key(&name).filter(|_| name != OPERATOR).ok_or_else(exists)?;
-        let token = AccessToken::random(&name);
-        let record = serde_json::to_vec(&Record::of(&token, &rights));
-        let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
-        self.room()?;
-        let conditions = Conditions { if_none_match: Some(Tags::Any), ..Conditions::default() };
-        let options = WriteOptions { conditions, ..WriteOptions::default() };
-        let (value, content_type) = (record.into(), Some("application/json".to_owned()));
-        let request = PutRequest {
-            key: key.clone(),
-            value,
-            content_type,
-            context: None,
-            add: false,
-            ttl,
-            options: options.clone(),
+/// What a token allows now. Two of one name, made while the nodes that made them could not hear each other, hold both.
+pub(super) async fn access(service: &NodeService, text: &str) -> Result<Access, ServiceError> {
+    let token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadToken {
+        reason: "that is no access token as `mangrove token new` makes them, or it was cut".into(),
+    })?;
+    let hash = token.hash();
+    if token.name == OPERATOR {
+        let operators = service.node_state.operators();
+        let rights = Rights { admin: true, ..Rights::default() };
+        return match operators.contains(&hash) {
+            true => Ok(Access { name: Some(token.name), rights }),
+            false => Err(ServiceError::BadToken {
+                reason: "that access token is made from another cluster secret than this node has".into(),
+            }),
         };
-        let stored = self.write(&key, None, &options, &put(request)).await;
-        let (member, _, entry) = stored.map_err(|error| match error {
-            ServiceError::ConditionFailed { .. } => exists(),
-            error => error,
-        })?;
-        let view = entry.siblings().last().and_then(|sibling| view(&name, sibling, member.expiry_time()));
-        let view = view
-            .ok_or_else(|| ServiceError::Internal { reason: "a token was stored and is not there".into() })?;
-        tracing::info!(target: "audit", token = %name, "an access token was made");
-        Ok(NewAccessToken { view, token: token.text() })
     }
+    // Also of one that does not serve: who looks after nodes needs it most then. Keys are refused later.
+    let member = service.node_state.member().ok_or_else(|| service.not_ready())?;
+    let Some(key) = key(&token.name) else { return Err(unknown()) };
+    let held = member.at_disk.run(|| member.store.get(&key)).await;
+    let held = held.map_err(|error| failed(&error))?.ok_or_else(unknown)?;
+    let shown = coordinator::shown(&held, member.expiry_time().now_ms);
+    let mut records = shown.iter().filter_map(|sibling| Record::read(sibling));
+    let found = records.find(|(of, _)| *of == hash).ok_or_else(unknown)?;
+    Ok(Access { name: Some(token.name), rights: found.1 })
+}
 
-    pub(super) async fn token_revoked(&self, name: &str) -> Result<(), ServiceError> {
-        let missing = || ServiceError::NoSuchToken { name: name.to_owned() };
-        let key = key(name).ok_or_else(missing)?;
-        let conditions = Conditions { if_match: Some(Tags::Any), ..Conditions::default() };
-        let here = WriteOptions { conditions, ..WriteOptions::default() };
-        // On most disks where that can be: what is revoked must stay so, whichever node is lost.
-        let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
-        let revoked = match self.write(&key, None, &options, &Change::Delete).await {
-            Err(ServiceError::TooFewMembers { .. }) => self.write(&key, None, &here, &Change::Delete).await,
-            revoked => revoked,
-        };
-        match revoked {
-            // It is stored, and comes to the others.
-            Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
-            Err(ServiceError::ConditionFailed { .. }) => return Err(missing()),
-            Err(error) => return Err(error),
-        }
-        tracing::info!(target: "audit", token = %name, "an access token was revoked");
-        Ok(())
+pub(super) async fn tokens(service: &NodeService) -> Result<Vec<http_api::AccessToken>, ServiceError> {
+    let member = service.serving()?;
+    let listed = tokio::task::spawn_blocking(move || listed(&member)).await;
+    listed.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
+}
+
+pub(super) async fn make_token(
+    service: &NodeService,
+    request: TokenRequest,
+) -> Result<NewAccessToken, ServiceError> {
+    let TokenRequest { name, rights, ttl } = request;
+    let exists = || ServiceError::TokenExists { name: name.clone() };
+    let key = key(&name).filter(|_| name != OPERATOR).ok_or_else(exists)?;
+    let token = AccessToken::random(&name);
+    let record = serde_json::to_vec(&Record::of(&token, &rights));
+    let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+    service.room()?;
+    let conditions = Conditions { if_none_match: Some(Tags::Any), ..Conditions::default() };
+    let options = WriteOptions { conditions, ..WriteOptions::default() };
+    let (value, content_type) = (record.into(), Some("application/json".to_owned()));
+    let request = PutRequest {
+        key: key.clone(),
+        value,
+        content_type,
+        context: None,
+        add: false,
+        ttl,
+        options: options.clone(),
+    };
+    let stored = service.write(&key, None, &options, &put(request)).await;
+    let (member, _, entry) = stored.map_err(|error| match error {
+        ServiceError::ConditionFailed { .. } => exists(),
+        error => error,
+    })?;
+    let view = entry.siblings().last().and_then(|sibling| view(&name, sibling, member.expiry_time()));
+    let view =
+        view.ok_or_else(|| ServiceError::Internal { reason: "a token was stored and is not there".into() })?;
+    tracing::info!(target: "audit", token = %name, "an access token was made");
+    Ok(NewAccessToken { view, token: token.text() })
+}
+
+pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<(), ServiceError> {
+    let missing = || ServiceError::NoSuchToken { name: name.to_owned() };
+    let key = key(name).ok_or_else(missing)?;
+    let conditions = Conditions { if_match: Some(Tags::Any), ..Conditions::default() };
+    let here = WriteOptions { conditions, ..WriteOptions::default() };
+    // On most disks where that can be: what is revoked must stay so, whichever node is lost.
+    let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
+    let revoked = match service.write(&key, None, &options, &Change::Delete).await {
+        Err(ServiceError::TooFewMembers { .. }) => service.write(&key, None, &here, &Change::Delete).await,
+        revoked => revoked,
+    };
+    match revoked {
+        // It is stored, and comes to the others.
+        Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
+        Err(ServiceError::ConditionFailed { .. }) => return Err(missing()),
+        Err(error) => return Err(error),
     }
+    tracing::info!(target: "audit", token = %name, "an access token was revoked");
+    Ok(())
 }
 
 fn listed(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, ServiceError> {
