@@ -314,14 +314,6 @@ impl Tree {
         self.inner.pop_if(|level| level.bits() == bits);
         self.sketch.put_fewer(growth.cells, bits);
     }
-
-    /// The range that a failed step found drifted, for a closer look by the store.
-    pub fn drifted_range(error: &GrowthError) -> Option<Prefix> {
-        match error {
-            GrowthError::Drifted { bits, value } => Prefix::new(*bits, *value),
-            _ => None,
-        }
-    }
 }
 
 // One level of the tree: a flat array with a digest for every range of so many bits.

@@ -244,11 +244,6 @@ impl FrozenView {
         }
     }
 
-    /// True when more has changed than the view may remember: it answers nothing any more.
-    pub fn overflowed(&self) -> bool {
-        self.overflowed
-    }
-
     /// Number of keys that differ from what they were when the view was frozen; 0 once it is lost.
     pub fn changes(&self) -> usize {
         if self.overflowed { 0 } else { self.changes_len }

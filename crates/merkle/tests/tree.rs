@@ -240,8 +240,7 @@ fn growth_refuses_what_does_not_follow() {
     assert_eq!(growing().grow_step([], Some(0)), Err(GrowthError::OutOfOrder { token: 0 }));
     // The entry is missing from the batch, or is another than the tree was told.
     assert_eq!(growing().grow_step([], None), Err(GrowthError::Drifted { bits: 4, value: 5 }));
-    let error = growing().grow_step([(5 << 60, 2)], None).unwrap_err();
-    assert_eq!(Tree::drifted_range(&error), Prefix::new(4, 5));
+    assert_eq!(growing().grow_step([(5 << 60, 2)], None), Err(GrowthError::Drifted { bits: 4, value: 5 }));
     let mut grown = growing();
     assert!(!grown.grow_step([], Some(1)).unwrap());
     assert_eq!(grown.growth_cursor(), Some(1));

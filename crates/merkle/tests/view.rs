@@ -186,24 +186,23 @@ fn what_was_undone_is_forgotten() {
         live.change(round, b"key", None);
         assert_eq!(live.view.changes(), 0);
     }
-    assert!(live.view.opening().unwrap().root.is_zero() && !live.view.overflowed());
+    assert!(live.view.opening().unwrap().root.is_zero());
 }
 
 #[test]
 fn too_many_changes_lose_the_view() {
     let mut live = Live::new(Data::new(), 2);
     for token in 0..3 {
-        assert!(!live.view.overflowed());
+        assert!(live.root().is_ok());
         live.change(token, b"key", Some(1));
     }
-    assert!(live.view.overflowed());
     assert_eq!(live.root(), Err(ViewLost::Overflowed));
     assert_eq!(live.range(Prefix::ROOT), Err(ViewLost::Overflowed));
     assert_eq!(live.digest_of(0, b"key"), Err(ViewLost::Overflowed));
     assert_eq!(live.entries(0, 9, None, 9), Err(ViewLost::Overflowed));
     assert_eq!(live.view.changed_in(0, u64::MAX).count(), 0);
     live.change(0, b"key", None);
-    assert!(live.view.overflowed(), "for good");
+    assert_eq!(live.root(), Err(ViewLost::Overflowed), "for good");
 }
 
 #[test]
@@ -211,7 +210,7 @@ fn long_keys_lose_the_view_sooner() {
     let mut live = Live::new(Data::new(), 1_000);
     let held = (0..1_000_u64).take_while(|token| {
         live.change(*token, &[1; 1024], Some(1));
-        !live.view.overflowed()
+        live.root().is_ok()
     });
     assert_eq!(held.count(), 63);
 }

@@ -259,11 +259,6 @@ impl Transport {
         self.close(peer);
     }
 
-    /// Counts a datagram that the driver cannot read, and says so once a minute.
-    pub fn bad_datagram(&self, from: SocketAddr, what: &str) {
-        self.shared.bad(from, Bad::Datagram, what);
-    }
-
     /// Holds this node apart from all others for this long, to practise a partition: connections end and none is made
     /// or taken, datagrams are dropped in both directions, and nobody is asked or let to join. Ends by itself, or at once
     /// with none; a later call takes the place of an earlier one. What is queued for peers waits, or is dropped as for

@@ -54,8 +54,6 @@ async fn datagrams_of_a_wrong_length_are_dropped_and_counted() {
     a.transport.send_to(NodeId(2), &b.address(), vec![1; max].into());
     assert_eq!(b.next_datagram().await.0.len(), max);
     b.counts(|counted| counted.bad_datagram == 3 && counted.datagrams_in == 4).await;
-    b.transport.bad_datagram(any_port(), "no heartbeat");
-    assert_eq!(b.counted().bad_datagram, 4);
 }
 
 #[tokio::test]
