@@ -26,7 +26,7 @@ fn cookie_name(secure: bool) -> &'static str {
 pub(crate) const CHALLENGE: HeaderValue = HeaderValue::from_static("Bearer realm=\"mangrove\"");
 
 /// In place of reasons that can name keys and members.
-const UNTOLD: &str = "Whoever may do everything is told why.";
+const UNTOLD: &str = "Ask with an admin token to see why.";
 
 /// What an access token allows. Nothing by default.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -208,7 +208,7 @@ pub(crate) fn set_cookie(token: &str, secure: bool) -> Result<HeaderValue, Probl
 /// The refusal of a request whose token is missing or holds no more.
 pub(crate) fn unauthorized(why: &str) -> Problem {
     let detail = format!(
-        "{why}. This node answers whoever shows an access token: send 'Authorization: Bearer TOKEN', or set MANGROVE_TOKEN for \
+        "{why}. This node needs an access token: send 'Authorization: Bearer TOKEN', or set MANGROVE_TOKEN for \
          the command line. `mangrove token operator SECRET-FILE` prints the first one, `mangrove token new` makes others."
     );
     Problem::new(ProblemKind::Unauthorized, detail).with(header::WWW_AUTHENTICATE, CHALLENGE)

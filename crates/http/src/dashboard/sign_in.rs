@@ -107,7 +107,7 @@ fn form(wrong: Option<&str>) -> Markup {
     html! {
         section #sign-in {
             h1 { "Sign in" }
-            p { "This node answers whoever shows an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, " code { "mangrove token new" } " makes others." }
+            p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, " code { "mangrove token new" } " makes others." }
             @if let Some(wrong) = wrong { p.note.differs role="alert" { (wrong) } }
             form.write method="post" action="/dashboard/sign-in" {
                 label for="token" { "Access token" }

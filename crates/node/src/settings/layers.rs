@@ -338,7 +338,7 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
         let setting = Setting::find(key).ok_or_else(|| unknown(key, value, &at))?;
         if setting.is_secret() {
             return Err(SettingsError(format!(
-                "{key} in {at} is readable for whoever may read the settings: take it out, put it into a file of its own, and \
+                "{key} in {at} is a secret, and every reader of the settings can see it: take it out, put it into a file of its own, and \
                  name that one by {key}_file"
             )));
         }
