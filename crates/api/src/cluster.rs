@@ -18,11 +18,11 @@ pub struct ClusterView<Time = String> {
     pub node: NodeView<Time>,
     /// The root of its tree, in hex, as people may see it.
     pub root: String,
-    /// The latest time of which is known that every member holds all that any member held then, RFC 3339; null before there is one.
+    /// Every member is known to hold all that any member held at this time, RFC 3339. Null before there is such a time.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub converged_at: Option<Time>,
-    /// How old the oldest difference between two members may be, milliseconds: since `converged_at`, or where that is null,
-    /// since the last of them has joined or started. Null where all hold the same, as far as was heard lately.
+    /// The greatest possible age of a difference between two members, in milliseconds. It counts from `converged_at`, or, if that is
+    /// null, from when the last member joined or started. Null if all hold the same, as far as this node has heard lately.
     pub difference_age_ms: Option<u64>,
     /// Keys with one sibling or more.
     pub keys: u64,
@@ -38,10 +38,10 @@ pub struct ClusterView<Time = String> {
     pub forgetting: Forgetting<Time>,
     /// The node's scrub in its own store; null before it has one.
     pub scrub: Option<ScrubView>,
-    /// What of its records was found damaged or lost since its process began; null when nothing was.
+    /// The damage and loss found in its records since its process began; null if there was none.
     #[cfg_attr(feature = "schema", schema(value_type = Option<DamageView>))]
     pub damage: Option<DamageView<Time>>,
-    /// Bytes of the values in its quarantine file; 0 where it has none.
+    /// Bytes of the values in its quarantine file; 0 if it has none.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub quarantine_bytes: u64,
@@ -52,7 +52,7 @@ pub struct ClusterView<Time = String> {
     /// Every member of the cluster, the answering node included.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<MemberView>))]
     pub members: Vec<MemberView<Time>>,
-    /// Who was removed or has left, the latest first. In the end the cluster forgets them.
+    /// The members that were removed or have left, the latest first. In the end the cluster forgets them.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RemovedView>, required))]
     pub removed: Vec<RemovedView<Time>>,
@@ -78,7 +78,7 @@ pub struct RemovedView<Time = String> {
     /// When it was removed, by the remover's clock, RFC 3339.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub at: Option<Time>,
-    /// The name of who removed it: its own where it left.
+    /// The name of the member that removed it; its own name if it left.
     pub by: String,
 }
 
@@ -86,7 +86,7 @@ pub struct RemovedView<Time = String> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct ScrubView {
-    /// At which rate it reads; 0: it does not.
+    /// The rate at which it reads; 0 if it does not.
     pub bytes_per_second: u64,
     /// Whether a pass is under way.
     pub running: bool,
@@ -96,7 +96,7 @@ pub struct ScrubView {
     pub bytes: u64,
     /// Passes that came to their end.
     pub passes: u64,
-    /// For how long, at most, an entry has not been proven, in milliseconds; null when that is not known.
+    /// The longest time for which an entry may have gone unproven, in milliseconds; null if that is not known.
     pub oldest_unverified_age_ms: Option<u64>,
 }
 
@@ -107,9 +107,9 @@ pub struct NodeView<Time = String> {
     /// Whether it serves reads and writes.
     #[cfg_attr(feature = "schema", schema(value_type = bool))]
     pub ready: Option<bool>,
-    /// Why not, as a sentence; null when it does.
+    /// Why not, as a sentence; null if it does.
     pub reason: Option<String>,
-    /// What somebody should look into although it may serve; mostly nothing.
+    /// Warnings that need attention, even if it serves. Usually empty.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<Warning>, required))]
     pub warnings: Vec<Warning<Time>>,
@@ -153,28 +153,28 @@ pub struct MemberView<Time = String> {
     /// When it joined, by its sponsor's clock, RFC 3339.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub joined: Option<Time>,
-    /// Its root as last heard; null when never.
+    /// Its root as last heard; null if never.
     pub root: Option<String>,
-    /// When it was last proven identical to the answering node, RFC 3339; null when never.
+    /// When it was last proven identical to the answering node, RFC 3339; null if never.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
-    /// It holds all that any member held until then; as `last_identical`, null where that is not known.
+    /// It holds all that any member held until this time, RFC 3339; null if that is not known.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub holds_until: Option<Time>,
     /// How far the timestamps of its writes lay ahead of the answering node's clock when that was last noticed, in
-    /// milliseconds; 0 when they were never more than 5 s ahead.
+    /// milliseconds; 0 if they were never more than 5 s ahead.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub clock_ahead_ms: u64,
     /// The session open with it now, or null.
     #[cfg_attr(feature = "schema", schema(value_type = Option<RepairView>))]
     pub repair: Option<String>,
-    /// Why it takes no connection of the answering node, where that does not pass by itself: the two speak no common wire
-    /// version. Else null.
+    /// Why it refuses connections of the answering node, if the cause is lasting: the two speak no common wire version.
+    /// Otherwise null.
     pub refused: Option<String>,
-    /// The `host:port` at which it serves HTTP; null when not known.
+    /// The `host:port` at which it serves HTTP; null if not known.
     pub http: Option<String>,
-    /// The `host:port` at which peers reach it; null when not known.
+    /// The `host:port` at which peers reach it; null if not known.
     pub gossip: Option<String>,
 }
 
@@ -216,13 +216,13 @@ pub struct DamageView<Time = String> {
     pub what: String,
     /// Records that were taken out of the store. Those of a folder that was moved aside are not counted.
     pub records: u64,
-    /// Of these: under their keys the node holds something again, from other members.
+    /// Of these: the node holds something under their keys again, from other members.
     pub held_again: u64,
     /// Of these: no other member held anything under their keys.
     pub held_by_none: u64,
-    /// Whether the node has completed a session with a member that is not behind since, or is the only one.
+    /// Whether the node has since completed a session with a member that is not behind, or is the only member.
     pub healed: bool,
-    /// The file with the bytes of records that were taken out; null when there were none.
+    /// The file with the bytes of records that were taken out; null if there were none.
     pub kept_in: Option<String>,
 }
 
@@ -261,7 +261,7 @@ pub struct Warning<Time = String> {
     #[serde(rename = "type")]
     #[cfg_attr(feature = "schema", schema(value_type = WarningType))]
     pub kind: String,
-    /// Since when that is so, RFC 3339; null where it is not known.
+    /// Since when that is so, RFC 3339; null if it is not known.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub since: Option<Time>,
     /// What is wrong and what ends it, as a sentence.
@@ -281,7 +281,7 @@ pub struct AgreementView<Time = String> {
     pub converged_at: Option<Time>,
     /// As [`ClusterView::difference_age_ms`].
     pub difference_age_ms: Option<u64>,
-    /// Each two members; none in a cluster of more than 50, where [`MemberView::holds_until`] has to do.
+    /// Every pair of members. Empty if the cluster has more than 50: use [`MemberView::holds_until`] then.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<PairView>))]
     pub pairs: Vec<PairView<Time>>,
 }
@@ -295,7 +295,7 @@ pub struct PairView<Time = String> {
     /// Their names.
     pub names: [String; 2],
     /// When they were last proven identical, by the clock of one of them, RFC 3339; null
-    /// when never, or where the answering node has not heard of it.
+    /// if never, or if the answering node has not heard of it.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
 }
@@ -306,7 +306,7 @@ pub struct PairView<Time = String> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = ForgettingView))]
 pub struct Forgetting<Time = String> {
-    /// Whether this node forgets deletes; where one does not, none does.
+    /// Whether this node forgets deletes. If one node does not, none does.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub on: bool,
@@ -314,16 +314,16 @@ pub struct Forgetting<Time = String> {
     /// there is one.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub watermark: Option<Time>,
-    /// How long ago that was by this node's clock, milliseconds; null before there is one, and where this node does not
+    /// How long ago that was by this node's clock, milliseconds; null before there is one, or if this node does not
     /// forget.
     pub watermark_lag_ms: Option<u64>,
-    /// The member that holds the watermark where it is.
+    /// The member that holds the watermark back.
     #[cfg_attr(feature = "schema", schema(value_type = Option<WaitsFor>))]
     pub waits_for: Option<WaitsFor<Time>>,
     /// What expires up to this time has expired for every member; as `watermark`.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub horizon: Option<Time>,
-    /// Why the node is behind, as a sentence's end; null when it is not.
+    /// Why the node is behind, as a sentence's end; null if it is not.
     pub behind: Option<String>,
     /// Values not taken from other members since the start, because they had been replaced or deleted long ago.
     pub resurrections_blocked: u64,
@@ -359,7 +359,7 @@ pub struct WaitsFor<Time = String> {
     pub id: NodeId,
     /// Its name.
     pub name: String,
-    /// The last of its times that is known, RFC 3339; null when none is.
+    /// The last of its times that is known, RFC 3339; null if none is.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub since: Option<Time>,
     /// Why it has to be waited for.
@@ -393,7 +393,7 @@ pub enum WaitsWhy {
 
 // What `/v1/cluster/leave` and `/v1/cluster/evict` answer with.
 
-/// How far the answering node has come that leaves its cluster, or may be told to.
+/// How far the answering node has come in leaving its cluster. It may not have been told to leave yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = LeaveView))]
 pub struct Leave {
@@ -407,9 +407,9 @@ pub struct Leave {
     pub state: LeaveState,
     /// What it does, or waits for, as a sentence.
     pub detail: String,
-    /// The members of which one must answer, so that it can go on.
+    /// One of these members must answer before it can go on.
     pub waits_for: Vec<String>,
-    /// How many keys nobody else is known to hold, at most; null where that was not counted.
+    /// How many keys nobody else is known to hold, at most; null if that was not counted.
     pub keys_alone: Option<u64>,
 }
 
@@ -438,11 +438,11 @@ pub struct Evicted<Time = String> {
     pub member_id: NodeId,
     /// Whether nobody was asked.
     pub forced: bool,
-    /// How many members promised it; null where nobody was asked.
+    /// How many members promised it; null if nobody was asked.
     pub promised: Option<u64>,
     /// How many had to.
     pub needed: Option<u64>,
-    /// When it was last proven identical to the answering node, RFC 3339; null when
+    /// When it was last proven identical to the answering node, RFC 3339; null if
     /// never.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub last_identical: Option<Time>,
@@ -462,7 +462,7 @@ pub struct Health {
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Ready<W = Warning> {
     pub ready: bool,
-    /// What somebody should look into all the same; left out where there is nothing.
+    /// Warnings that need attention all the same. Left out if there are none.
     #[serde(default = "Vec::new", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schema(value_type = Vec<Warning>))]
     pub warnings: Vec<W>,

@@ -14,7 +14,7 @@ pub struct SiblingsView {
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub key: Key,
-    /// The one written last first.
+    /// The siblings, the latest first.
     pub siblings: Vec<Sibling>,
 }
 

@@ -36,7 +36,7 @@ pub enum Show {
     Values,
 }
 
-/// What a listing that is no stream answers with.
+/// The answer to a listing that is not a stream.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(untagged)]
@@ -54,11 +54,11 @@ pub struct PageView<Item = RowView> {
     /// The keys, in the order asked for.
     #[cfg_attr(feature = "schema", schema(value_type = Vec<RowView>))]
     pub items: Vec<Item>,
-    /// Folders, percent-encoded in JSON; there where a delimiter is given.
+    /// Folders, percent-encoded in JSON. Present if a delimiter is given.
     #[serde(default, with = "text::keys", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<Vec<String>>))]
     pub prefixes: Option<Vec<Key>>,
-    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
+    /// The next `start`, or the next `end` if the order is reversed; percent-encoded in JSON. Null if nothing is left.
     #[serde(default, with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
@@ -86,7 +86,7 @@ pub struct LastLine {
     pub complete: bool,
     /// How many lines were before it.
     pub count: u64,
-    /// Where to go on, percent-encoded in JSON: the next `start`, or `end` from the last key to the first. Null where nothing is left.
+    /// The next `start`, or the next `end` if the order is reversed; percent-encoded in JSON. Null if nothing is left.
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,
@@ -105,12 +105,12 @@ pub struct NameView {
     pub key: Key,
 }
 
-/// What keys begin with that are folded.
+/// A folder: the prefix that its keys share.
 #[derive(Debug, Serialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct FolderView {
-    /// What they begin with, percent-encoded in JSON.
+    /// The prefix, percent-encoded in JSON.
     #[serde(with = "text::key")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub prefix: Key,
@@ -124,7 +124,7 @@ pub struct ItemView {
     #[serde(flatten)]
     #[cfg_attr(feature = "schema", schema(inline))]
     pub listed: Listed,
-    /// The value as text, in place of `value`, where that was asked for and it is UTF-8.
+    /// The value as text, in place of `value`, if that was asked for and it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
@@ -151,7 +151,7 @@ pub struct Listed {
     pub siblings: usize,
     /// When the value expires, RFC 3339. Null if it does not.
     pub expires: Option<String>,
-    /// The value, base64 in JSON, where it was asked for.
+    /// The value, base64 in JSON, if it was asked for.
     #[serde(default, with = "text::value::optional", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub value: Option<Bytes>,
@@ -175,7 +175,7 @@ pub struct DeletedView {
     pub keys: u64,
     /// Whether nothing was deleted.
     pub dry_run: bool,
-    /// Where to go on, percent-encoded in JSON: the next `start`. Null where nothing is left.
+    /// The next `start`, percent-encoded in JSON. Null if nothing is left.
     #[serde(with = "text::next")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub next: Option<Key>,

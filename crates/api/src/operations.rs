@@ -18,9 +18,9 @@ use crate::{Problem, text};
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// Entity tags in one condition: as many as a key has siblings at most.
 pub const TAGS_MAX: usize = 64;
-/// How serde's error begins where a batch has more operations than that.
+/// How serde's error begins if a batch has more operations than that.
 pub const TOO_MANY: &str = "too many operations";
-/// How serde's error ends where an [`Object`] is none.
+/// How serde's error ends if an [`Object`] is none.
 pub const AN_OBJECT: &str = "a JSON object";
 
 /// A batch in one object.
@@ -116,7 +116,7 @@ impl From<&Tags> for TagsForm {
 }
 
 impl TagsForm {
-    /// None where one of them is no tag, or there is none.
+    /// None if one of them is no tag, or there is none.
     pub fn tags(self) -> Option<Tags> {
         let tags = match self {
             Self::One(any) if any == "*" => return Some(Tags::Any),
@@ -271,18 +271,18 @@ pub struct ResultView {
     /// When the value expires, RFC 3339. Left out if it does not.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires: Option<String>,
-    /// How many members have a write that too few have.
+    /// How many members have the write, if too few have it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub copies: Option<usize>,
     /// Why the operation was refused, or failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Problem>,
-    /// Where what was stored may not be what was meant.
+    /// A hint, if what was stored may not be what was meant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
 }
 
-/// A value as JSON shows it: as text where that was asked for and it is UTF-8, else in base64.
+/// A value as JSON shows it: as text if that was asked for and it is UTF-8, else in base64.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema))]
 pub struct Content {
@@ -290,7 +290,7 @@ pub struct Content {
     #[serde(default, with = "text::value::optional", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>))]
     pub value: Option<Bytes>,
-    /// The value as text, in place of `value`, where that was asked for and it is UTF-8.
+    /// The value as text, in place of `value`, if that was asked for and it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }

@@ -87,7 +87,7 @@ pub struct RepairSession {
     pub failure: Option<String>,
     /// How what differs is found; null before that is known.
     pub method: Option<RepairMethod>,
-    /// Why in this way, for people; empty before that is known.
+    /// Why this method was chosen, for people; empty before that is known.
     pub reason: String,
     /// Keys that differ, as estimated when it began.
     pub estimate: u64,
@@ -218,7 +218,7 @@ impl RepairOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = GovernorView))]
 pub struct Governor {
-    /// Bytes a second that repair is held to now; null when it may go as fast as it can.
+    /// Bytes a second that repair is held to now; null if it may go as fast as it can.
     pub limit_bytes_per_second: Option<u64>,
     /// What holds it to that.
     pub brake: Brake,
@@ -226,7 +226,7 @@ pub struct Governor {
     pub reason: String,
     /// Bytes a second of repair lately, all sessions together, both directions.
     pub rate_bytes_per_second: u64,
-    /// The latest p99 of clients' requests in microseconds; null when there were too few.
+    /// The latest p99 of clients' requests in microseconds; null if there were too few.
     pub p99_us: Option<u64>,
     /// The p99 that it is compared with; null before there is one.
     pub baseline_p99_us: Option<u64>,
@@ -291,8 +291,8 @@ pub struct Drills {
     /// Whether the node takes any: it was started with `--allow-drills`.
     pub allowed: bool,
     /// Until when the node is cut off from the others by its own clock, in milliseconds since
-    /// 1970; null when it is not.
+    /// 1970; null if it is not.
     pub isolated_until_ms: Option<u64>,
-    /// How long that still is, in milliseconds; null when it is not.
+    /// How long that still is, in milliseconds; null if it is not.
     pub remaining_ms: Option<u64>,
 }

@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 pub struct AccessToken<Time = String> {
     /// Its name.
     pub name: String,
-    /// How the keys begin that it may read, percent-encoded in JSON; an empty text is for all keys.
+    /// The prefixes of the keys that it may read, percent-encoded in JSON. An empty prefix stands for all keys.
     pub read: Vec<String>,
-    /// How the keys begin that it may write and delete.
+    /// The prefixes of the keys that it may write and delete.
     pub write: Vec<String>,
     /// Whether it may do everything.
     pub admin: bool,
     /// When it was made, RFC 3339.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub made: Option<Time>,
-    /// When it ends by itself, RFC 3339; null where it does not.
+    /// When it ends by itself, RFC 3339; null if it does not.
     #[cfg_attr(feature = "schema", schema(value_type = Option<String>, format = DateTime))]
     pub expires: Option<Time>,
 }

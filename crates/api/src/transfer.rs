@@ -27,7 +27,7 @@ pub struct Imported {
     pub expired: u64,
     /// Entries that were not taken, whole.
     pub refused: Vec<Refused>,
-    /// In a dry run: the keys that would be written, the first [`CHANGES_MAX`] of them. Left out where there are none.
+    /// In a dry run: the keys that would be written, the first [`CHANGES_MAX`] of them. Left out if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Changed>,
 }
@@ -38,7 +38,7 @@ pub struct Imported {
 pub struct Changed {
     /// The key, percent-encoded in JSON.
     pub key: String,
-    /// Under which count its values are.
+    /// The count that includes its values.
     #[cfg_attr(feature = "schema", schema(value_type = ImportChange))]
     pub change: String,
 }

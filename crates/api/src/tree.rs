@@ -28,9 +28,9 @@ pub struct TreeRange {
     #[serde(with = "text::hash")]
     #[cfg_attr(feature = "schema", schema(value_type = String))]
     pub hash: ShownHash,
-    /// Its 16 parts, in the order of their next digit; none where the path has all 16 digits.
+    /// Its 16 parts, in the order of their next digit; none if the path has all 16 digits.
     pub parts: Vec<TreePart>,
-    /// The entries themselves, in order of token and key; null where there are too many.
+    /// The entries themselves, in order of token and key; null if there are too many.
     pub entries: Option<Vec<TreeEntry>>,
 }
 
