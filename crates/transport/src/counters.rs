@@ -77,7 +77,7 @@ counters! {
     bad_too_many,
     /// Connections closed because the driver could not read a frame.
     bad_frame,
-    /// Datagrams longer than allowed, or that the driver could not read.
+    /// Datagrams that are empty or longer than allowed.
     bad_datagram,
     /// Connections and datagrams refused because they came in the clear, and this node has a cluster secret; and peers that
     /// answered in the clear.
@@ -121,7 +121,7 @@ pub enum Bad {
     TooMany,
     /// A frame that the driver could not read.
     Frame,
-    /// A datagram that is too long or that the driver could not read.
+    /// A datagram that is empty or too long.
     Datagram,
     /// In the clear, where this node has a cluster secret.
     Plain,
