@@ -14,8 +14,8 @@ use crate::settings::Settings;
 
 /// Have another storage engine keep the data of a node that is stopped
 ///
-/// The data is copied beside the old, which needs as much room, and compared. Only then it takes the place of the old. If this is
-/// stopped, all is as it was.
+/// The data is copied beside the old, which needs as much room, and compared. Only then does it take the place of the old. If you
+/// stop the command, nothing is lost: run it again.
 #[derive(Debug, Args)]
 pub(crate) struct Convert {
     /// The data directory
@@ -29,8 +29,11 @@ pub(crate) struct Convert {
 
 pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
     let shown = arguments.data_dir.display();
-    let none =
-        || CliError::Refused(format!("{shown} is no data directory with data in it: name that of a node"));
+    let none = || {
+        CliError::Refused(format!(
+            "{shown} is no data directory with data in it: name the node's folder that has engine/ in it"
+        ))
+    };
     let to = EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or_default();
     if !arguments.data_dir.join("node").is_file() {
         return Err(none());

@@ -99,6 +99,7 @@ impl Opening {
     /// to be filled by the others; if there are none it stays, and the store takes no writes.
     fn open(&mut self) -> Result<Store, Fatal> {
         let kind = self.kind()?;
+        tracing::info!(engine = %kind.name(), "opening the store");
         // Noted before the engine makes its folder again: a node killed in between must not forget that it is behind.
         if !self.files.has_engine() {
             // Who has just joined, or founded, had none.
