@@ -22,6 +22,7 @@ const TURNS_MAX: usize = 24;
 #[derive(Debug)]
 pub struct AtDisk {
     places: Semaphore,
+    writers: Semaphore,
     /// How many are in the store on a thread that others need.
     in_the_way: AtomicUsize,
     in_the_way_max: usize,
@@ -45,6 +46,7 @@ impl AtDisk {
         let threads = Handle::current().metrics().num_workers();
         Self {
             places: Semaphore::new(AT_ONCE_MAX),
+            writers: Semaphore::new(threads.saturating_sub(1).max(1)),
             in_the_way: AtomicUsize::new(0),
             in_the_way_max: threads.saturating_sub(1),
         }
@@ -62,7 +64,14 @@ impl AtDisk {
         self.run_now(work)
     }
 
-    /// The same for whoever cannot wait for a place, and is one of few.
+    /// The same for a write. No more are let in than may work in place: the others would only wait for the store's lock, each on a new
+    /// thread, and a thread that has written keeps megabytes of the allocator's.
+    pub async fn write<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _writer = self.writers.acquire().await;
+        self.run(work).await
+    }
+
+    /// As [`AtDisk::run`], for one of few callers that cannot wait for a place.
     pub fn run_now<T>(&self, work: impl FnOnce() -> T) -> T {
         let way = InTheWay(self);
         if self.in_the_way.fetch_add(1, Ordering::Relaxed) < self.in_the_way_max {
@@ -119,5 +128,31 @@ mod tests {
             read.await.unwrap();
         }
         assert_eq!(at_disk.in_the_way.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn writers_that_wait_for_the_lock_take_no_thread_and_no_place_of_a_reader() {
+        let (at_disk, lock) = (Arc::new(AtDisk::here()), Arc::new(tokio::sync::Mutex::new(())));
+        let (held, (enters, mut entered)) = (lock.lock().await, tokio::sync::mpsc::unbounded_channel());
+        let write = |_| {
+            let (at_disk, lock, enters) = (Arc::clone(&at_disk), Arc::clone(&lock), enters.clone());
+            let write = move || {
+                enters.send(()).unwrap();
+                while lock.try_lock().is_err() {
+                    std::thread::yield_now();
+                }
+            };
+            tokio::spawn(async move { at_disk.write(write).await })
+        };
+        let writes: Vec<_> = (0..2 * AT_ONCE_MAX).map(write).collect();
+        entered.recv().await.unwrap();
+        let reader = Arc::clone(&at_disk);
+        tokio::spawn(async move { reader.run(|| ()).await }).await.unwrap();
+        let more_entered = entered.try_recv().is_ok();
+        drop(held);
+        assert!(!more_entered);
+        for write in writes {
+            write.await.unwrap();
+        }
     }
 }

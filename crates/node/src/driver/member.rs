@@ -81,8 +81,8 @@ pub struct ActiveMember {
 pub struct Writes {
     under_way: AtomicUsize,
     closed: AtomicBool,
-    /// Held by the one that waits for the disk, for all of them.
-    catching_up: Mutex<()>,
+    /// Held by the one writer that waits for the disk on a thread of its own; the others wait for this.
+    pub(super) at_disk: Mutex<()>,
 }
 
 /// A write under way.
@@ -139,7 +139,7 @@ impl ActiveMember {
         if self.store.keeps_up() {
             return;
         }
-        let _first = self.writes.catching_up.lock().await;
+        let _first = self.writes.at_disk.lock().await;
         if !self.store.keeps_up() {
             let store = Arc::clone(&self.store);
             // Of a panic the write itself tells.

@@ -142,7 +142,7 @@ pub(super) async fn apply(
     };
     loop {
         member.catch_up().await;
-        match member.at_disk.run(write).await {
+        match member.at_disk.write(write).await {
             Ok(made) => return Ok((made.created, made.updated)),
             Err(UpdateError::Decision(Unwritten::Refused(refusal))) => return Err(refused(refusal)),
             Err(UpdateError::Decision(Unwritten::Condition(held))) => {
@@ -162,7 +162,7 @@ pub(super) fn put(request: PutRequest) -> Change {
 
 /// Puts a reservation for the clock on disk, off the runtime's threads.
 pub(super) async fn reserve(member: &Arc<ActiveMember>, need: NeedReservation) -> Result<(), ServiceError> {
-    let clock = Arc::clone(&member.clock);
+    let (clock, _first) = (Arc::clone(&member.clock), member.writes.at_disk.lock().await);
     let reserved = tokio::task::spawn_blocking(move || clock.reserve(need.at_least)).await;
     match reserved {
         Ok(Ok(())) => Ok(()),

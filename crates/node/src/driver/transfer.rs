@@ -231,7 +231,7 @@ impl Importing<'_> {
         loop {
             member.catch_up().await;
             let update = || member.store.update(key, |held| self.folded(held, entry, &mut fates));
-            match member.at_disk.run(update).await {
+            match member.at_disk.write(update).await {
                 Ok(updated) => {
                     self.last = self.last.max(updated.seq);
                     self.changed.extend(updated.changed.then(|| key.clone()));
