@@ -319,7 +319,7 @@ impl FrozenView {
     }
 
     /// The keys with tokens in `first..=last` that are not what they were, in (token, key) order. Nothing when
-    /// `first` is above `last`, or the view is lost; see [`FrozenView::overflowed`].
+    /// `first` is above `last`, or the view is lost.
     pub fn changed_in(&self, first: u64, last: u64) -> impl Iterator<Item = Changed<'_>> {
         ChangedIn { tokens: self.changes.range(first..=last.max(first)), at_token: None }
             .filter(move |_| first <= last)
