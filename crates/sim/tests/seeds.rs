@@ -123,6 +123,10 @@ const FOUND: &[(u64, &str)] = &[
     (2_444, "a tree that grows over a record that has rotted"),
     (2_100_039_515, "a founder that lost its disk founds again, and one of the two that are left leaves"),
     (80_017_688, "a sponsor's disk is put back to before an addition"),
+    (
+        2_612_260_975_539,
+        "a value that a removed member alone has, under the others' floor, and its disk is put back",
+    ),
     (2_217_453_406_528_481, "one that has left is put back, takes a delete, and starts again"),
 ];
 

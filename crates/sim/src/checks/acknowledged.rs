@@ -233,14 +233,22 @@ impl World {
     pub(crate) fn note_disk_lost(&mut self, host: HostId) {
         self.ledger.losses += 1;
         let Ok(others) = self.known(Some(host)) else { return };
+        let record = self.hosts.get(&host).and_then(Host::record);
+        let is_removed = record.is_some_and(|record| self.ledger.removed.contains(&record.node));
         for dot in self.held_by(host) {
             // A client's token may name it still, at a disk that knows nothing of what it had replaced.
             let entries = |of: &Written| others.get(&(of.cluster, of.key.clone()));
             let seen = |entries: &Vec<Entry>| entries.iter().any(|entry| self.has_seen(entry, dot));
             let is_seen = self.ledger.dots.get(&dot).and_then(entries).is_some_and(seen);
             let Some(written) = self.ledger.dots.get_mut(&dot) else { continue };
+            // The members had lost this value by an earlier fault, and have gone on without it: their floor covers it.
+            let was_last = is_removed
+                && written.hurt
+                && written.hash.is_some()
+                && written.replaced_by.is_empty()
+                && !holds(&others, written.cluster, &written.key, dot);
             written.hurt = true;
-            written.lost |= !is_seen;
+            written.lost |= !is_seen || was_last;
         }
         self.note_forgotten_lost(host, &others);
         // What everyone knew may be known by nobody now.
