@@ -252,7 +252,8 @@ impl OnDisk for FjallEngine {
         let (flushes_held, has_large) = held.map_err(Unopened::of)?;
         let (mark, flushes_made) = Mark::open(&dir.join("mark")).map_err(refused)?;
         let journal = Journal::new(&db, dir);
-        let commit = Commit { journal: journal.clone(), mark, flushes: flushes_made.max(flushes_held) };
+        // The numbers stay contiguous after a rollback, so that a gap among them proves a missing journal.
+        let commit = Commit { journal: journal.clone(), mark, flushes: flushes_held };
         let engine = FjallEngine {
             pace: Pace::begin(journal, trees.clone(), options.cache_bytes).map_err(refused)?,
             trees,
@@ -377,6 +378,11 @@ impl Engine for FjallEngine {
 
     fn catch_up(&self) {
         self.pace.catch_up();
+    }
+
+    /// Recovery replays whichever journals it finds, and no checksum covers the sequence number of a batch.
+    fn may_leave_gaps(&self) -> bool {
+        true
     }
 
     /// It seeks in each of its tables.

@@ -76,7 +76,7 @@ fn a_gap_is_found_again_until_it_was_reported() {
 }
 
 #[test]
-fn the_checksum_does_not_go_stale_in_an_engine_that_needs_none() {
+fn the_checksum_stays_valid_across_conversions() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("engine");
     put(&open(engine(EngineKind::Sled, &dir)), &key("k"), dot(1, 1), b"v");
@@ -86,6 +86,22 @@ fn the_checksum_does_not_go_stale_in_an_engine_that_needs_none() {
         assert_eq!(store.opened().gap, None);
         put(&store, &key("k"), dot(ms, 1), b"v");
         store.flush().unwrap();
+    }
+}
+
+#[test]
+fn a_record_that_vanishes_without_a_trace_is_noticed_in_each_engine() {
+    for kind in EngineKind::ALL {
+        let home = tempfile::tempdir().unwrap();
+        let engine = engine(kind, &home.path().join("engine"));
+        let (store, lost) = (open(engine.clone()), key("lost"));
+        put(&store, &lost, dot(1, 1), b"v");
+        put(&store, &key("kept"), dot(2, 1), b"v");
+        store.flush().unwrap();
+        drop(store);
+        let at = [&lost.token().0.to_be_bytes(), lost.as_bytes()].concat();
+        engine.apply(storage::Batch::new().remove(storage::Space::Entries, at)).unwrap();
+        assert_eq!(open(engine).opened().gap, Some(Gap::Found), "{kind:?}");
     }
 }
 
