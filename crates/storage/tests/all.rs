@@ -15,6 +15,7 @@ mod forget_model;
 mod forgetting;
 mod gaps;
 mod heal;
+mod identity;
 mod listing;
 mod many_ranges;
 mod merge;

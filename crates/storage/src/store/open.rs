@@ -23,6 +23,12 @@ pub const CORRUPT_LISTED_MAX: usize = 100;
 const SAMPLE_LAST_TOKEN: u64 = u64::MAX >> 8;
 /// Entries that leave in one call while opening.
 const ENTRIES_A_CALL: usize = 1024;
+/// "Nearly all" records are at least this many percent of them.
+const NEARLY_ALL_PERCENT: u64 = 90;
+/// Damage can hit nearly all records of a store that has fewer than this.
+const FEW_RECORDS: u64 = 16;
+/// The note that identifies the digest key which the store was last opened with.
+const IDENTITY_AT: &[u8] = b"identity";
 
 /// What opening a store found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,6 +45,9 @@ pub struct OpenReport {
     pub corrupt_count: u64,
     /// How many of them were set aside and removed, by [`Store::open_healing`]: all or none.
     pub taken_out: u64,
+    /// Whether nearly all records are well formed but fail their digest, which means that the digest key is not this store's. The
+    /// store takes no writes, and nothing was taken out.
+    pub wrong_identity: bool,
     /// Whether records are gone without a trace, or older ones are back in their place.
     pub gap: Option<Gap>,
     /// Where the engine could not read on.
@@ -144,7 +153,8 @@ impl Store {
     ) -> Result<Store, StoreError> {
         let (mut pass, purged) = read_through(&*engine, &digest_key, marks, progress);
         progress(pass.report.entries);
-        if let Some(set_aside) = set_aside {
+        pass.report.wrong_identity = pass.has_wrong_identity(&*engine, &digest_key);
+        if let Some(set_aside) = set_aside.filter(|_| !pass.report.wrong_identity) {
             pass.take_out(&*engine, set_aside)?;
         }
         let mut checksum = Checksum::of(&*engine, pass.sum);
@@ -154,7 +164,7 @@ impl Store {
                 pass.put_names_right(&*engine, &digest_key)?;
                 pass.put_indexes_right(&*engine, &digest_key)?;
             }
-            renew_notes(&*engine, checksum.as_mut())?;
+            renew_notes(&*engine, &digest_key, checksum.as_mut())?;
         }
         let Pass { tree, tally, report, .. } = pass;
         tracing::info!(entries = report.entries, verified = report.verified, "the store is open");
@@ -273,7 +283,24 @@ fn read_through(
     (pass, purged)
 }
 
+/// The contents of the note at [`IDENTITY_AT`].
+fn identity(digest_key: &DigestKey) -> Vec<u8> {
+    blake3::keyed_hash(&digest_key.0, b"mangrove store identity").as_bytes().to_vec()
+}
+
+fn has_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<bool, EngineError> {
+    Ok(engine.get(Space::Notes, IDENTITY_AT)?.is_some_and(|note| note == identity(digest_key)))
+}
+
 impl Pass {
+    /// See [`OpenReport::wrong_identity`]. In a store with few records, the identity note can prove that the key is right.
+    fn has_wrong_identity(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
+        let mismatches = self.corrupt.iter().filter(|(_, why)| why == record::DIGEST_MISMATCH).count() as u64;
+        let records = self.report.entries + self.corrupt.len() as u64;
+        let nearly_all = mismatches > 0 && mismatches * 100 >= records * NEARLY_ALL_PERCENT;
+        nearly_all && (records >= FEW_RECORDS || !has_identity(engine, digest_key).unwrap_or(false))
+    }
+
     /// Takes damaged records out of the engine, if they are all there is and not too many. The tree has none of them;
     /// names and rows that go with them are put right like those that a crash leaves.
     fn take_out(&mut self, engine: &dyn Engine, set_aside: SetAside<'_>) -> Result<(), StoreError> {
@@ -474,7 +501,11 @@ fn parse(bytes: &[u8]) -> Option<Note> {
 }
 
 /// Replaces what the last run has noted by the checksum of this one; durable with the next flush.
-fn renew_notes(engine: &dyn Engine, checksum: Option<&mut Checksum>) -> Result<(), EngineError> {
+fn renew_notes(
+    engine: &dyn Engine,
+    digest_key: &DigestKey,
+    checksum: Option<&mut Checksum>,
+) -> Result<(), EngineError> {
     let mut batch = Batch::new();
     match checksum {
         Some(checksum) => checksum.announce(&mut batch, std::iter::empty()),
@@ -483,6 +514,9 @@ fn renew_notes(engine: &dyn Engine, checksum: Option<&mut Checksum>) -> Result<(
     }
     if engine.get(Space::Notes, AT)?.is_some() {
         batch.remove(Space::Notes, AT);
+    }
+    if !has_identity(engine, digest_key)? {
+        batch.put(Space::Notes, IDENTITY_AT, identity(digest_key));
     }
     if batch.is_empty() { Ok(()) } else { engine.apply(&batch) }
 }

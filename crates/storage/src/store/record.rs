@@ -13,6 +13,8 @@ use super::Purged;
 pub(crate) const HEAD_BYTES: usize = 24;
 /// Stands for an entry with siblings, which does not leave.
 const STAYS: u64 = u64::MAX;
+/// What is wrong with a record that is well formed, but was changed or was written with another digest key.
+pub(super) const DIGEST_MISMATCH: &str = "it does not match its digest";
 
 /// What stands before an entry's stored form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub(crate) fn read(key: &Key, record: &[u8], digest_key: &DigestKey) -> Result<(
     };
     let entry = stored::decode(form).map_err(|error| error.to_string())?;
     if entry.digest(key, digest_key) != head.digest {
-        return Err("it does not match its digest".to_owned());
+        return Err(DIGEST_MISMATCH.to_owned());
     }
     if leaves_at(&entry) != head.leaves {
         return Err("its head says another time than its context".to_owned());
