@@ -59,4 +59,5 @@ mod transfer;
 mod twins;
 mod upkeep;
 mod verify;
+mod volumes;
 mod watch;

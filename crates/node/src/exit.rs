@@ -92,6 +92,44 @@ pub enum Fatal {
         reason: String,
     },
 
+    /// The setting `require_data` is on, and the data directory holds no member with a store. Nothing was changed.
+    #[error(
+        "the data directory {} holds no data, and the setting `require_data` is on: mount its volume, or turn the setting off \
+         for one start to begin with an empty directory",
+        path.display()
+    )]
+    DataDirEmpty {
+        /// The data directory.
+        path: PathBuf,
+    },
+
+    /// Root started a node on the data of another user. Nothing was changed.
+    #[error(
+        "the data in {} belongs to the user with id {uid}, who could not use files that root writes there: run the node as that \
+         user, or give the directory to root with chown -R",
+        path.display()
+    )]
+    OtherOwner {
+        /// The data directory.
+        path: PathBuf,
+        /// The user who owns the data.
+        uid: u32,
+    },
+
+    /// The file `member` is missing, or belongs to another cluster than the store. No record was changed.
+    #[error(
+        "the store in {} does not belong to this node's identity: {why}. No record was changed. Put back the file `member` that \
+         belongs to this store, or move the directory aside as a whole, and start with an \
+         empty one and --join",
+        path.display()
+    )]
+    WrongIdentity {
+        /// The data directory.
+        path: PathBuf,
+        /// What the node found.
+        why: String,
+    },
+
     /// A port is taken. Nothing was changed.
     #[error(
         "the {what} port {address} is in use by another process: stop that one, or choose another with {flag}"
@@ -153,7 +191,10 @@ impl Fatal {
     #[must_use]
     pub fn may_pass(&self) -> bool {
         match self {
-            Self::DataDirInUse { .. } | Self::PortInUse { .. } | Self::NoSuchAddress { .. } => true,
+            Self::DataDirInUse { .. }
+            | Self::DataDirEmpty { .. }
+            | Self::PortInUse { .. }
+            | Self::NoSuchAddress { .. } => true,
             Self::DataDirUnusable { may_pass, .. } => *may_pass,
             _ => false,
         }
@@ -205,6 +246,9 @@ mod tests {
                 may_pass: false,
             },
             Fatal::DataDirDamaged { path: path.clone(), reason: "member is damaged".into() },
+            Fatal::DataDirEmpty { path: path.clone() },
+            Fatal::OtherOwner { path: path.clone(), uid: 7710 },
+            Fatal::WrongIdentity { path: path.clone(), why: "the file `member` is missing".into() },
             Fatal::RunsAlready { path, why: "n2 runs already".into() },
         ];
         for fatal in all {

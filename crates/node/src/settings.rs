@@ -72,6 +72,8 @@ pub enum LogFormat {
 pub struct Settings {
     /// Where the node keeps everything; made if it is not there.
     pub data_dir: PathBuf,
+    /// Whether a start is refused if `data_dir` holds no data.
+    pub require_data: bool,
     /// Where HTTP is served; port 0 takes a free one.
     pub http: SocketAddr,
     /// Names by which clients call this node over HTTP; `*` for any.
@@ -185,6 +187,7 @@ impl Default for Settings {
         let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         Self {
             data_dir: PathBuf::from("mangrove-data/node"),
+            require_data: false,
             http: loopback(HTTP_PORT),
             http_names: Vec::new(),
             gossip: loopback(GOSSIP_PORT),

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use crate::data_dir::shown;
 use crate::mark::FailedWrite;
 
 /// The engine's settings as it writes them, with their check. They are the same in every folder.
@@ -19,7 +20,7 @@ pub(crate) fn clear(dir: &Path) -> io::Result<()> {
         // the same.
         if name.starts_with("snap.") && name.ends_with(".generating") {
             // Said to nobody but who looks for it: a start on a full disk meets one at each try.
-            tracing::debug!(file = %file.path().display(), "removing a snapshot that was not finished");
+            tracing::debug!(file = %shown(&file.path()).display(), "removing a snapshot that was not finished");
             fs::remove_file(file.path())?;
         }
     }

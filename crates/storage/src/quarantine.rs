@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use model::{ClusterId, Entry, Key, stored};
 use thiserror::Error;
 
+use crate::data_dir::shown;
 use crate::small_file::sync_parent;
 
 const MAGIC: &[u8; 8] = b"MGVQUAR2";
@@ -33,7 +34,7 @@ const KIND_END: u8 = 1;
 #[derive(Debug, Error)]
 pub enum QuarantineError {
     /// The file system refused.
-    #[error("the quarantine file {} cannot be used: {source}", path.display())]
+    #[error("the quarantine file {} cannot be used: {source}", shown(path).display())]
     Io {
         /// Which file.
         path: PathBuf,
@@ -44,7 +45,7 @@ pub enum QuarantineError {
     #[error(
         "the quarantine file {} is damaged at byte {offset}: {why}; the {values} values before are whole, and nothing \
          from there on can be used",
-        path.display()
+        shown(path).display()
     )]
     Damaged {
         /// Which file.
@@ -146,7 +147,7 @@ impl Quarantine {
         if let Err(source) = written {
             // With a part of this append behind them the whole values before it would be moved aside as damaged.
             if let Err(error) = self.file.set_len(self.end) {
-                tracing::warn!(path = %self.path.display(), %error, "a part of what did not fit stays in the file");
+                tracing::warn!(path = %shown(&self.path).display(), %error, "a part of what did not fit stays in the file");
             }
             return Err(QuarantineError::Io { path: self.path.clone(), source });
         }
@@ -330,7 +331,7 @@ fn move_aside(path: &Path, what: &str, why: &str) -> io::Result<()> {
     let aside = names
         .find(|name| name.symlink_metadata().is_err())
         .ok_or(io::Error::from(io::ErrorKind::AlreadyExists))?;
-    tracing::warn!(why, kept = %aside.display(), "a quarantine file is moved aside");
+    tracing::warn!(why, kept = %shown(&aside).display(), "a quarantine file is moved aside");
     fs::rename(path, aside).and_then(|()| sync_parent(path))
 }
 

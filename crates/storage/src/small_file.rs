@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
+use crate::data_dir::shown;
+
 /// The largest contents, in bytes.
 pub const CONTENTS_BYTES_MAX: usize = 64 << 20;
 
@@ -30,7 +32,7 @@ pub struct Contents {
 #[derive(Debug, Error)]
 pub enum SmallFileError {
     /// The file system refused. After a failed save the file is as it was before, or as saved.
-    #[error("{}: {source}", path.display())]
+    #[error("{}: {source}", shown(path).display())]
     Io {
         /// Which file.
         path: PathBuf,
@@ -38,7 +40,7 @@ pub enum SmallFileError {
         source: io::Error,
     },
     /// The file is not as it was saved. It is left as it is.
-    #[error("{} is damaged: {why}", path.display())]
+    #[error("{} is damaged: {why}", shown(path).display())]
     Damaged {
         /// Which file.
         path: PathBuf,
@@ -46,7 +48,7 @@ pub enum SmallFileError {
         why: &'static str,
     },
     /// More than [`CONTENTS_BYTES_MAX`]. Nothing was written.
-    #[error("{}: {bytes} bytes are too many for a small file", path.display())]
+    #[error("{}: {bytes} bytes are too many for a small file", shown(path).display())]
     TooLarge {
         /// Which file.
         path: PathBuf,

@@ -103,6 +103,7 @@ fn answer(incoming: Option<Incoming>, bootstrap: &mut Bootstrap, line: &Timeline
 
 fn found(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, Fatal> {
     let failed = |why: String| Fatal::Failed(format!("the cluster could not be founded: {why}"));
+    node.files.check_may_found()?;
     let clock = &node.clock;
     let at = clock.tick().ok_or_else(|| failed(clock.failure().unwrap_or_default()))?;
     let meta = Meta::founded(&node.request, cluster, digest_key, at);

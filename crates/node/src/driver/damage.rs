@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
-use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread;
 use std::time::Duration;
@@ -13,10 +12,11 @@ use gossip::core::{Event, Serving};
 use http_api::{DamageView, Moment};
 use jiff::Timestamp;
 use model::Key;
-use storage::{DamagedRecord, Engine, MovedAside, Scrub, ScrubNext, StoreError, keep_damaged};
+use storage::{DamagedRecord, Engine, MovedAside, Scrub, ScrubNext, StoreError};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
+use super::files::NodeFiles;
 use super::member::{ActiveMember, NodeState};
 use crate::exit::Fatal;
 
@@ -70,13 +70,12 @@ impl Damage {
         });
     }
 
-    /// Keeps the bytes of damaged records in this file, durably, and remembers whose they were.
+    /// Keeps the bytes of damaged records in the data directory, durably, and remembers whose they were.
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn set_aside(&self, file: &Path, records: &[DamagedRecord]) -> std::io::Result<()> {
-        let when = Timestamp::now().to_string();
-        keep_damaged(file, &when, records)?;
+    pub fn set_aside(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
+        let file = files.keep_damaged(&Timestamp::now().to_string(), records)?;
         for DamagedRecord { at, key, why, .. } in records {
             let key =
                 key.as_ref().map_or_else(|| format!("{} bytes that are no key", at.len()), Key::to_string);

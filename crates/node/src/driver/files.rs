@@ -1,13 +1,13 @@
 //! What a node keeps in its data directory apart from the data.
 
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use gossip::meta::Meta;
 use model::{ClusterId, Entry, Key, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{DataDir, DirError, EngineKind, Quarantine, QuarantineError};
+use storage::{DamagedRecord, DataDir, DirError, EngineKind, Quarantine, QuarantineError};
 
 use super::clock::SharedClock;
 use crate::exit::Fatal;
@@ -15,6 +15,8 @@ use crate::exit::Fatal;
 const FORM: u32 = 1;
 /// The file with the node's id: every data directory that was used has it.
 pub(super) const NODE: &str = "node";
+const MEMBER: &str = "member";
+const DAMAGED: &str = "damaged";
 
 /// The data directory and the small files in it.
 ///
@@ -35,15 +37,47 @@ impl NodeFiles {
     ///
     /// # Errors
     /// It is in use, or cannot be written.
-    pub fn open(path: &std::path::Path) -> Result<Self, Fatal> {
+    pub fn open(path: &Path) -> Result<Self, Fatal> {
         let dir = DataDir::lock(path).map_err(|error| match error {
             DirError::InUse { path, .. } => Fatal::DataDirInUse { path },
+            DirError::OtherOwner { path, uid, .. } => Fatal::OtherOwner { path, uid },
             DirError::NotWritable { path, source } => {
                 let may_pass = matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
                 Fatal::DataDirUnusable { path, reason: source.to_string(), may_pass }
             }
         })?;
         Ok(Self { dir, saving: Mutex::new(()), quarantine: Mutex::new(None) })
+    }
+
+    /// Checks, without creating anything, that `path` holds a member and its store.
+    ///
+    /// # Errors
+    /// One of them is missing.
+    pub fn require_data(path: &Path) -> Result<(), Fatal> {
+        match path.join(MEMBER).try_exists() {
+            Ok(true) if EngineKind::of(&path.join("engine")).is_some() => Ok(()),
+            Ok(_) => Err(Fatal::DataDirEmpty { path: path.into() }),
+            Err(error) => {
+                Err(Fatal::DataDirUnusable { path: path.into(), reason: error.to_string(), may_pass: false })
+            }
+        }
+    }
+
+    /// Checks that no store is left from an earlier cluster. A new cluster has a new digest key, which would not match its records.
+    ///
+    /// # Errors
+    /// There is such a store.
+    pub fn check_may_found(&self) -> Result<(), Fatal> {
+        if self.has_engine() {
+            let why = "the file `member` is missing, and a new cluster could not read the store".into();
+            return Err(Fatal::WrongIdentity { path: self.path(), why });
+        }
+        Ok(())
+    }
+
+    /// The locked directory.
+    pub fn dir(&self) -> &DataDir {
+        &self.dir
     }
 
     /// The disk refuses what the node cannot do without.
@@ -71,7 +105,7 @@ impl NodeFiles {
     /// The file cannot be read or written, or is damaged.
     pub fn node_id(&self, member: Option<&Meta>) -> Result<NodeId, Fatal> {
         let path = self.dir.file(NODE);
-        let damaged = || self.damaged_file(format!("{} is damaged", path.display()));
+        let damaged = || self.damaged_file(format!("{} is damaged", self.path().join(NODE).display()));
         if let Some(kept) = small_file::load(&path).map_err(|error| self.unread(error))? {
             let bytes: [u8; 8] = kept.bytes.try_into().map_err(|_| damaged())?;
             return Ok(member.map_or(NodeId(u64::from_be_bytes(bytes)), |meta| meta.node));
@@ -81,9 +115,19 @@ impl NodeFiles {
         Ok(node)
     }
 
-    /// Leaves word beside the data directory that there is data in it.
-    pub fn mark_beside(&self) {
-        storage::mark_beside(self.dir.path(), NODE);
+    /// Leaves a marker beside the data directory, by which a later start recognizes an unmounted volume. If that fails, the first
+    /// start logs a warning, unless `require_data` gives the same protection.
+    pub fn mark_beside(&self, require_data: bool) {
+        let Err(error) = storage::mark_beside(self.dir.path(), NODE) else { return };
+        if require_data || self.dir.file(MEMBER).exists() {
+            tracing::debug!(%error, "the marker beside the data directory cannot be written");
+        } else {
+            tracing::warn!(
+                %error,
+                "the marker beside the data directory cannot be written, so this node cannot tell an unmounted volume from a new \
+                 directory; if the data is on a volume, turn on require_data after this first start"
+            );
+        }
     }
 
     /// The record of a member, if this node has been one.
@@ -91,11 +135,11 @@ impl NodeFiles {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn meta(&self) -> Result<Option<Meta>, Fatal> {
-        let path = self.dir.file("member");
+        let path = self.dir.file(MEMBER);
         let kept = small_file::load(&path).map_err(|error| self.unread(error))?;
-        kept.map(|kept| Meta::decode(&kept.bytes))
-            .transpose()
-            .map_err(|error| self.damaged_file(format!("{} is damaged: {error}", path.display())))
+        kept.map(|kept| Meta::decode(&kept.bytes)).transpose().map_err(|error| {
+            self.damaged_file(format!("{} is damaged: {error}", self.path().join(MEMBER).display()))
+        })
     }
 
     /// The clock, and its reservation.
@@ -112,7 +156,7 @@ impl NodeFiles {
     /// The disk refuses; the former record stays.
     pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
         let _one_at_a_time = self.saving.lock();
-        small_file::save(&self.dir.file("member"), FORM, &meta.encode())
+        small_file::save(&self.dir.file(MEMBER), FORM, &meta.encode())
     }
 
     /// Appends values that only this node still had to the quarantine file. They are durable when this returns.
@@ -141,12 +185,19 @@ impl NodeFiles {
         storage::quarantine_bytes(&self.dir.file("quarantine"))
     }
 
-    /// Where the bytes of damaged records are kept.
-    pub fn damaged(&self) -> PathBuf {
-        self.dir.file("damaged")
+    /// Appends the bytes of damaged records to their file, durably, and returns the file's path for messages.
+    ///
+    /// # Errors
+    /// The file cannot be written. The text names it.
+    pub fn keep_damaged(&self, when: &str, records: &[DamagedRecord]) -> Result<PathBuf, String> {
+        let shown = self.path().join(DAMAGED);
+        match storage::keep_damaged(&self.dir.file(DAMAGED), when, records) {
+            Ok(()) => Ok(shown),
+            Err(error) => Err(format!("{}: {error}", shown.display())),
+        }
     }
 
-    /// Where the engine's folder is.
+    /// The path of the engine's folder, for file operations only: see [`DataDir::engine`].
     pub fn engine(&self) -> PathBuf {
         self.dir.engine()
     }
@@ -156,7 +207,7 @@ impl NodeFiles {
         EngineKind::has_data(&self.dir.engine())
     }
 
-    /// The data directory.
+    /// The path of the data directory, for messages only: see [`DataDir::path`].
     pub fn path(&self) -> PathBuf {
         self.dir.path().to_owned()
     }
@@ -170,8 +221,16 @@ impl NodeFiles {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable(error)),
             _ => Ok(()),
         };
-        gone(std::fs::remove_file(self.dir.file("member")))?;
-        gone(std::fs::remove_dir_all(self.dir.engine()))
+        gone(std::fs::remove_file(self.dir.file(MEMBER)))?;
+        self.dir.unwatch_engine();
+        // The folder itself stays, because it may be a link or a mount point.
+        let entries = std::fs::read_dir(self.dir.engine());
+        gone(entries.and_then(|mut entries| {
+            entries.try_for_each(|entry| {
+                let path = entry?.path();
+                if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }
+            })
+        }))
     }
 }
 

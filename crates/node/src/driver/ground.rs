@@ -2,6 +2,7 @@
 //! still have directory and ports.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use gossip::meta::Meta;
 use model::NodeId;
@@ -36,7 +37,13 @@ impl Ground {
     /// Why there is no node.
     pub async fn take(settings: &Settings, gate: DurableGate) -> Result<Self, Fatal> {
         let mut patience = Patience::new(settings.start_wait);
-        let files = patience.have(async || NodeFiles::open(&settings.data_dir)).await?;
+        let open = async || {
+            if settings.require_data {
+                NodeFiles::require_data(&settings.data_dir)?;
+            }
+            NodeFiles::open(&settings.data_dir)
+        };
+        let files = patience.have(open).await?;
         let meta = files.meta()?;
         let node = files.node_id(meta.as_ref())?;
         let (proofs, keys) = Proofs::begin(settings, node).await?.unzip();
@@ -54,6 +61,47 @@ impl Ground {
         }
         Ok(Self { files: Arc::new(files), meta, node, runtime, http, transport, inbox })
     }
+}
+
+/// How often the node checks that the path of its data directory still leads to the directory that it locked.
+const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Runs `node` with a token that is cancelled by `shutdown`, or when the path of the data directory leads elsewhere. What the node
+/// writes from then on would be invisible to its next start.
+///
+/// # Errors
+/// The path leads elsewhere, or `node` failed.
+pub async fn run_while_in_place(
+    files: &Arc<NodeFiles>,
+    shutdown: &CancellationToken,
+    node: impl AsyncFnOnce(&CancellationToken) -> Result<(), Fatal>,
+) -> Result<(), Fatal> {
+    let stop = shutdown.child_token();
+    let watcher = tokio::spawn(watch_path(Arc::clone(files), stop.clone()));
+    let ended = node(&stop).await;
+    stop.cancel();
+    let Ok(Some(why)) = watcher.await else { return ended };
+    Err(Fatal::Failed(format!(
+        "{why}. The node stopped. What it wrote is in the directory that it started with; start it again once the path leads to \
+         the right data"
+    )))
+}
+
+/// Cancels `stop` and returns the cause if the path leads elsewhere. Returns `None` if something else cancels `stop` first.
+async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<String> {
+    let displaced = async {
+        loop {
+            tokio::time::sleep(PATH_CHECK_INTERVAL).await;
+            let files = Arc::clone(&files);
+            if let Ok(Some(why)) = tokio::task::spawn_blocking(move || files.dir().displaced()).await {
+                return why;
+            }
+        }
+    };
+    let why = stop.run_until_cancelled(displaced).await?;
+    tracing::error!("{why}; stopping");
+    stop.cancel();
+    Some(why)
 }
 
 // The transport's own thread, so that a client's request which waits for a disk never keeps a heartbeat or

@@ -156,7 +156,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let Ground { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         ground;
     let http = listener.local_addr().unwrap_or(settings.http);
-    files.mark_beside();
+    files.mark_beside(settings.require_data);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
         tracing::warn!(%name, "this data directory belongs to a node of another name; keeping that");
@@ -194,7 +194,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     tracing::info!(name = %node.request.name, id = %node_id, http = %http, gossip = %node.transport.local_address(), data = %data.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     let server = node.serve(listener, tls, &draining);
     readiness::told_again(meta.as_ref());
-    let ended = node.live(meta, &mut inbox, &shutdown, &draining).await;
+    let live = async |stop: &CancellationToken| node.live(meta, &mut inbox, stop, &draining).await;
+    let ended = ground::run_while_in_place(&node.files, &shutdown, live).await;
     draining.cancel();
     let _ = server.await;
     tokio::join!(node.transport.shutdown(LEAVE_TIME_MAX), traces::finish(sending));

@@ -91,6 +91,13 @@ impl Opening {
         unusable(&self.files, reason)
     }
 
+    fn engine_failed(&self, error: EngineError) -> Fatal {
+        match error {
+            EngineError::Damaged { .. } => self.files.damaged_file(error),
+            error => self.unusable(error),
+        }
+    }
+
     fn note_lost(&mut self) -> Result<(), Fatal> {
         note_lost(&self.files, &mut self.meta)
     }
@@ -98,6 +105,11 @@ impl Opening {
     /// Opens the engine's folder. Where it cannot be read through, what can be read of it takes its place, or else an empty one,
     /// to be filled by the others; if there are none it stays, and the store takes no writes.
     fn open(&mut self) -> Result<Store, Fatal> {
+        self.files.dir().unwatch_engine();
+        let dir = self.files.engine();
+        if dir.is_symlink() && !dir.exists() {
+            return Err(self.unusable("engine is a symbolic link whose target is missing"));
+        }
         let kind = self.kind()?;
         tracing::info!(engine = %kind.name(), "opening the store");
         // Noted before the engine makes its folder again: a node killed in between must not forget that it is behind.
@@ -117,10 +129,10 @@ impl Opening {
             if catch_unwind(AssertUnwindSafe(|| drop(store))).is_err() {
                 tracing::warn!("the engine panicked as it was closed");
             }
-            kind.replace(&self.files.engine(), &self.options(), &why, mend)
-                .map_err(|error| self.unusable(error))?;
+            kind.replace(&dir, &self.options(), &why, mend).map_err(|error| self.engine_failed(error))?;
             store = self.open_folder(kind)?;
         }
+        self.files.dir().watch_engine().map_err(|error| self.unusable(error))?;
         Ok(store)
     }
 
@@ -142,10 +154,9 @@ impl Opening {
 
     fn open_folder(&mut self, kind: EngineKind) -> Result<Store, Fatal> {
         let dir = self.files.engine();
-        let opened = kind.open(&dir, &self.options()).map_err(|error| match error {
-            EngineError::Damaged { .. } => self.files.damaged_file(error),
-            error => self.unusable(error),
-        })?;
+        let opened = kind.open(&dir, &self.options()).map_err(|error| self.engine_failed(error))?;
+        // Only now can a full disk stop the start: the engine has removed what an interrupted merge left behind.
+        self.files.dir().probe().map_err(|error| self.unusable(error))?;
         let OpenedEngine { engine, losses, created } = opened;
         if let Some(losses) = &losses {
             self.node_state.damage.lost(losses);
@@ -159,7 +170,7 @@ impl Opening {
 
     /// Opens the store in an engine, without the records that are damaged.
     fn open_in(&mut self, engine: Arc<dyn Engine>) -> Result<Store, Fatal> {
-        let (node_state, files, file) = (&self.node_state, &self.files, self.files.damaged());
+        let (node_state, files) = (&self.node_state, &self.files);
         let mut progress = |entries: u64| {
             node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
@@ -169,13 +180,18 @@ impl Opening {
                 node_state.damage.lost(Loss::GAP);
                 Ok(())
             }
-            Loss::Damaged(records) => {
-                let kept = node_state.damage.set_aside(&file, records);
-                kept.map_err(|error| format!("{}: {error}", file.display()))
-            }
+            Loss::Damaged(records) => node_state.damage.set_aside(files, records),
         };
         let opened = opening::open_store(engine, &mut self.meta, &mut progress, &mut lost, &mut set_aside);
-        opened.map_err(|error| self.unusable(error))
+        let store = opened.map_err(|error| self.unusable(error))?;
+        let report = store.opened();
+        if report.wrong_identity {
+            let (failed, all) = (report.corrupt_count, report.corrupt_count + report.entries);
+            let why =
+                format!("{failed} of its {all} records do not match the digest key in the file `member`");
+            return Err(Fatal::WrongIdentity { path: self.files.path(), why });
+        }
+        Ok(store)
     }
 }
 

@@ -200,6 +200,18 @@ static NODE: &[Setting] = &[
         show: |now| switch_shown(now.ready_isolated),
     },
     Setting {
+        key: "require_data",
+        group: Group::Node,
+        value: SWITCH,
+        brief: "Refuse to start with an empty data directory",
+        more: "Turn it on after the first start if the data is on a volume that may be mounted late. The node then waits for \
+               its data for as long as `start_wait` allows, and creates nothing.",
+        wants: "",
+        unsaid: None,
+        read: |now, text| put(&mut now.require_data, switch(text)),
+        show: |now| switch_shown(now.require_data),
+    },
+    Setting {
         key: "start_wait",
         group: Group::Node,
         value: "DURATION",
@@ -240,7 +252,8 @@ static NODE: &[Setting] = &[
         brief: "The OpenTelemetry collector for traces, by OTLP over HTTP",
         more: "Each request is a span, except probes and requests without a valid token. What other members do for a \
                request are spans below it. Each repair is a span on both sides. Spans name no keys. \
-               `OTEL_EXPORTER_OTLP_HEADERS` adds headers, for a collector that needs a token.",
+               `OTEL_EXPORTER_OTLP_HEADERS` adds headers, for a collector that needs a token. `OTEL_SERVICE_NAME` and \
+               `OTEL_RESOURCE_ATTRIBUTES` describe the node. `HTTPS_PROXY` may name an `http://` proxy.",
         wants: "the URL of a collector, like http://127.0.0.1:4318",
         unsaid: Some(Unsaid { means: "nothing is traced", example: "http://127.0.0.1:4318" }),
         read: |now, text| put(&mut now.otlp_endpoint, base_url(text).ok().map(Some)),
@@ -376,7 +389,8 @@ static LIMITS: &[Setting] = &[
         group: Group::Limits,
         value: "SIZE",
         brief: "Refuse new values when the disk has less free space than this",
-        more: "Deletes and repair continue. A node whose disk is completely full would stop for good. `0` turns this off.",
+        more: "The node adds what its engine needs to compact the data; at most 4GiB if you set this. Deletes and repair \
+               continue. `0` turns this and the reserve file off.",
         wants: "a size, like 256MiB, or 0 for no limit",
         unsaid: Some(Unsaid { means: "a twentieth of the disk, at most 256MiB", example: "256MiB" }),
         read: |now, text| put(&mut now.disk_kept_free, bytes(text).map(Some)),
@@ -386,8 +400,10 @@ static LIMITS: &[Setting] = &[
         key: "connections_max",
         group: Group::Limits,
         value: "NUMBER",
-        brief: "How many connections clients may have; more wait",
-        more: "Never more than half of the files that the process may have open.",
+        brief: "How many connections clients may have",
+        more: "A further one replaces the longest idle connection, or waits if none has been idle for a second. Never more \
+               than half of the files that the process may have open. A node raises its soft limit of open files to the hard \
+               limit.",
         wants: "a number from 1 to 1000000",
         unsaid: Some(Unsaid { means: "4096, or what open files allow", example: "4096" }),
         read: |now, text| put(&mut now.connections_max, places(text)),
@@ -397,8 +413,9 @@ static LIMITS: &[Setting] = &[
         key: "connections_each_max",
         group: Group::Limits,
         value: "NUMBER",
-        brief: "How many connections one address may have; more are answered 503 and closed",
-        more: "All clients behind one proxy have one address.",
+        brief: "How many connections one address may have",
+        more: "A further one replaces that address's longest idle connection. If none has been idle for a second, it is \
+               answered 503 and closed. All clients behind one proxy have one address.",
         wants: "a number from 1 to 1000000",
         unsaid: Some(Unsaid { means: "three quarters of all connections", example: "3072" }),
         read: |now, text| put(&mut now.connections_each_max, places(text)),

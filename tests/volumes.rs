@@ -1,0 +1,177 @@
+//! Data directories on volumes that are missing, mounted late, full, or mixed up with another node's files.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use walkdir::WalkDir;
+
+use crate::support::{Cluster, Node, QUICK, SOON, SmallDisk, run};
+
+const ENGINES: [&str; 2] = ["sled", "fjall"];
+
+/// Returns the hash of every file below a directory.
+pub fn contents(dir: &Path) -> BTreeMap<PathBuf, blake3::Hash> {
+    let files = WalkDir::new(dir).into_iter().map(Result::unwrap).filter(|entry| entry.file_type().is_file());
+    let entry =
+        |path: &Path| (path.strip_prefix(dir).unwrap().into(), blake3::hash(&fs::read(path).unwrap()));
+    files.map(|file| entry(file.path())).collect()
+}
+
+/// A bind mount that is removed when this is dropped.
+pub struct Mounted(PathBuf);
+
+impl Mounted {
+    /// Returns `None` if this user may not mount.
+    pub fn bind(from: &Path, at: &Path) -> Option<Mounted> {
+        let status = Command::new("mount").arg("--bind").args([from, at]).stderr(Stdio::null()).status();
+        status.is_ok_and(|status| status.success()).then(|| Mounted(at.into()))
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
+
+/// Returns a stopped single node that holds the keys `k0`, `k1`, and so on.
+pub fn stopped_node(engine: &str, keys: usize) -> Cluster {
+    let mut cluster = Cluster::start(1, &["--engine", engine]);
+    (0..keys).for_each(|number| drop(cluster.api(0).put(&format!("k{number}"), "v")));
+    cluster.nodes[0].stop();
+    cluster.nodes[0].flags.clear();
+    cluster
+}
+
+fn marker(node: &Node) -> PathBuf {
+    node.data_dir.with_file_name(format!(".{}.mangrove", node.name))
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_volume_that_is_mounted_late_is_not_written_to_and_the_node_stops() {
+    for engine in ENGINES {
+        let mut cluster = stopped_node(engine, 3);
+        let (volume, covered) = (cluster.home().join("volume"), cluster.home().join("covered"));
+        let node = &mut cluster.nodes[0];
+        fs::rename(&node.data_dir, &volume).unwrap();
+        fs::remove_file(marker(node)).unwrap();
+        let before = contents(&volume);
+        node.flags.extend(["--engine".to_owned(), engine.to_owned()]);
+        node.start_ready();
+
+        let mounted = Mounted::bind(&volume, &node.data_dir);
+        if mounted.is_none() {
+            println!("mounting is not allowed here, so the directories are exchanged instead");
+            node.pause();
+            fs::rename(&node.data_dir, covered).unwrap();
+            fs::rename(&volume, &node.data_dir).unwrap();
+            node.resume();
+        }
+        // The node may have stopped already.
+        let _ = node.api().try_put("late", "v");
+        assert_eq!(node.wait_end().code(), Some(1));
+        let log = node.log();
+        assert!(log.lines().last().unwrap().contains("now leads to another directory"), "{log}");
+        assert_eq!(contents(&node.data_dir), before);
+        node.start_ready();
+        assert_eq!(node.api().keys(""), ["k0", "k1", "k2"]);
+        node.stop();
+    }
+}
+
+#[test]
+fn an_idle_node_stops_when_its_engine_folder_is_moved() {
+    let mut cluster = Cluster::start(1, QUICK);
+    let node = &mut cluster.nodes[0];
+    fs::rename(node.data_dir.join("engine"), node.data_dir.join("elsewhere")).unwrap();
+    assert_eq!(node.wait_end().code(), Some(1));
+    assert!(node.log().contains("the path of the engine's folder"), "{}", node.log());
+}
+
+#[test]
+fn a_store_is_left_alone_if_the_member_file_is_of_another_cluster_or_missing() {
+    let other = stopped_node("sled", 0);
+    let foreign = fs::read(other.nodes[0].data_dir.join("member")).unwrap();
+    for engine in ENGINES {
+        let mut cluster = stopped_node(engine, 2);
+        let node = &mut cluster.nodes[0];
+        let member = node.data_dir.join("member");
+        let own = fs::read(&member).unwrap();
+
+        fs::write(&member, &foreign).unwrap();
+        let refused = run(&mut node.command(), SOON).expect(2).stderr;
+        assert!(refused.contains("2 of its 2 records do not match"), "{refused}");
+        assert!(fs::read(&member).unwrap() == foreign && !node.data_dir.join("damaged").exists());
+
+        fs::remove_file(&member).unwrap();
+        let refused = run(&mut node.command(), SOON).expect(2).stderr;
+        assert!(refused.contains("the file `member` is missing") && !member.exists(), "{refused}");
+
+        fs::write(&member, own).unwrap();
+        node.start_ready();
+        assert_eq!(node.api().keys(""), ["k0", "k1"]);
+        assert!(node.api().get("k0").is_success() && !node.log().contains("ERROR"), "{}", node.log());
+    }
+}
+
+#[test]
+fn the_first_start_warns_if_the_marker_cannot_be_written() {
+    const WARNING: &str = "the marker beside the data directory cannot be written";
+    let mut cluster = Cluster::planned(1, QUICK);
+    let node = &mut cluster.nodes[0];
+    // This stops root, too.
+    fs::create_dir(marker(node)).unwrap();
+    for _ in 0..2 {
+        node.start_ready();
+        node.stop();
+        let log = node.log();
+        assert_eq!(log.matches(WARNING).count(), 1, "{log}");
+        assert!(log.contains(".n1.mangrove") && log.contains("require_data"), "{log}");
+    }
+}
+
+#[test]
+fn with_require_data_a_node_waits_for_its_data_and_creates_nothing() {
+    let mut cluster = stopped_node("sled", 1);
+    let volume = cluster.home().join("volume");
+    let node = &mut cluster.nodes[0];
+    fs::rename(&node.data_dir, &volume).unwrap();
+    fs::remove_file(marker(node)).unwrap();
+    fs::create_dir(&node.data_dir).unwrap();
+    node.flags.push("--require-data".into());
+    let refused = run(node.command().args(["--start-wait", "0s"]), SOON).expect(2).stderr;
+    assert!(refused.contains("holds no data") && refused.contains("require_data"), "{refused}");
+
+    node.flags.extend(["--start-wait".into(), "1h".into()]);
+    node.start();
+    node.wait_log("holds no data", 1);
+    // A directory can only be renamed over an empty one.
+    fs::rename(&volume, &node.data_dir).unwrap();
+    node.wait_ready();
+    assert_eq!(node.api().keys(""), ["k0"]);
+}
+
+#[test]
+fn a_start_on_a_full_disk_first_removes_the_output_of_an_interrupted_merge() {
+    let Some(disk) = SmallDisk::mounted(100) else {
+        println!("SKIPPED: no small disk may be mounted here");
+        return;
+    };
+    let mut cluster = Cluster::planned(1, &["--engine", "fjall", "--start-wait", "0s"]);
+    let node = &mut cluster.nodes[0];
+    node.data_dir = disk.path().join("n1");
+    node.start_ready();
+    node.api().put("k", "v");
+    node.kill9();
+    let unlisted = node.data_dir.join("engine/keyspaces/1/tables/999");
+    let mut table = fs::File::create(&unlisted).unwrap();
+    let full = std::iter::repeat_with(|| table.write_all(&[7; 1 << 16])).find_map(Result::err).unwrap();
+    assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+    drop(table);
+    node.start_ready();
+    assert!(node.api().text("k").is_some() && !unlisted.exists());
+}
