@@ -32,6 +32,7 @@ mod hangup;
 mod heal;
 mod leave;
 mod lost_disks;
+mod maintenance;
 mod many;
 mod membership;
 mod metrics;

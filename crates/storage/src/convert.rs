@@ -8,7 +8,7 @@ use std::{fs, io};
 use bytes::Bytes;
 
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
-use crate::mend::{making, put_in_place};
+use crate::mend::{inherit, link_or_mount, making, put_in_place, settle};
 use crate::opening::{EngineKind, EngineOptions};
 use crate::small_file::gone;
 
@@ -29,10 +29,12 @@ pub struct Converted {
     pub part: u64,
 }
 
-/// Has another engine keep what the one in `dir` does, which is not open. Calls `progress` for each megabyte or so.
+/// Has another engine keep what the one in `dir` does, which is not open. Calls `progress` for each megabyte or so. If `to` is
+/// the engine that keeps it already, the store is rewritten without its dead data.
 ///
 /// # Errors
-/// Nothing was changed: what `dir` held, it holds.
+/// Nothing was changed: what `dir` held, it holds. The kind is [`io::ErrorKind::Unsupported`] if the folder is or contains a symbolic
+/// link or a mount point.
 pub fn convert(
     dir: &Path,
     to: EngineKind,
@@ -41,6 +43,10 @@ pub fn convert(
 ) -> Result<Converted, EngineError> {
     let refused = |error: io::Error| EngineError::io(DOING, &error);
     let from = EngineKind::of(dir).ok_or_else(|| refused(io::ErrorKind::NotFound.into()))?;
+    settle(dir).map_err(refused)?;
+    if let Some(what) = link_or_mount(dir).map_err(refused)? {
+        return Err(refused(io::Error::new(io::ErrorKind::Unsupported, what)));
+    }
     // Nothing of the old one may be given up for this.
     let options = EngineOptions { may_begin_empty: false, cache_bytes: options.cache_bytes };
     let old = from.open(dir, &options)?.engine;
@@ -50,6 +56,7 @@ pub fn convert(
         let done = copy(&*old, &*new, progress)?;
         new.flush()?;
         compare(&*old, &*new)?;
+        inherit(dir, &making).map_err(refused)?;
         Ok(done)
     })();
     drop::<Arc<dyn Engine>>(old);

@@ -3,6 +3,8 @@
 //! That is made ready, and opened, beside the folder, which nothing touches meanwhile. So a folder is moved aside for something
 //! that works; where nothing does, for want of room, files or threads, it stays where it is.
 
+mod attributes;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -10,6 +12,8 @@ use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+pub(crate) use self::attributes::{inherit, link_or_mount};
+use crate::data_dir::shown;
 use crate::engine::{Engine, EngineError, Part, Space};
 use crate::opening::{EngineOptions, OnDisk, Unopened};
 use crate::small_file::{self, SmallFileError, create_dir_durably, gone, sync_parent};
@@ -31,6 +35,10 @@ pub(crate) fn replace<E: OnDisk>(
     mend: bool,
 ) -> Result<(), EngineError> {
     let refused = |error: io::Error| EngineError::io(DOING, &error);
+    if let Some(what) = link_or_mount(dir).map_err(refused)? {
+        let why = format!("{why}; the node does not replace the engine's folder itself, because {what}");
+        return Err(EngineError::Damaged { doing: "open the engine", why });
+    }
     let (making, ready) = (beside(dir, MAKING).map_err(refused)?, beside(dir, READY).map_err(refused)?);
     let mended =
         if mend { mended::<E>(dir, &making, options, why) } else { Err(Unopened::Damaged(why.into())) };
@@ -46,9 +54,12 @@ pub(crate) fn replace<E: OnDisk>(
             return Err(unopened.into_error("open the engine"));
         }
     };
+    if let Err(error) = inherit(dir, &making) {
+        tracing::warn!(%error, "the new engine folder cannot be given the group and mode of the damaged one");
+    }
     fs::rename(&making, &ready).and_then(|()| sync_parent(&ready)).map_err(refused)?;
     let to = move_aside(dir, why).map_err(|error| refused(io::Error::other(error)))?;
-    tracing::error!(why, to = %to.display(), instead, "the engine's folder is damaged and was moved aside");
+    tracing::error!(why, to = %shown(&to).display(), instead, "the engine's folder is damaged and was moved aside");
     settle(dir).map_err(refused)
 }
 
@@ -177,7 +188,7 @@ pub(crate) fn move_aside(dir: &Path, why: &str) -> Result<PathBuf, SmallFileErro
     let to = free_name(dir).map_err(io)?;
     // For people alone, and not worth a refusal: a full disk may be what is wrong.
     let _ = fs::write(dir.join(WHY), why);
-    add_loss(dir, &format!("the engine's folder was damaged and is now {}: {why}", to.display()))?;
+    add_loss(dir, &format!("the engine's folder was damaged and is now {}: {why}", shown(&to).display()))?;
     fs::rename(dir, &to).and_then(|()| sync_parent(dir)).map_err(io)?;
     Ok(to)
 }

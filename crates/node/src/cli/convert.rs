@@ -1,21 +1,24 @@
-//! `mangrove convert`: the data directory of a stopped node, kept by another engine from then on.
+//! `mangrove convert`: rewrites the store of a stopped node, with another engine or compactly with the same one.
 
-use std::path::PathBuf;
+use std::io::ErrorKind;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Instant;
 
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueHint};
 use command::progress::StatusLine;
-use storage::{Converted, DataDir, EngineKind, EngineOptions};
+use storage::{Converted, DataDir, DirError, EngineError, EngineKind, EngineOptions};
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen, counted};
 use crate::settings::Settings;
 
-/// Have another storage engine keep the data of a node that is stopped
+/// Convert the data of a stopped node to another storage engine, or compact it
 ///
-/// The data is copied beside the old, which needs as much room, and compared. Only then does it take the place of the old. If you
-/// stop the command, nothing is lost: run it again.
+/// The data is copied beside the old store, which needs free space for the live data, and compared. Only then does the copy replace
+/// the old store. If you stop the command, nothing is lost: run it again. Run by root, it continues as the owner of the data.
 #[derive(Debug, Args)]
 pub(crate) struct Convert {
     /// The data directory
@@ -25,6 +28,14 @@ pub(crate) struct Convert {
     /// The engine that is to keep it
     #[arg(value_name = "ENGINE", value_parser = PossibleValuesParser::new(EngineKind::ALL.map(EngineKind::name)))]
     engine: String,
+
+    /// Rewrite the store even if the engine stays the same, to give unused space back to the file system
+    #[arg(long)]
+    compact: bool,
+
+    /// The command has restarted itself as the owner of the data, and DIR is its working directory
+    #[arg(long, hide = true)]
+    as_owner: bool,
 }
 
 pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
@@ -34,29 +45,74 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
             "{shown} is no data directory with data in it: name the node's folder that has engine/ in it"
         ))
     };
-    let to = EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or_default();
-    if !arguments.data_dir.join("node").is_file() {
-        return Err(none());
+    let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
+    match path.join("node").metadata() {
+        Ok(node) if node.is_file() => {}
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            return Err(CliError::Refused(format!(
+                "{shown}: {error}; run the command as its owner or as root"
+            )));
+        }
+        _ => return Err(none()),
     }
-    let dir = DataDir::lock(&arguments.data_dir).map_err(|error| CliError::Refused(error.to_string()))?;
+    let dir = DataDir::lock_as_owner(path).map_err(|error| match error {
+        DirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
+            let failed = restart_as(arguments, uid, gid);
+            CliError::Refused(format!("{error}, and the command cannot continue as that user: {failed}"))
+        }
+        DirError::InUse { pid, .. } => {
+            CliError::Refused(DirError::InUse { path: arguments.data_dir.clone(), pid }.to_string())
+        }
+        error => CliError::Refused(error.to_string()),
+    })?;
     let from = EngineKind::of(&dir.engine()).ok_or_else(none)?;
-    if from == to {
-        return output::print(format!("{shown} is kept by {} already\n", to.name()));
+    let to = EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or(from);
+    if from == to && !arguments.compact {
+        return output::print(format!(
+            "{shown} is kept by {} already; --compact rewrites it anyway\n",
+            to.name()
+        ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     let (began, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
     let mut show = |done: Converted| progress.show(done.part, || counted(done.rows, "row", "rows"));
     let converted = storage::convert(&dir.engine(), to, &options, &mut show);
     drop(progress);
-    let Converted { rows, .. } = converted.map_err(|error| {
-        let keeps = EngineKind::of(&dir.engine()).unwrap_or(from).name();
-        CliError::Failed(format!("{shown} has all its data, kept by {keeps}: {error}"))
+    let Converted { rows, .. } = converted.map_err(|error| match error {
+        EngineError::Io { kind: ErrorKind::Unsupported, why, .. } => CliError::Refused(format!(
+            "{why}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
+        )),
+        error => {
+            let keeps = EngineKind::of(&dir.engine()).unwrap_or(from).name();
+            CliError::Failed(format!("{shown} has all its data, kept by {keeps}: {error}"))
+        }
     })?;
+    let state = match to.name() {
+        name if from == to => format!("compacted, and still kept by {name}"),
+        name => format!("kept by {name} now"),
+    };
     let line = format!(
-        "{shown} is kept by {} now: {} copied and compared in {:.1} s",
-        to.name(),
+        "{shown} is {state}: {} copied and compared in {:.1} s",
         counted(rows, "row", "rows"),
         began.elapsed().as_secs_f64()
     );
     output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
+}
+
+/// Replaces this process with the same command, run by another user. Returns only if that fails.
+///
+/// Changing the owner of the files afterwards would not be enough: an interrupted run would leave files that the node cannot remove.
+fn restart_as(arguments: &Convert, uid: u32, gid: u32) -> std::io::Error {
+    // The owner may be unable to search the parents of the data directory (systemd's /var/lib/private) or of the program.
+    if let Err(error) = std::env::set_current_dir(&arguments.data_dir) {
+        return error;
+    }
+    let running = Path::new("/proc/self/exe");
+    let program = match if running.exists() { Ok(running.into()) } else { std::env::current_exe() } {
+        Ok(program) => program,
+        Err(error) => return error,
+    };
+    let mut command = Command::new(program);
+    command.arg0("mangrove").args(["convert", "--as-owner"]).args(arguments.compact.then_some("--compact"));
+    command.arg("--").arg(&arguments.data_dir).arg(&arguments.engine).uid(uid).gid(gid).exec()
 }

@@ -1,0 +1,52 @@
+//! What an operator has set up on an engine's folder, and what must survive when another folder replaces it.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+
+use crate::data_dir::shown;
+
+/// Gives `new` the group and the mode of `old`. The owner is the same already: see [`crate::DataDir::lock`].
+pub(crate) fn inherit(old: &Path, new: &Path) -> io::Result<()> {
+    let wanted = fs::metadata(old)?;
+    if fs::metadata(new)?.gid() != wanted.gid() {
+        chown(new, None, Some(wanted.gid()))?;
+    }
+    fs::set_permissions(new, wanted.permissions())
+}
+
+/// Names a symbolic link or a mount point at or below `path`, if there is one. Replacing such a folder would move the data to
+/// another disk, or fail halfway.
+pub(crate) fn link_or_mount(path: &Path) -> io::Result<Option<String>> {
+    let found = fs::symlink_metadata(path)?;
+    if found.is_symlink() {
+        return Ok(Some(format!("{} is a symbolic link", shown(path).display())));
+    }
+    // Only directories are compared: on an overlay file system, files report the device of their layer.
+    let on_other_device = found.is_dir() && fs::metadata(path.join(".."))?.dev() != found.dev();
+    if on_other_device || is_mount_root(path) {
+        return Ok(Some(format!("{} is a mount point", shown(path).display())));
+    }
+    if found.is_dir() {
+        for entry in fs::read_dir(path)? {
+            if let Some(what) = link_or_mount(&entry?.path())? {
+                return Ok(Some(what));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Also detects a bind mount from the same device.
+#[cfg(target_os = "linux")]
+fn is_mount_root(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+    statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
+        .is_ok_and(|found| found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_mount_root(_: &Path) -> bool {
+    false
+}
