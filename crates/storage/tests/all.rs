@@ -16,6 +16,7 @@ mod forgetting;
 mod gaps;
 mod heal;
 mod identity;
+mod journals;
 mod listing;
 mod many_ranges;
 mod merge;

@@ -9,11 +9,12 @@ use fjall::{Database, KeyspaceCreateOptions};
 use super::check::{self, Readable};
 use super::pace::{Journal, journal, journals, table_bytes};
 use super::{FLUSHES, Trees, count};
+use crate::engine::guarded;
 use crate::leftovers;
 use crate::mark::{FailedWrite, Mark};
 use crate::mend::beside;
 use crate::opening::EngineOptions;
-use crate::small_file::{create_dir_durably, gone, sync_files_in, sync_parent};
+use crate::small_file::{self, create_dir_durably, gone, sync_files_in, sync_parent};
 
 /// What the engine calls the trees.
 const NAMES: [&str; 3] = ["entries", "rows", "large"];
@@ -24,6 +25,11 @@ const JOURNALS_BYTES: u64 = 128 << 20;
 /// The engine's first thread only writes tables from memory. It hands requests to merge back to the queue, and spins on them as long as
 /// no other thread is free. So there is one more for each tree.
 const THREADS: usize = 1 + NAMES.len();
+/// The engine keeps at most this many tables open. Its default of 900 exceeds what the node reserves for files.
+const OPEN_TABLES_MAX: usize = 128;
+/// A small file in a repaired copy. It holds the highest missing flush number whose loss has been reported already.
+const REPORTED: &str = "reported-gap";
+const REPORTED_VERSION: u32 = 1;
 
 /// Makes a folder with all trees, durably and in one step.
 pub(super) fn make(dir: &Path) -> fjall::Result<()> {
@@ -68,31 +74,63 @@ pub(super) fn clear(dir: &Path) -> fjall::Result<Result<FailedWrite, String>> {
     let failed = FailedWrite::open(&dir.join("mark"))?;
     // That a write has failed is noted for all journals, and the first of them would take the note away.
     let has_failed = failed.is_left()?;
-    let mut read = Vec::new();
-    for number in journals(dir)? {
-        let file = OpenOptions::new().read(true).write(true).open(journal(dir, number))?;
+    let (numbers, mut files) = (journals(dir)?, Vec::new());
+    for number in &numbers {
+        let file = OpenOptions::new().read(true).write(true).open(journal(dir, *number))?;
         if has_failed {
             failed.leave()?;
         }
         leftovers::settle_log(&file, &failed)?;
-        let readable = check::journal(&file)?;
-        read.push((number, file, readable));
+        files.push(file);
     }
+    if files.is_empty() {
+        // The engine would restart its sequence numbers at 0, and the tables would hide every new write.
+        return Ok(Err("there is no journal".into()));
+    }
+    let read = check::journals(&files)?;
     // As it stands in a journal: the length of its key, that of its value twice, and both.
     let (_, flushes) = Mark::open(&dir.join("mark"))?;
     let flush = [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSHES, &flushes.to_be_bytes()].concat();
     // Behind it there may be one that could not be begun.
-    let newest = read.iter().rposition(|(_, _, readable)| readable.end > 0).unwrap_or(0);
-    for (place, (number, file, Readable { end, behind })) in read.into_iter().enumerate() {
-        if behind > 0 && (place < newest || check::has(&file, end, behind, &flush)?) {
+    let newest = read.iter().rposition(|readable| readable.end > 0).unwrap_or(0);
+    for (place, ((number, file), readable)) in numbers.iter().zip(&files).zip(&read).enumerate() {
+        let Readable { end, behind, out_of_order, .. } = *readable;
+        if out_of_order {
+            return Ok(Err(format!(
+                "the journal {number}.jnl is damaged at {end}: a sequence number is out of order"
+            )));
+        }
+        if behind > 0 && (place < newest || check::has(file, end, behind, &flush)?) {
             return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
         }
-        if behind > 0 {
-            file.set_len(end)?;
-            file.sync_all()?;
-        }
+    }
+    if let Err(why) = check_no_journal_is_lost(dir, &read)? {
+        return Ok(Err(why));
+    }
+    for (file, readable) in files.iter().zip(&read).filter(|(_, readable)| readable.behind > 0) {
+        file.set_len(readable.end)?;
+        file.sync_all()?;
     }
     Ok(Ok(failed))
+}
+
+/// Checks that the tables contain every flush that the journals do not.
+fn check_no_journal_is_lost(dir: &Path, journals: &[Readable]) -> fjall::Result<Result<(), String>> {
+    let missing = check::last_missing_flush(journals);
+    let reported = small_file::load(&dir.join(REPORTED)).ok().flatten();
+    if missing <= reported.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes) {
+        return Ok(Ok(()));
+    }
+    let in_tables = match guarded("read the tables", || Ok(check::flushes_in_tables(dir))) {
+        Ok(in_tables) => in_tables?,
+        Err(panic) => return Ok(Err(panic.to_string())),
+    };
+    if in_tables >= missing {
+        return Ok(Ok(()));
+    }
+    Ok(Err(format!(
+        "a journal is missing or incomplete: flush {missing} is in no journal, and the tables end at {in_tables}"
+    )))
 }
 
 /// How much is in a folder.
@@ -105,19 +143,38 @@ pub(super) fn bytes(dir: &Path) -> u64 {
     each.sum()
 }
 
-/// Copies a folder, of its journals what can be read.
+/// Copies a damaged folder with the readable part of its journals. The caller reports the loss, so the copy notes its gaps as reported.
 pub(super) fn copy(dir: &Path, to: &Path) -> io::Result<()> {
+    copy_except_journals(dir, to)?;
+    let mut numbers = journals(dir)?;
+    numbers.retain(|number| journal(dir, *number).is_file());
+    let files =
+        numbers.iter().map(|number| File::open(journal(dir, *number))).collect::<io::Result<Vec<_>>>()?;
+    let read = check::journals(&files)?;
+    for (number, readable) in numbers.iter().zip(&read) {
+        let mut from = File::open(journal(dir, *number))?.take(readable.end);
+        io::copy(&mut from, &mut File::create(journal(to, *number))?)?;
+    }
+    if numbers.is_empty() {
+        File::create(journal(to, 0))?;
+    }
+    let missing = check::last_missing_flush(&read).to_be_bytes();
+    small_file::save(&to.join(REPORTED), REPORTED_VERSION, &missing).map_err(io::Error::other)?;
+    sync_files_in(to)
+}
+
+fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.extension().is_some_and(|ends| ends == "jnl") {
+            continue;
+        }
         if entry.file_type()?.is_dir() {
-            copy(&from, &to)?;
+            copy_except_journals(&from, &to)?;
         } else {
-            let file = File::open(&from)?;
-            let is_journal = from.extension().is_some_and(|ends| ends == "jnl");
-            let bytes = if is_journal { check::journal(&file)?.end } else { file.metadata()?.len() };
-            io::copy(&mut File::open(&from)?.take(bytes), &mut File::create(to)?)?;
+            io::copy(&mut File::open(&from)?, &mut File::create(to)?)?;
         }
     }
     sync_files_in(to)
@@ -127,6 +184,7 @@ pub(super) fn open(dir: &Path, options: &EngineOptions) -> fjall::Result<(Databa
     let cache_bytes = options.cache_bytes.max(8 << 20);
     let db = Database::builder(dir)
         .cache_size(cache_bytes - table_bytes(cache_bytes))
+        .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNALS_BYTES)
         .manual_journal_persist(true)
         .worker_threads(THREADS)
