@@ -24,6 +24,7 @@ mod edit;
 mod engines;
 mod expiry;
 mod faults;
+mod file_damage;
 mod flips;
 mod folders;
 mod frozen;
