@@ -11,6 +11,10 @@ gate:
 step +STEPS:
     .ci/run {{ STEPS }}
 
+# Simulation, tests and fuzzing with new seeds
+search:
+    .ci/run search
+
 # Three nodes on this machine
 dev *ARGS:
     cargo run --release -- dev {{ ARGS }}

@@ -16,7 +16,7 @@ const FAULTS_A_ROUND: usize = 8;
 #[ignore = "takes minutes; to be run by hand when the protocol, the store or the driver has changed"]
 fn random_faults_lose_nothing_that_was_acknowledged() {
     let from_environment = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
-    let seed = from_environment("CHAOS_SEED").unwrap_or_else(rand::random);
+    let seed = from_environment("CHAOS_SEED").unwrap_or_else(crate::support::test_seed);
     let rounds = from_environment("CHAOS_ROUNDS").unwrap_or(3);
     println!("CHAOS_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);

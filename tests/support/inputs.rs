@@ -51,3 +51,8 @@ pub fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     rng.fill(&mut noise[..]);
     noise
 }
+
+/// The seed of a randomised test. It is fixed unless `TEST_SEED` names another, as `.ci/run search` does.
+pub fn test_seed() -> u64 {
+    std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap())
+}

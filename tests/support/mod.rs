@@ -24,7 +24,7 @@ pub use command::{ask, fails, json, quarantine, quarantined};
 pub use disk::SmallDisk;
 pub use folder::copy_folder;
 pub use http::{Answer, Api, encoded, request_to};
-pub use inputs::{Input, noise, real_files};
+pub use inputs::{Input, noise, real_files, test_seed};
 pub use node::{Node, QUICK};
 pub use ports::{Ports, listen, listen_udp};
 pub use process::{Killed, Ran, is_running, mangrove, run, signal, wait};

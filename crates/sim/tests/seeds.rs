@@ -182,3 +182,47 @@ fn seeds_that_have_found_something_with_several_members_find_nothing() {
         assert_eq!(outcome.violation, None, "seed {seed}: {what}");
     }
 }
+
+/// Seeds that have failed with options that no longer exist, or whose options were not recorded.
+const FOUND_WITH_UNKNOWN_OPTIONS: &[u64] = &[
+    45,
+    268,
+    275,
+    314,
+    607,
+    787,
+    791,
+    919,
+    1_081,
+    1_640,
+    1_807,
+    1_976,
+    2_188,
+    3_042,
+    3_552,
+    3_857,
+    4_791,
+    5_255,
+    12_302,
+    13_834,
+    14_746,
+    1_004_493,
+    10_037_219,
+    2_612_260_031_616,
+    2_612_260_975_539,
+    2_612_262_011_874,
+];
+
+#[test]
+fn seeds_that_have_found_something_find_nothing_in_any_mode() {
+    let default = PlanOptions::default();
+    for options in [
+        default,
+        PlanOptions { request_options: false, ..default },
+        PlanOptions { forgets_deletes: false, ..default },
+    ] {
+        for seed in FOUND_WITH_UNKNOWN_OPTIONS {
+            assert_eq!(run(&Plan::random(*seed, options), false).violation, None, "seed {seed}, {options:?}");
+        }
+    }
+}

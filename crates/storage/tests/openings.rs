@@ -110,13 +110,18 @@ on_each_engine! {
     starts_with_every_amount_of_room_up_to_eight_mebibytes_take_nothing,
 }
 
+/// The seed is fixed unless `TEST_SEED` names another, as `.ci/run search` does.
+fn test_seed() -> u64 {
+    std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap())
+}
+
 /// Each change that an opening makes to its files is the last one in its turn.
 fn a_kill_at_any_change_that_an_opening_makes_takes_nothing(kind: EngineKind) {
     let home = tempfile::tempdir().unwrap();
     let good = home.path().join("good");
     let last = leave(kind, &good, 40);
     // With one engine each copy is large, and a tenth of the changes takes as long.
-    let (mut changes, step) = if kind == EngineKind::Fjall { (rand::random_range(0..5), 7) } else { (0, 1) };
+    let (mut changes, step) = if kind == EngineKind::Fjall { ((test_seed() % 5) as u32, 7) } else { (0, 1) };
     loop {
         let left = home.path().join("left");
         copy(&good, &left);
@@ -133,7 +138,7 @@ fn a_kill_at_any_change_that_an_opening_makes_takes_nothing(kind: EngineKind) {
 }
 
 fn three_hundred_kills_while_the_engine_opens_take_nothing(kind: EngineKind) {
-    kill_openings(kind, 300, rand::random());
+    kill_openings(kind, 300, test_seed());
 }
 
 fn a_disk_that_is_full_while_the_engine_opens_takes_nothing(kind: EngineKind) {
