@@ -1,5 +1,5 @@
-//! What was promised with commit 37c3c73 goes on working: its data opens, its clients and scripts are answered as before, and
-//! its members are members still. The forms of single records and frames are held beside the code, by the other files of
+//! What was promised with commits 37c3c73 and 2b7d561 goes on working: their data opens, their clients and scripts are answered as before, and
+//! their members are members still. The forms of single records and frames are held beside the code, by the other files of
 //! `tests/frozen`.
 
 mod lines;
@@ -14,31 +14,13 @@ use std::path::Path;
 use crate::support::{Cluster, SOON, ask, json, mangrove, run};
 use http_api::METRICS;
 use hyper::Method;
+use released::Release;
 use serde_json::Value;
 
 /// One cluster for all that takes one: three nodes on what three of 37c3c73 have left.
 #[test]
 fn a_cluster_of_37c3c73_goes_on() {
-    let cluster = released::cluster();
-    let home = cluster.home();
-    let wanted =
-        |name: &str| -> Value { serde_json::from_slice(&fs::read(home.join(name)).unwrap()).unwrap() };
-    for node in &cluster.nodes {
-        let holds = |target: &str| node.api().fetch(target).unwrap().json();
-        assert_eq!(node.view().root, released::ROOT, "{} has another root than before", node.name);
-        assert!(holds(LIST) == wanted("list.json"), "{} lists other keys or values than before", node.name);
-        assert_eq!(holds("/v1/kv/a/siblings?siblings=true"), wanted("siblings.json"), "{}", node.name);
-    }
-
-    let token = fs::read_to_string(home.join("context-token.a-plain")).unwrap();
-    let plain = "/v1/kv/a/plain";
-    let read = cluster.api(1).send(Method::GET, plain, &[("mangrove-context", token.trim())], "").unwrap();
-    assert_eq!(read.status, 200, "a read with a context token of 37c3c73: {}", read.text());
-    let write =
-        cluster.api(2).send(Method::PUT, plain, &[("mangrove-context", token.trim())], "new").unwrap();
-    assert_eq!((write.status, write.header("mangrove-siblings")), (204, Some("1")), "{}", write.text());
-
-    the_export_comes_back(home, &wanted("list.json"));
+    let cluster = opened_whole(&released::OF_37C3C73);
     let description = cluster.api(0).fetch("/openapi.json").unwrap().json();
     let broken = [
         lines::broken("openapi.txt", &openapi::lines(&description)),
@@ -47,18 +29,50 @@ fn a_cluster_of_37c3c73_goes_on() {
     assert!(broken.iter().all(String::is_empty), "{}", broken.concat());
 }
 
+#[test]
+fn a_cluster_of_2b7d561_goes_on() {
+    opened_whole(&released::OF_2B7D561);
+}
+
+/// Starts a cluster on the data of a release, and checks that its values, its context token and its export still work.
+fn opened_whole(release: &Release) -> Cluster {
+    let cluster = released::cluster(release);
+    let home = cluster.home();
+    let wanted =
+        |name: &str| -> Value { serde_json::from_slice(&fs::read(home.join(name)).unwrap()).unwrap() };
+    for node in &cluster.nodes {
+        let holds = |target: &str| node.api().fetch(target).unwrap().json();
+        assert_eq!(node.view().root, release.root, "{} has another root than before", node.name);
+        // Repair would hide a store that has lost records while it opened.
+        assert_eq!(holds("/v1/cluster")["damage"], Value::Null, "{}", node.name);
+        assert!(holds(LIST) == wanted("list.json"), "{} lists other keys or values than before", node.name);
+        assert_eq!(holds("/v1/kv/a/siblings?siblings=true"), wanted("siblings.json"), "{}", node.name);
+    }
+
+    let token = fs::read_to_string(home.join("context-token.a-plain")).unwrap();
+    let plain = "/v1/kv/a/plain";
+    let read = cluster.api(1).send(Method::GET, plain, &[("mangrove-context", token.trim())], "").unwrap();
+    assert_eq!(read.status, 200, "a read with an old context token: {}", read.text());
+    let write =
+        cluster.api(2).send(Method::PUT, plain, &[("mangrove-context", token.trim())], "new").unwrap();
+    assert_eq!((write.status, write.header("mangrove-siblings")), (204, Some("1")), "{}", write.text());
+
+    the_export_comes_back(release, home, &wanted("list.json"));
+    cluster
+}
+
 const LIST: &str = "/v1/kv?values=true&limit=1000";
 
 /// An empty node holds the same after an import, but for what belongs to one cluster.
 #[track_caller]
-fn the_export_comes_back(home: &Path, wanted: &Value) {
+fn the_export_comes_back(release: &Release, home: &Path, wanted: &Value) {
     let empty = Cluster::start(1, &[]);
     let told = json(
         &ask(empty.api(0), &["import", home.join("all.mangrove").to_str().unwrap(), "--json"]).expect(0),
     );
     assert_eq!(
         (&told["brought"], &told["refused"]),
-        (&released::VALUES.into(), &Value::Array(Vec::new())),
+        (&release.values.into(), &Value::Array(Vec::new())),
         "{told}"
     );
     let contents = |list: &Value| -> Vec<Value> {
@@ -68,7 +82,7 @@ fn the_export_comes_back(home: &Path, wanted: &Value) {
         list["items"].as_array().unwrap().iter().map(|one| item(one).into()).collect()
     };
     let now = empty.api(0).fetch(LIST).unwrap().json();
-    assert!(contents(&now) == contents(wanted), "an import of an export of 37c3c73 gives something else");
+    assert!(contents(&now) == contents(wanted), "an import of an old export gives something else");
 }
 
 #[test]

@@ -1,4 +1,8 @@
-//! What nodes of commit 37c3c73 have left: see `README.md` in the archive.
+//! What nodes of released commits have left. Each archive holds:
+//!
+//! - `n1`, `n2`, `n3`, `secret`: the data directories of three members, of which `n3` was killed, and their secret.
+//! - `all.mangrove`: an export of the same data.
+//! - `list.json`, `siblings.json`, `context-token.a-plain`: what that cluster answered.
 
 use std::path::Path;
 use std::process::Command;
@@ -7,17 +11,30 @@ use jiff::Timestamp;
 
 use crate::support::{Cluster, SOON, run};
 
-/// The root that all three had.
-pub const ROOT: &str = "d4ac9b093e503ee29b35b18439fa5c02";
-/// The secret of that cluster.
+/// The secret of the cluster of 37c3c73.
 pub const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
-/// In the export, siblings counted by themselves.
-pub const VALUES: u64 = 207;
+
+/// A commit whose data every later program must open.
+pub struct Release {
+    pub commit: &'static str,
+    /// The root that all three members had.
+    pub root: &'static str,
+    /// The values in the export, with each sibling counted.
+    pub values: u64,
+}
+
+/// All three members use sled.
+pub const OF_37C3C73: Release =
+    Release { commit: "37c3c73", root: "d4ac9b093e503ee29b35b18439fa5c02", values: 207 };
+/// `n1` uses sled, and the other two use fjall.
+pub const OF_2B7D561: Release =
+    Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", values: 210 };
 
 /// Three nodes of today's program on those data directories, proven identical. Beside them, in the same folder, lies all
 /// else that was left.
-pub fn cluster() -> Cluster {
-    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen/37c3c73.tar.gz");
+pub fn cluster(release: &Release) -> Cluster {
+    let archive =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/frozen/{}.tar.gz", release.commit));
     // Deletes are kept, for the root is one with a delete in it.
     let flags =
         ["--repair-interval", "200ms", "--forget-deletes", "off", "--allow-drills", "--log-format", "json"];
