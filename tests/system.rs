@@ -49,6 +49,8 @@ mod replication;
 mod restored;
 mod restoring;
 mod saved;
+#[cfg(target_os = "linux")]
+mod service_manager;
 mod simulate;
 mod source_tree;
 mod starts;

@@ -195,7 +195,7 @@ impl Drop for AddressCount {
 }
 
 /// Whom an address stands for: of IPv6 everybody has a whole network.
-fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,

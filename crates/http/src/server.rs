@@ -1,36 +1,35 @@
 //! Accepting connections, and ending them: every one has its limits, none outlives the drain.
 
-use std::convert::Infallible;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::http::Request;
 use axum::http::request::Parts;
-use axum::response::Response;
-use hyper::body::Incoming;
+use bytes::Bytes;
+use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulConnection, GracefulShutdown, Watcher};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::JoinSet;
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use tokio_io_timeout::TimeoutStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 use tower::Service;
 
-use crate::budget::AddressLimits;
+use crate::connections::{ActiveRequest, Activity, Connections};
 use crate::problem::{Problem, ProblemKind};
+use crate::socket::ClientSocket;
 
 /// Most bytes that a connection buffers of what it reads. Headers beyond it are answered 431.
 const READ_BUFFER_BYTES_MAX: usize = 256 * 1024;
@@ -67,15 +66,20 @@ const TOO_MANY: &str =
 /// How connections are kept.
 #[derive(Debug, Clone)]
 pub struct ServeOptions {
-    /// Connections at once; more wait in the kernel's queue. 1 or more.
+    /// Connections at once, 1 or more. A further one replaces the longest idle one, or waits if none is idle.
     pub connections_max: usize,
-    /// Connections from one address; more are ended at once. 1 or more.
+    /// Connections from one address, 1 or more. A further one replaces that address's longest idle one, or is refused.
     pub connections_each_max: usize,
+    /// How long a connection must have been idle before another may replace it. A client that is between two requests, or has
+    /// just connected, would otherwise lose its next request.
+    pub evict_after: Duration,
     /// Longest wait for a whole request head, idle time between two requests included. The connection is then closed. Proxies keep
     /// theirs for a minute and more: whoever closes first must not be the one that is asked.
     pub header_time_max: Duration,
     /// Longest time in which a client takes nothing of its answer. The connection is then closed.
     pub write_idle_max: Duration,
+    /// The same for an export, which is often piped into a program that pauses and cannot be resumed.
+    pub slow_reader_idle_max: Duration,
     /// How long requests may take to end after shutdown has begun. Then they are cut off.
     pub drain_time_max: Duration,
     /// Serves HTTPS by these, and nothing else.
@@ -83,19 +87,25 @@ pub struct ServeOptions {
 }
 
 impl Default for ServeOptions {
-    /// 4,096 connections, three quarters of them from one address, 3 min for a head, 30 s for a reader that has stopped, 10 s to drain,
-    /// plain HTTP.
+    /// 4,096 connections, three quarters of them from one address, replaceable after 1 s, 3 min for a head, 30 s for a reader that has
+    /// stopped (1 h for an export), 10 s to drain, plain HTTP.
     fn default() -> Self {
         ServeOptions {
             connections_max: 4_096,
             connections_each_max: 3_072,
+            evict_after: Duration::from_secs(1),
             header_time_max: Duration::from_secs(180),
             write_idle_max: Duration::from_secs(30),
+            slow_reader_idle_max: Duration::from_secs(60 * 60),
             drain_time_max: Duration::from_secs(10),
             tls: None,
         }
     }
 }
+
+/// A response extension that selects [`ServeOptions::slow_reader_idle_max`].
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TolerateSlowReader;
 
 /// From where a request came.
 #[derive(Debug, Clone, Copy)]
@@ -131,73 +141,62 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) -> usize {
     let graceful = GracefulShutdown::new();
-    let places = Arc::new(Semaphore::new(options.connections_max.clamp(1, Semaphore::MAX_PERMITS)));
-    let addresses = AddressLimits::new(options.connections_each_max);
+    let mut connections =
+        Connections::new(options.connections_max, options.connections_each_max, options.evict_after);
     let telling = Arc::new(Semaphore::new(TELLING_MAX));
     let options = Arc::new(options);
     // Who has not even greeted when this ends is not waited for.
     let (open, closing) = watch::channel(());
-    let mut connections = JoinSet::new();
     let mut told: Option<Instant> = None;
     let mut shutdown = pin!(shutdown);
     loop {
         let accepted = tokio::select! {
             () = &mut shutdown => break,
-            accepted = accept(&listener, &places) => accepted,
-            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept() => accepted,
+            () = connections.remove_next_ended() => continue,
         };
-        match accepted {
-            Ok((stream, address, place)) => {
-                let Some(counted) = addresses.enter(address.ip()) else {
-                    if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-                        told = Some(Instant::now());
-                        tracing::warn!(from = %address.ip(), "an address has as many connections as one may have: more are refused");
-                    }
-                    // It is for others again at once, however long this one takes to hear it.
-                    drop(place);
-                    // Under TLS nobody could read it.
-                    let room =
-                        Arc::clone(&telling).try_acquire_owned().ok().filter(|_| options.tls.is_none());
-                    if let Some(room) = room {
-                        let caller = Caller { address, is_too_many: true };
-                        let told = timeout(TELL_TIME_MAX, http(stream, caller, router.clone(), &options));
-                        connections.spawn(async move { drop((told.await, room)) });
-                    }
-                    continue;
-                };
-                let connection = connection(
-                    stream,
-                    Caller { address, is_too_many: false },
-                    router.clone(),
-                    Arc::clone(&options),
-                    (graceful.watcher(), closing.clone()),
-                );
-                connections.spawn(async move {
-                    let _held = (place, counted);
-                    if let Err(error) = connection.await {
-                        tracing::debug!(%error, caller = %address, "connection ended");
-                    }
-                });
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                rest(&error).await;
+                continue;
             }
-            Err(error) => rest(&error).await,
-        }
+        };
+        let counted = tokio::select! {
+            () = &mut shutdown => break,
+            counted = connections.admit(address.ip()) => counted,
+        };
+        let activity = Activity::new();
+        let socket = ClientSocket::new(stream, Arc::clone(&activity), &options);
+        let caller = Caller { address, is_too_many: counted.is_none() };
+        let handler = Handler { caller, router: router.clone(), activity: Arc::clone(&activity) };
+        let Some(counted) = counted else {
+            if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
+                told = Some(Instant::now());
+                tracing::warn!(from = %address.ip(), "an address has as many connections as one may have: more are refused");
+            }
+            // Under TLS nobody could read it.
+            if let Some(permit) =
+                Arc::clone(&telling).try_acquire_owned().ok().filter(|_| options.tls.is_none())
+            {
+                let told = timeout(TELL_TIME_MAX, http(socket, handler, &options));
+                connections.spawn_refused(async move { drop((told.await, permit)) });
+            }
+            continue;
+        };
+        let connection =
+            connection(socket, handler, Arc::clone(&options), (graceful.watcher(), closing.clone()));
+        connections.spawn((address.ip(), counted), activity, async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, caller = %address, "connection ended");
+            }
+        });
     }
     drop((listener, open));
     if tokio::time::timeout(options.drain_time_max, graceful.shutdown()).await.is_ok() {
         return 0;
     }
-    while connections.try_join_next().is_some() {}
-    connections.len()
-}
-
-/// A connection, once there is a place for it.
-async fn accept(
-    listener: &TcpListener,
-    places: &Arc<Semaphore>,
-) -> io::Result<(TcpStream, SocketAddr, OwnedSemaphorePermit)> {
-    let place = Arc::clone(places).acquire_owned().await.map_err(io::Error::other)?;
-    let (stream, caller) = listener.accept().await?;
-    Ok((stream, caller, place))
+    connections.close_all()
 }
 
 async fn rest(error: &io::Error) {
@@ -208,45 +207,31 @@ async fn rest(error: &io::Error) {
     }
 }
 
-/// A client that is gone without a word takes nothing, and a watch writes too little for its writes to be held up by that:
-/// the system ends the connection once nothing was acknowledged for this long.
-#[cfg(target_os = "linux")]
-fn give_up_unanswered(stream: &TcpStream, after: Duration) {
-    let millis = u32::try_from(after.as_millis()).unwrap_or(u32::MAX);
-    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, millis) {
-        tracing::debug!(%error, "TCP_USER_TIMEOUT");
-    }
-}
-
 /// Serves one connection to its end.
 async fn connection(
-    stream: TcpStream,
-    caller: Caller,
-    router: Router,
+    stream: ClientSocket,
+    handler: Handler,
     options: Arc<ServeOptions>,
     (watcher, mut closing): (Watcher, watch::Receiver<()>),
 ) -> io::Result<()> {
-    // An answer is small and whole: waiting to fill a segment would only delay it.
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "TCP_NODELAY");
-    }
-    #[cfg(target_os = "linux")]
-    give_up_unanswered(&stream, options.write_idle_max);
     let Some(tls) = options.tls.clone() else {
-        return watcher.watch(http(stream, caller, router, &options)).await.map_err(io::Error::other);
+        return watcher.watch(http(stream, handler, &options)).await.map_err(io::Error::other);
     };
     let greeted = tokio::select! {
         greeted = timeout(HANDSHAKE_TIME_MAX, handshake(stream, tls)) => greeted??,
         _ = closing.changed() => None,
     };
     let Some(stream) = greeted else { return Ok(()) };
-    watcher.watch(http(stream, caller, router, &options)).await.map_err(io::Error::other)
+    watcher.watch(http(stream, handler, &options)).await.map_err(io::Error::other)
 }
 
 /// The stream under HTTP; none where the caller speaks no TLS and was told to.
-async fn handshake(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Option<TlsStream<TcpStream>>> {
+async fn handshake(
+    stream: ClientSocket,
+    tls: Arc<ServerConfig>,
+) -> io::Result<Option<TlsStream<ClientSocket>>> {
     let mut first = [0];
-    stream.peek(&mut first).await?;
+    stream.tcp().peek(&mut first).await?;
     if first == [TLS_FIRST_BYTE] {
         return TlsAcceptor::from(tls).accept(stream).await.map(Some);
     }
@@ -254,7 +239,7 @@ async fn handshake(stream: TcpStream, tls: Arc<ServerConfig>) -> io::Result<Opti
 }
 
 /// Answers whatever was asked with the same words, and ends the connection.
-async fn tell(mut stream: TcpStream, (status, problem): (&str, &str)) -> io::Result<()> {
+async fn tell(mut stream: ClientSocket, (status, problem): (&str, &str)) -> io::Result<()> {
     // Closed with bytes unread the connection would be reset, and the answer lost.
     let mut request = [0; 4_096];
     let _some = stream.read(&mut request).await?;
@@ -267,24 +252,62 @@ async fn tell(mut stream: TcpStream, (status, problem): (&str, &str)) -> io::Res
     stream.shutdown().await
 }
 
-fn http<S: AsyncRead + AsyncWrite + Send + 'static>(
-    stream: S,
+/// What the requests of one connection share.
+struct Handler {
     caller: Caller,
     router: Router,
+    activity: Arc<Activity>,
+}
+
+fn http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+    stream: S,
+    Handler { caller, router, activity }: Handler,
     options: &ServeOptions,
 ) -> impl GracefulConnection<Error = hyper::Error> + Send + use<S> {
-    let mut stream = TimeoutStream::new(stream);
-    stream.set_write_timeout(Some(options.write_idle_max));
     let service = service_fn(move |request: Request<Incoming>| {
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(caller);
-        let answer = router.clone().call(request);
-        async move { Ok::<Response, Infallible>(answer.await.unwrap_or_else(|never| match never {})) }
+        let begun = activity.begin_request().map(|active| (active, router.clone().call(request)));
+        async move {
+            let (active, response) =
+                begun.ok_or_else(|| io::Error::from(io::ErrorKind::ConnectionAborted))?;
+            let Ok(response) = response.await;
+            if response.extensions().get::<TolerateSlowReader>().is_some() {
+                active.tolerate_slow_reader();
+            }
+            Ok::<_, io::Error>(response.map(|body| ResponseBody { body, _active: active }))
+        }
     });
     http1::Builder::new()
         .keep_alive(!caller.is_too_many)
         .timer(TokioTimer::new())
         .header_read_timeout(options.header_time_max)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(Box::pin(stream)), service)
+        .serve_connection(TokioIo::new(stream), service)
+}
+
+/// A body that keeps its request active until it ends, so that a quiet watch does not count as idle.
+struct ResponseBody {
+    body: Body,
+    _active: ActiveRequest,
+}
+
+impl HttpBody for ResponseBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }

@@ -15,6 +15,7 @@ use crate::app::{App, json};
 use crate::body::{BodyLimits, Upload, unmeasured};
 use crate::list::within_a_key;
 use crate::problem::{Problem, ProblemKind};
+use crate::server::TolerateSlowReader;
 use crate::service::{Service, ServiceError};
 use crate::target::Query;
 
@@ -55,6 +56,7 @@ pub(crate) async fn export<S: Service>(
     let prefix = within_a_key("prefix", query.take("prefix"))?.unwrap_or_default();
     let mut response = Response::new(unmeasured());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(EXPORT_TYPE));
+    response.extensions_mut().insert(TolerateSlowReader);
     let entries = app.service.export(prefix).await?;
     if parts.method != Method::HEAD {
         *response.body_mut() = Body::from_stream(entries.take_until(Box::pin(app.token_ends(&parts))));

@@ -6,9 +6,29 @@ use std::time::{Duration, Instant};
 use crate::support::wire::{Server, Wire};
 use crate::support::{Failure, VALUE_BYTES_MAX};
 use http_api::{RouterOptions, ServeOptions};
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpSocket, TcpStream};
 
 const SOON: Duration = Duration::from_secs(10);
+
+const HEALTH: &str = "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n";
+
+/// Options under which no connection is ever idle for long enough to be replaced.
+fn without_eviction() -> ServeOptions {
+    ServeOptions { evict_after: Duration::MAX, ..ServeOptions::default() }
+}
+
+async fn connect_from(source: &str, server: &Server) -> Wire {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(format!("{source}:0").parse().unwrap()).unwrap();
+    socket.connect(server.address).await.unwrap().into()
+}
+
+/// Whether a health check on this connection succeeds.
+async fn is_served(wire: &mut Wire) -> bool {
+    wire.send(HEALTH).await;
+    tokio::time::timeout(SOON, wire.answer()).await.unwrap().is_some_and(|raw| raw.status == 200)
+}
 
 fn put(key: &str, length: usize) -> String {
     format!("PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n")
@@ -212,7 +232,7 @@ async fn shutdown_cuts_off_what_does_not_end() {
 
 #[tokio::test]
 async fn connections_beyond_the_limit_wait_their_turn() {
-    let options = ServeOptions { connections_max: 1, ..ServeOptions::default() };
+    let options = ServeOptions { connections_max: 1, ..without_eviction() };
     let server = Server::start(RouterOptions::default(), options).await;
     let mut first = server.connect().await;
     first.send("GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
@@ -246,22 +266,18 @@ async fn a_long_answer_counts_until_its_client_has_taken_it() {
 
 #[tokio::test]
 async fn connections_that_are_refused_keep_nobody_else_out() {
-    let options = ServeOptions { connections_max: 4, connections_each_max: 2, ..ServeOptions::default() };
+    let options = ServeOptions { connections_max: 4, connections_each_max: 2, ..without_eviction() };
     let server = Server::start(RouterOptions::default(), options).await;
     let mut silent = Vec::new();
     for _ in 0..60 {
         silent.push(server.connect().await);
     }
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.bind("127.0.0.2:0".parse().unwrap()).unwrap();
-    let mut other = Wire::from(socket.connect(server.address).await.unwrap());
-    other.send("GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    assert_eq!(tokio::time::timeout(SOON, other.answer()).await.unwrap().unwrap().status, 200);
+    assert!(is_served(&mut connect_from("127.0.0.2", &server).await).await);
 }
 
 #[tokio::test]
 async fn an_address_with_its_share_of_connections_is_told_so() {
-    let options = ServeOptions { connections_each_max: 1, ..ServeOptions::default() };
+    let options = ServeOptions { connections_each_max: 1, ..without_eviction() };
     let server = Server::start(RouterOptions::default(), options).await;
     let mut first = server.connect().await;
     first.send("GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
@@ -277,7 +293,7 @@ async fn an_address_with_its_share_of_connections_is_told_so() {
 /// An address has one connection more for each page that follows. A browser's `EventSource` would give up for ever at a 503.
 #[tokio::test]
 async fn a_browser_that_follows_on_a_connection_too_many_comes_again() {
-    let options = ServeOptions { connections_each_max: 1, ..ServeOptions::default() };
+    let options = ServeOptions { connections_each_max: 1, ..without_eviction() };
     let server = Server::start(RouterOptions::default(), options).await;
     let mut first = server.connect().await;
     first.send("GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await;
@@ -293,4 +309,90 @@ async fn a_browser_that_follows_on_a_connection_too_many_comes_again() {
         assert!(second.closes_within(SOON).await);
     }
     assert!(server.fake.state.lock().unwrap().watches.is_empty());
+}
+
+#[tokio::test]
+async fn a_full_server_closes_its_longest_idle_connection() {
+    let options = ServeOptions { connections_max: 3, ..ServeOptions::default() };
+    let server = Server::start(RouterOptions::default(), options).await;
+    let (mut first, mut second, mut third) =
+        (server.connect().await, server.connect().await, server.connect().await);
+    for wire in [&mut second, &mut third, &mut first] {
+        assert!(is_served(wire).await);
+    }
+    assert!(is_served(&mut server.connect().await).await);
+    assert!(second.closes_within(SOON).await);
+    assert!(is_served(&mut first).await && is_served(&mut third).await);
+}
+
+#[tokio::test]
+async fn uploads_streams_and_unread_responses_are_not_idle() {
+    let options = ServeOptions { connections_max: 4, ..ServeOptions::default() };
+    let server = Server::start(RouterOptions::default(), options).await;
+    let mut uploading = server.connect().await;
+    uploading.send(put("a", 5).replace("\r\n\r\n", "\r\nExpect: 100-continue\r\n\r\n")).await;
+    assert_eq!(uploading.answer().await.unwrap().status, 100);
+    let mut watching = server.connect().await;
+    watching.send("GET /dashboard/live HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    watching.head().await.unwrap();
+    server.fake.add_sibling(b"long", &vec![7; 16 << 20], None);
+    let mut reading = server.connect().await;
+    reading.send("GET /v1/kv/long HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    reading.stream.peek(&mut [0]).await.unwrap();
+    // The newest of the four, and the only one without a request.
+    let mut silent = server.connect().await;
+    assert!(is_served(&mut server.connect().await).await);
+    assert!(silent.closes_within(SOON).await);
+    uploading.send("hello").await;
+    assert_eq!(uploading.answer().await.unwrap().status, 201);
+    assert_eq!(reading.answer().await.unwrap().body.len(), 16 << 20);
+}
+
+#[tokio::test]
+async fn an_address_at_its_limit_replaces_its_own_idle_connection() {
+    let options =
+        ServeOptions { connections_each_max: 1, evict_after: Duration::ZERO, ..ServeOptions::default() };
+    let server = Server::start(RouterOptions::default(), options).await;
+    let (mut other, mut own) = (connect_from("127.0.0.2", &server).await, server.connect().await);
+    assert!(is_served(&mut other).await && is_served(&mut own).await);
+    assert!(is_served(&mut server.connect().await).await);
+    assert!(own.closes_within(SOON).await);
+    assert!(is_served(&mut other).await);
+}
+
+/// The kernel's send buffer takes longer to drain than the write timeout allows.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_client_that_reads_slowly_but_steadily_gets_its_whole_response() {
+    let write_idle_max = Duration::from_secs(6);
+    let server =
+        Server::start(RouterOptions::default(), ServeOptions { write_idle_max, ..ServeOptions::default() })
+            .await;
+    server.fake.add_sibling(b"long", &vec![7; 16 << 20], None);
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(32 * 1024).unwrap();
+    let mut wire = Wire::from(socket.connect(server.address).await.unwrap());
+    wire.send("GET /v1/kv/long HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
+    let (began, mut read) = (Instant::now(), 0);
+    while began.elapsed() < write_idle_max + Duration::from_secs(1) {
+        read += wire.stream.read_exact(&mut [0; 10_000]).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    read += wire.stream.read_to_end(&mut Vec::new()).await.unwrap();
+    assert!(read > 16 << 20, "{read}");
+}
+
+#[tokio::test]
+async fn the_reader_of_an_export_may_pause() {
+    let write_idle_max = Duration::from_millis(300);
+    let server =
+        Server::start(RouterOptions::default(), ServeOptions { write_idle_max, ..ServeOptions::default() })
+            .await;
+    let mut wire = server.connect().await;
+    wire.send("GET /v1/export?prefix=large HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await;
+    wire.stream.peek(&mut [0]).await.unwrap();
+    tokio::time::sleep(5 * write_idle_max).await;
+    let mut export = Vec::new();
+    wire.stream.read_to_end(&mut export).await.unwrap();
+    assert!(export.ends_with(b"rest\r\n0\r\n\r\n"), "cut off after {} bytes", export.len());
 }

@@ -55,6 +55,7 @@ pub(crate) async fn run(arguments: Serve) -> Result<(), CliError> {
     for warning in warnings {
         tracing::warn!("{warning}");
     }
+    raise_open_files();
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
     if arguments.stop_with_stdin {
@@ -62,6 +63,15 @@ pub(crate) async fn run(arguments: Serve) -> Result<(), CliError> {
     }
     driver::run(settings, shutdown).await?;
     Ok(())
+}
+
+/// Raises the soft limit of open files to the hard limit. The soft limit is usually 1,024 for the sake of programs that call
+/// `select`, which a node does not.
+fn raise_open_files() {
+    // This is enough for the greatest `connections_max`. Some systems refuse an infinite soft limit.
+    if let Err(error) = rlimit::increase_nofile_limit(1 << 21) {
+        tracing::warn!(%error, "the limit of open files cannot be raised");
+    }
 }
 
 /// The first signal asks for a clean stop, as the end of its terminal does; a second one ends a stop that takes too long.

@@ -30,8 +30,9 @@ pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a 
     CompareView { peer, path, all, parts: vec![all; 16], differ: Some(differ) }
 }
 
-/// The prefix and one more piece; then a failure, if it `breaks`.
+/// The prefix and one more piece; then a failure, if it `breaks`. The prefix `large` gives more than a socket buffers.
 pub fn export(prefix: Vec<u8>, breaks: bool) -> ExportStream {
+    let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
     let failure = breaks.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }

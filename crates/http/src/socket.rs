@@ -1,0 +1,124 @@
+//! A client's TCP socket. Writes fail once the client has stopped reading, and flushes are reported to the connection table.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_io_timeout::TimeoutStream;
+
+use crate::connections::Activity;
+use crate::server::ServeOptions;
+
+/// The socket below TLS and HTTP.
+pub(crate) struct ClientSocket {
+    stream: Pin<Box<TimeoutStream<TcpStream>>>,
+    activity: Arc<Activity>,
+    write_idle_max: Duration,
+    slow_reader_idle_max: Duration,
+    /// Which of the two timeouts is in force.
+    tolerates_slow_reader: bool,
+}
+
+impl ClientSocket {
+    pub fn new(stream: TcpStream, activity: Arc<Activity>, options: &ServeOptions) -> Self {
+        // A response is written whole, so waiting to fill a segment would only delay it.
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "TCP_NODELAY");
+        }
+        #[cfg(target_os = "linux")]
+        limit_unsent_bytes(&stream);
+        let mut socket = Self {
+            stream: Box::pin(TimeoutStream::new(stream)),
+            activity,
+            write_idle_max: options.write_idle_max,
+            slow_reader_idle_max: options.slow_reader_idle_max,
+            tolerates_slow_reader: false,
+        };
+        socket.apply_timeouts();
+        socket
+    }
+
+    pub fn tcp(&self) -> &TcpStream {
+        self.stream.get_ref()
+    }
+
+    fn apply_timeouts(&mut self) {
+        let slow = self.tolerates_slow_reader;
+        let idle_max = if slow { self.slow_reader_idle_max } else { self.write_idle_max };
+        self.stream.as_mut().set_write_timeout_pinned(Some(idle_max));
+        #[cfg(target_os = "linux")]
+        limit_unacknowledged_time(self.tcp(), (!slow).then_some(idle_max));
+    }
+
+    /// Returns the stream, with the timeouts of the response that is being written.
+    fn writer(&mut self) -> Pin<&mut TimeoutStream<TcpStream>> {
+        if self.tolerates_slow_reader != self.activity.tolerates_slow_reader() {
+            self.tolerates_slow_reader = !self.tolerates_slow_reader;
+            self.apply_timeouts();
+        }
+        self.stream.as_mut()
+    }
+}
+
+/// Linux buffers megabytes, and wakes the writer only after a third of them is sent. On a slow link that takes minutes, and the
+/// write timeout would fire although bytes are moving. This limit does not apply to bytes in flight, so fast links stay full.
+#[cfg(target_os = "linux")]
+fn limit_unsent_bytes(stream: &TcpStream) {
+    const UNSENT_BYTES_MAX: u32 = 64 * 1024;
+    if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "TCP_NOTSENT_LOWAT");
+    }
+}
+
+/// A watch writes too little for the write timeout to notice that its client has vanished, so the kernel closes the connection
+/// once nothing was acknowledged for this long. It also does so if the client's window stays closed. With `None` the kernel's
+/// default applies, which ends only connections whose peer does not respond at all.
+#[cfg(target_os = "linux")]
+fn limit_unacknowledged_time(stream: &TcpStream, limit: Option<Duration>) {
+    let millis = limit.map_or(0, |limit| u32::try_from(limit.as_millis()).unwrap_or(u32::MAX));
+    if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, millis) {
+        tracing::debug!(%error, "TCP_USER_TIMEOUT");
+    }
+}
+
+impl AsyncRead for ClientSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_read(cx, into)
+    }
+}
+
+impl AsyncWrite for ClientSocket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.writer().poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.writer().poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.stream.as_mut().poll_flush(cx))?;
+        self.activity.flushed();
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.stream.as_mut().poll_shutdown(cx)
+    }
+}
