@@ -46,12 +46,12 @@ pub struct RouterOptions {
     pub body_bytes_max: usize,
     /// Longest pause within a body.
     pub body_idle_max: Duration,
-    /// Longest time for a whole body.
+    /// Longest time for a whole body. The bytes that arrive extend it, so a large body on a slow link is not cut off.
     pub body_time_max: Duration,
 }
 
 impl Default for RouterOptions {
-    /// Any name, no tokens, ready where isolated, plain HTTP, 1,024 requests, 256 MiB of bodies, 10 s of silence, 2 min a body.
+    /// Any name, no tokens, ready where isolated, plain HTTP, 1,024 requests, 256 MiB of bodies, 30 s of silence, 2 min a body.
     fn default() -> Self {
         RouterOptions {
             hosts: Hosts::Any,
@@ -60,7 +60,7 @@ impl Default for RouterOptions {
             secure: false,
             requests_max: 1_024,
             body_bytes_max: 256 * 1024 * 1024,
-            body_idle_max: Duration::from_secs(10),
+            body_idle_max: Duration::from_secs(30),
             body_time_max: Duration::from_secs(120),
         }
     }

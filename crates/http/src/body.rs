@@ -45,6 +45,9 @@ const PLACE_KEPT: Duration = Duration::from_millis(50);
 /// For so long it waits for another one, once the body is there.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// A body that arrives at least this fast never runs out of time. It is half of 64 kbit/s, the slowest link that is supported.
+const BYTES_PER_SECOND_MIN: u32 = 4_000;
+
 /// A request's body.
 pub(crate) struct Inbound {
     body: Body,
@@ -68,7 +71,7 @@ pub(crate) struct BodyLimits {
     pub bytes_max: usize,
     /// Between two pieces of it.
     pub idle_max: Duration,
-    /// In all.
+    /// In all, plus one second for every [`BYTES_PER_SECOND_MIN`] bytes that have arrived.
     pub time_max: Duration,
 }
 
@@ -149,13 +152,14 @@ impl Inbound {
         let announced = announced.unwrap_or(usize::MAX).min(limits.bytes_max);
         let mut first = Bytes::new();
         let mut whole = BytesMut::new();
-        let until = Instant::now() + limits.time_max;
+        let mut until = Instant::now() + limits.time_max;
         self.begun = true;
         while let Some(piece) = self.piece(limits, until).await? {
             let held = first.len().max(whole.len());
             if piece.len() > limits.bytes_max.saturating_sub(held) {
                 return Err(too_large(limits.bytes_max));
             }
+            until += Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
             let come = held + piece.len();
             share(come.max(announced.min(come.saturating_mul(AHEAD))))?;
             // Mostly the whole value comes in one piece, and is taken without a copy.
@@ -187,7 +191,7 @@ impl Inbound {
                 Ok(frame) => frame,
                 Err(_) => {
                     self.place.free();
-                    timeout_at(at, next).await.map_err(|_| too_slow(limits))?
+                    timeout_at(at, next).await.map_err(|_| too_slow(limits, at == until))?
                 }
             };
             match frame {
@@ -241,16 +245,13 @@ impl Place {
     }
 }
 
-fn too_slow(limits: &BodyLimits) -> Problem {
-    Problem::new(
-        ProblemKind::RequestTimeout,
-        format!(
-            "The body must come within {} s, without a pause of {} s. Nothing was stored; send it again, \
-             over a faster link or as a smaller value.",
-            limits.time_max.as_secs_f32(),
-            limits.idle_max.as_secs_f32()
-        ),
-    )
+fn too_slow(limits: &BodyLimits, is_out_of_time: bool) -> Problem {
+    let cause = if is_out_of_time {
+        format!("The body arrived at less than {BYTES_PER_SECOND_MIN} bytes a second for too long")
+    } else {
+        format!("No part of the body arrived for {} s", limits.idle_max.as_secs_f32())
+    };
+    Problem::new(ProblemKind::RequestTimeout, format!("{cause}. Nothing was stored; send it again."))
 }
 
 fn broken(error: &axum::Error) -> Problem {

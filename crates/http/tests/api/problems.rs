@@ -188,6 +188,17 @@ async fn a_body_that_breaks_off_or_stalls_stores_nothing() {
     assert_eq!(api.fake.calls.load(Ordering::SeqCst) + slow.fake.calls.load(Ordering::SeqCst), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_body_may_take_any_time_as_long_as_it_keeps_arriving() {
+    let api = Api::with(RouterOptions { body_time_max: Duration::from_secs(2), ..RouterOptions::default() });
+    let at_64_kbit = stream::iter(0..VALUE_BYTES_MAX / 1024).then(|_| async {
+        tokio::time::sleep(Duration::from_millis(128)).await;
+        Ok::<_, std::io::Error>(Bytes::from(vec![7; 1024]))
+    });
+    assert_eq!(api.call("PUT", "/v1/kv/a", &[], Body::from_stream(at_64_kbit)).await.status, 201);
+    assert_eq!(api.fake.values(b"a"), [vec![7; VALUE_BYTES_MAX]]);
+}
+
 #[tokio::test]
 async fn every_failure_of_the_service_is_a_problem() {
     let api = Api::new();
