@@ -144,3 +144,32 @@ fn a_proxy_that_answers_for_a_node_may_have_handed_a_write_on() {
     let elsewhere = server(None, answer("301 Moved Permanently", "Location: https://a.example/\r\n"));
     told(PUT, &format!("http://{elsewhere}"), None, &["leads to https://a.example/", "name the address"]);
 }
+
+#[test]
+fn a_transfer_that_breaks_off_is_not_blamed_on_the_port_or_on_https() {
+    let page = r#"{"items":[{"key":"a"}],"next":"b"}"#;
+    let first_page =
+        format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{page}", page.len());
+    let half = "HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nhalf".to_owned();
+    for (arguments, responses, says) in [
+        (GET, vec![half.clone()], "gave no whole answer: the connection was closed; try again"),
+        (PUT, vec![half], "the connection was closed; what was asked for may have been done"),
+        (&["list"], vec![first_page.clone(), String::new()], "gave no whole answer: connection closed"),
+        (&["list"], vec![first_page], "cannot be reached any more"),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = listener.local_addr().unwrap().to_string();
+        thread::spawn(move || {
+            let (last, earlier) = responses.split_last().unwrap();
+            for response in earlier {
+                tell(listener.accept().unwrap().0, None, response).unwrap();
+            }
+            let (caller, _) = listener.accept().unwrap();
+            drop(listener);
+            tell(caller, None, last)
+        });
+        let told = run(mangrove().args(arguments).args(["--endpoint", &endpoint]), SOON).expect(1).stderr;
+        assert!(told.contains(says), "{says}: {told}");
+        assert!(["gossip", "https", "mangrove dev"].iter().all(|guess| !told.contains(guess)), "{told}");
+    }
+}

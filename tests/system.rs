@@ -52,6 +52,7 @@ mod saved;
 #[cfg(target_os = "linux")]
 mod service_manager;
 mod simulate;
+mod slow_readers;
 mod source_tree;
 mod starts;
 mod style;

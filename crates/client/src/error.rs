@@ -56,6 +56,17 @@ pub enum Error {
     },
 }
 
+/// How the reason of [`Error::Unreachable`] begins if the endpoint had already answered.
+pub(crate) const INTERRUPTED: &str = "the transfer was interrupted";
+
+impl Error {
+    /// Whether the connection failed after the endpoint had begun this response or had answered an earlier request. Its address,
+    /// port and protocol are then known to be right.
+    pub fn is_interruption(&self) -> bool {
+        matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED))
+    }
+}
+
 /// An error with its causes, in one line.
 pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();

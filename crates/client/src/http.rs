@@ -1,5 +1,5 @@
 //! HTTP as this client speaks it, and as a node speaks it to servers of other kinds: version 1.1, over connections that are
-//! kept for the next request, with one limit of time for a whole answer. Redirects are answers like any other.
+//! kept for the next request, with timeouts that a transfer extends by making progress. Redirects are answers like any other.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service};
@@ -34,6 +34,13 @@ const PROBED_AFTER: Duration = Duration::from_secs(15);
 /// Nothing takes longer.
 const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
+/// A body that moves at least this fast never times out. It is half of 64 kbit/s, the slowest link that is supported.
+const BYTES_PER_SECOND_MIN: u32 = 4_000;
+
+/// The kernel closes a connection once the server has accepted nothing of a request for this long.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(60);
+
 /// Makes connections, whatever lies between.
 type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
 
@@ -49,7 +56,10 @@ pub struct Response {
     /// Its headers.
     pub headers: HeaderMap,
     body: Incoming,
-    until: Instant,
+    /// The longest pause within the body.
+    idle_max: Duration,
+    /// How long the next piece may take. Waiting uses it up, and received bytes restore it up to `idle_max`.
+    time_left: Duration,
 }
 
 /// Why there is no answer, or not all of it.
@@ -83,13 +93,14 @@ impl Http {
     /// the proxy that the environment names (`HTTPS_PROXY`, `NO_PROXY`).
     ///
     /// # Errors
-    /// [`Error::BadRequest`]: this machine has no authorities.
+    /// [`Error::BadRequest`]: this machine has no authorities, or the proxy is not an `http://` one.
     pub fn outside(server: &Uri, connect_time_max: Duration) -> Result<Self, Error> {
         let is_secure = server.scheme_str() == Some("https");
         let tls = endpoint::config(None, is_secure)?;
         let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_secure) else {
             return Ok(Self::new(tls, connect_time_max));
         };
+        check_proxy(proxy.uri())?;
         let tunnel = Tunnel::new(proxy.uri().clone(), tcp(connect_time_max));
         let tunnel = match proxy.basic_auth() {
             Some(proof) => tunnel.with_auth(proof.clone()),
@@ -112,33 +123,60 @@ impl Http {
         Self(client)
     }
 
-    /// Sends a request to the server that its URI names. `time`: for all of the answer, its body included.
+    /// Sends a request to the server that its URI names. `time` bounds the wait for the response, and then each pause within its
+    /// body.
+    ///
+    /// Buffers in the kernel and in proxies hide how far an upload has come. So the wait for the response is extended by the time
+    /// that the request's body takes on the slowest supported link.
     ///
     /// # Errors
     /// There is no answer.
     pub async fn send(&self, request: Request<Bytes>, time: Duration) -> Result<Response, HttpError> {
-        let until = Instant::now() + time.min(TIME_MAX);
-        let answered = timeout_at(until, self.0.request(request.map(Full::new)));
+        let time = time.min(TIME_MAX);
+        let upload = transfer_time(request.body().len());
+        let answered = timeout(time + upload, self.0.request(request.map(Full::new)));
         let (head, body) = answered.await.map_err(|_| HttpError::Late)??.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, body, until })
+        Ok(Response { status: head.status, headers: head.headers, body, idle_max: time, time_left: time })
     }
 }
 
 impl Response {
-    /// The next piece of the body; `None` at its end.
+    /// The next piece of the body; `None` at its end. Time that the caller spends between two calls does not count.
     ///
     /// # Errors
     /// The rest will not come.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
-            let frame = timeout_at(self.until, self.body.frame()).await.map_err(|_| HttpError::Late)?;
+            let began = Instant::now();
+            let frame = timeout(self.time_left, self.body.frame()).await.map_err(|_| HttpError::Late)?;
+            self.time_left = self.time_left.saturating_sub(began.elapsed());
             // What is no data are trailers.
             match frame.transpose()?.map(Frame::into_data) {
-                Some(Ok(piece)) => return Ok(Some(piece)),
+                Some(Ok(piece)) => {
+                    self.time_left = (self.time_left + transfer_time(piece.len())).min(self.idle_max);
+                    return Ok(Some(piece));
+                }
                 Some(Err(_)) => {}
                 None => return Ok(None),
             }
         }
+    }
+}
+
+fn transfer_time(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
+}
+
+/// The tunnel speaks plain HTTP. To an `https://` proxy it would send the password unencrypted.
+fn check_proxy(proxy: &Uri) -> Result<(), Error> {
+    match proxy.scheme_str() {
+        None | Some("http") => Ok(()),
+        Some(scheme) => Err(Error::BadRequest {
+            reason: format!(
+                "HTTPS_PROXY or ALL_PROXY names a {scheme}:// proxy, and only http:// proxies are supported; name one of those, \
+                 or add the server to NO_PROXY"
+            ),
+        }),
     }
 }
 
@@ -176,6 +214,8 @@ fn tcp(connect_time_max: Duration) -> HttpConnector {
     tcp.set_keepalive(Some(PROBED_AFTER));
     tcp.set_keepalive_interval(Some(PROBED_AFTER));
     tcp.set_keepalive_retries(Some(3));
+    #[cfg(target_os = "linux")]
+    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX));
     tcp
 }
 

@@ -103,10 +103,18 @@ impl Client {
     /// The rows of a listing, fetched page by page, each from the next endpoint where one fails. It is not of one
     /// instant: a key written or deleted meanwhile may be there or not, all others are, once.
     pub fn list_stream(&self, listing: &Listing) -> impl Stream<Item = Result<Row, Error>> + Send + use<> {
+        self.list_pages(listing).map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
+    }
+
+    /// The same rows, a page at a time. No request is under way between two pages, so the caller may take any time for each.
+    pub fn list_pages(
+        &self,
+        listing: &Listing,
+    ) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send + use<> {
         let client = self.clone();
         // What is left to fetch; None once the last page was.
         let all = (listing.limit != Some(0)).then(|| listing.clone());
-        let pages = stream::try_unfold(all, move |left| {
+        stream::try_unfold(all, move |left| {
             let client = client.clone();
             async move {
                 let Some(listing) = left else { return Ok::<_, Error>(None) };
@@ -114,8 +122,7 @@ impl Client {
                 let left = next.and_then(|next| listing.behind(rows.len() as u64, &next));
                 Ok(Some((rows, left)))
             }
-        });
-        pages.map_ok(|rows| stream::iter(rows).map(Ok)).try_flatten()
+        })
     }
 
     async fn page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fmt;
 use std::future::{Future, ready};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ use hyper::{Method, Request, StatusCode};
 use tokio::time::timeout;
 
 use crate::endpoint::{self, Endpoint};
-use crate::error::with_causes;
+use crate::error::{INTERRUPTED, with_causes};
 use crate::http::{Http, HttpError, Response};
 use crate::{Error, Problem};
 
@@ -34,7 +35,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct ClientOptions {
     /// Longest wait for a connection to one endpoint.
     pub connect_time_max: Duration,
-    /// Longest time for a request to one endpoint, its whole answer included.
+    /// Longest wait for an endpoint's response, and longest pause within it. Large bodies get the additional time that they need at
+    /// 32 kbit/s.
     pub request_time_max: Duration,
     /// How long after its beginning a read that failed at every endpoint may still be tried again; zero for never.
     /// Writes never are: one that was not answered may be stored.
@@ -80,6 +82,8 @@ pub struct Client {
     /// `Authorization` of every request.
     proof: Option<HeaderValue>,
     pub(crate) endpoints: Arc<[Endpoint]>,
+    /// For each endpoint, whether it has ever answered with success.
+    answered: Arc<[AtomicBool]>,
     last: Arc<Mutex<Last>>,
     next_after: Duration,
     request_time_max: Duration,
@@ -216,6 +220,7 @@ impl Client {
         Ok(Client {
             http: Http::new(tls, options.connect_time_max),
             proof: options.token.as_deref().map(proof).transpose()?,
+            answered: endpoints.iter().map(|_| AtomicBool::new(false)).collect(),
             endpoints,
             last: Arc::default(),
             next_after: NEXT_AFTER,
@@ -282,7 +287,7 @@ impl Client {
     }
 
     /// Sends a call to one endpoint, and gives its answer with the body still to come; a failure is read whole. `time`:
-    /// for the whole answer, in place of the client's own limit.
+    /// the timeout, in place of the client's own.
     pub(crate) async fn open(
         &self,
         endpoint: &Endpoint,
@@ -298,9 +303,18 @@ impl Client {
         }
         let time = time.unwrap_or(self.request_time_max.saturating_add(call.waits));
         let sent = self.http.send(request, time).await;
-        let response = sent.map_err(|error| unreachable(endpoint.as_str(), &error))?;
+        let answered =
+            self.endpoints.iter().zip(&*self.answered).find(|(one, _)| std::ptr::eq(*one, endpoint));
+        let answered = answered.map(|(_, answered)| answered);
+        let response = sent.map_err(|error| match answered {
+            Some(answered) if answered.load(Ordering::Relaxed) => interrupted(endpoint.as_str(), &error),
+            _ => unreachable(endpoint.as_str(), &error),
+        })?;
         let status = response.status;
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
+            if let Some(answered) = answered {
+                answered.store(true, Ordering::Relaxed);
+            }
             return Ok(response);
         }
         let headers = response.headers.clone();
@@ -323,7 +337,7 @@ fn proof(token: &str) -> Result<HeaderValue, Error> {
 async fn read(endpoint: &Endpoint, mut response: Response, limit_bytes: usize) -> Result<Bytes, Error> {
     let mut first = Bytes::new();
     let mut whole = BytesMut::new();
-    while let Some(piece) = response.chunk().await.map_err(|error| unreachable(endpoint.as_str(), &error))? {
+    while let Some(piece) = response.chunk().await.map_err(|error| interrupted(endpoint.as_str(), &error))? {
         if piece.len() > limit_bytes.saturating_sub(first.len().max(whole.len())) {
             return Err(Error::AnswerTooLarge { endpoint: endpoint.as_str().to_owned(), limit_bytes });
         }
@@ -342,6 +356,12 @@ async fn read(endpoint: &Endpoint, mut response: Response, limit_bytes: usize) -
 
 fn unreachable(endpoint: &str, error: &HttpError) -> Error {
     Error::Unreachable { endpoint: endpoint.to_owned(), reason: with_causes(error), sent: !error.is_unsent() }
+}
+
+/// See [`Error::is_interruption`].
+fn interrupted(endpoint: &str, error: &HttpError) -> Error {
+    let reason = format!("{INTERRUPTED}: {}", with_causes(error));
+    Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent: !error.is_unsent() }
 }
 
 /// The problem document of an answer, or what stands in its place.
@@ -415,7 +435,7 @@ fn telling(earlier: Error, later: Error) -> Error {
 
 // Answers that are read as they come, of any length.
 
-/// Longest time for a streamed answer in all.
+/// Longest time for which a streamed answer may trickle.
 const STREAM_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 /// Longest time between two pieces of it.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -430,7 +450,7 @@ impl Client {
         Ok(pieces(endpoint, answer))
     }
 
-    /// The first endpoint that begins to answer a call that reads, and its answer, which may take so long in all. One that says
+    /// The first endpoint that begins to answer a call that reads, and its answer, which may trickle for `time`. One that says
     /// nothing for the time of `silence` is given up.
     pub(crate) async fn begun(
         &self,
@@ -467,7 +487,7 @@ pub(crate) async fn piece(
     silence: Duration,
 ) -> Result<Option<Bytes>, Error> {
     match timeout(silence, answer.chunk()).await {
-        Ok(piece) => piece.map_err(|error| unreachable(endpoint, &error)),
+        Ok(piece) => piece.map_err(|error| interrupted(endpoint, &error)),
         Err(_) => Err(silent(endpoint, silence)),
     }
 }

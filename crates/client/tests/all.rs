@@ -5,6 +5,7 @@ mod client;
 mod frozen;
 mod hanging;
 mod ranges;
+mod slow_links;
 mod support;
 mod transfers;
 mod watch;

@@ -375,17 +375,15 @@ async fn what_is_no_answer_of_ours_is_told_as_such() {
 #[tokio::test]
 async fn answers_have_limits_of_time_and_size() {
     let node = node().await;
-    let options = ClientOptions {
-        request_time_max: Duration::from_millis(200),
-        retry_time_max: Duration::ZERO,
-        answer_bytes_max: 100,
-        ..ClientOptions::default()
-    };
-    let client = Client::with([node.address.to_string()], options).unwrap();
+    let options =
+        ClientOptions { retry_time_max: Duration::ZERO, answer_bytes_max: 100, ..ClientOptions::default() };
+    let client = Client::with([node.address.to_string()], options.clone()).unwrap();
     let key = key("k");
     client.put(&key, vec![1; 101]).await.unwrap();
     assert!(matches!(client.get(&key).await, Err(Error::AnswerTooLarge { limit_bytes: 100, .. })));
     node.fake.fail(Failure::Hang);
+    let options = ClientOptions { request_time_max: Duration::from_millis(200), ..options };
+    let client = Client::with([node.address.to_string()], options).unwrap();
     assert!(matches!(client.get(&key).await, Err(Error::Unreachable { sent: true, .. })));
 }
 

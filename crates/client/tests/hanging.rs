@@ -10,8 +10,8 @@ use futures_util::TryStreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
-/// Enough for an endpoint to begin its answer.
-const A_WHILE: Duration = Duration::from_millis(500);
+/// Enough for an endpoint to begin its answer, even if the machine stalls for seconds.
+const A_WHILE: Duration = Duration::from_secs(5);
 
 /// Its address, and all that it was sent.
 async fn hanging() -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
@@ -50,8 +50,8 @@ async fn slow(ends: bool) -> SocketAddr {
         assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
         let head = "HTTP/1.1 200 OK\r\netag: \"e\"\r\nmangrove-siblings: 1\r\ncontent-length: 2\r\n\r\n";
         stream.write_all(format!("{head}o").as_bytes()).await.unwrap();
-        tokio::time::sleep(2 * A_WHILE).await;
         if ends {
+            tokio::time::sleep(A_WHILE + Duration::from_secs(1)).await;
             stream.write_all(b"k").await.unwrap();
         }
     });
@@ -87,7 +87,7 @@ async fn what_reads_is_asked_of_the_next_endpoint() {
 #[tokio::test]
 async fn a_write_is_given_to_an_endpoint_that_answers_and_to_no_other() {
     let ((near, sent), far) = (hanging().await, node().await);
-    let client = client(near, far.address);
+    let client = client(near, far.address).next_after(A_WHILE);
     client.put(&key("k"), "v").await.unwrap();
     client.delete(&key("k"), None).await.unwrap();
     client.put(&key("k"), "w").await.unwrap();

@@ -7,6 +7,8 @@ use super::output::harmless;
 
 const WRONG_PORT: &str = "does --endpoint name a node's HTTP address (7710, not gossip's 7711)?";
 
+const TRY_AGAIN: &str = "try again, or name another node with --endpoint";
+
 const LOOK_FIRST: &str = "what was asked for may have been done: look before you repeat it";
 
 /// Why one of several values was not brought.
@@ -81,6 +83,9 @@ pub fn text(error: Error, writes: bool) -> String {
     let line = match &error {
         // The detail of a node's problem document says what to do itself.
         Error::Problem(problem) if !problem.detail.is_empty() => problem.detail.clone(),
+        Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
+            interruption(endpoint, reason, *sent, writes)
+        }
         Error::Unreachable { endpoint, reason, sent } => no_answer(endpoint, reason, *sent, writes),
         Error::Decode { endpoint, reason } => format!("{error}; {}", next(endpoint, reason, writes)),
         _ => error.to_string(),
@@ -88,12 +93,25 @@ pub fn text(error: Error, writes: bool) -> String {
     harmless(&line)
 }
 
+/// The innermost cause is the one that a person can do something about.
+fn innermost(reason: &str) -> &str {
+    reason.rsplit(": ").next().unwrap_or(reason)
+}
+
+/// The endpoint has answered before, so neither its port nor its protocol is in question.
+fn interruption(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
+    // The libraries describe an early end of the stream by the state of their parser.
+    let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|words| reason.contains(words));
+    let cause = if is_closed { "the connection was closed" } else { innermost(reason) };
+    let what = if sent { "gave no whole answer" } else { "cannot be reached any more" };
+    format!("{endpoint} {what}: {cause}; {}", if sent && writes { LOOK_FIRST } else { TRY_AGAIN })
+}
+
 fn no_answer(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
     if let Some(trouble) = trouble(reason, sent) {
         return format!("{endpoint} {trouble}");
     }
-    // The innermost cause is the one that a person can do something about.
-    let cause = reason.rsplit(": ").next().unwrap_or(reason);
+    let cause = innermost(reason);
     if !sent {
         return format!(
             "{endpoint} cannot be reached: {cause}; is a node running? Start some with: mangrove dev; or name one with --endpoint"
@@ -111,7 +129,7 @@ fn no_answer(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
             format!("{WRONG_PORT} Where it speaks HTTPS, write https://")
         }
         (false, true) => WRONG_PORT.to_owned(),
-        (false, false) => "try again, or name another node with --endpoint".to_owned(),
+        (false, false) => TRY_AGAIN.to_owned(),
     };
     format!("{endpoint} gave no whole answer: {cause}; {next}")
 }

@@ -131,7 +131,14 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
             builder.worker_threads(cores + 1);
             builder
         }
-        _ => Builder::new_current_thread(),
+        Command::Bench(_) | Command::Dev(_) | Command::Simulate(_) => Builder::new_current_thread(),
+        // A command may block between two requests, on its output or on a person. Meanwhile the worker notices connections that
+        // the node closes. Otherwise the next request would be sent into one of them.
+        _ => {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(1);
+            builder
+        }
     };
     let failed = |error: std::io::Error| CliError::Failed(format!("the program cannot start: {error}"));
     builder.enable_all().build().map_err(failed)

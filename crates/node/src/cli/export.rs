@@ -125,7 +125,7 @@ async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> 
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| {
             let why = why::text(error, false);
-            CliError::Failed(format!("the export broke off after {} keys: {why}; {again}", reader.entries()))
+            CliError::Failed(format!("the export broke off after {} keys: {why}", reader.entries()))
         })?;
         reader.feed(&piece);
         while let Some(item) = reader.read().map_err(|damage| broken(&damage, again))? {
@@ -413,7 +413,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
             let (why, files) = (why::text(error, false), summary.files);
-            CliError::Failed(format!("it broke off after {files} files: {why}; run the same export again"))
+            CliError::Failed(format!("it broke off after {files} files: {why}"))
         })?;
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();

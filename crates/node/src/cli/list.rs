@@ -8,16 +8,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use client::{KeyRange, Listed, Listing, Row, Show};
-use futures_util::StreamExt;
+use futures_util::TryStreamExt;
 use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::{self, Text};
 use super::output::{self, Coloured, Screen, escaped, harmless, json_line};
-
-/// How many rows are printed at once.
-const ROWS_A_PRINT: usize = 1_000;
 
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]
@@ -101,23 +98,13 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
     }
     let screen = Screen::stdout();
     let mut tree = Tree::below(&listing.range.prefix);
-    let mut rows = pin!(remote.client.list_stream(&listing).ready_chunks(ROWS_A_PRINT));
-    while let Some(some) = rows.next().await {
-        // What came before an error is printed before it is told.
-        let (mut good, mut failed) = (Vec::with_capacity(some.len()), None);
-        for row in some {
-            match row {
-                Ok(row) => good.push(row),
-                Err(error) => failed = Some(error),
-            }
-        }
+    // Printing may block for any time, so no request may be under way meanwhile.
+    let mut pages = pin!(remote.client.list_pages(&listing));
+    while let Some(rows) = pages.try_next().await? {
         if arguments.tree {
-            output::print(good.iter().map(|row| tree.lines(row.name().as_bytes())).collect::<String>())?;
-        } else {
-            output::print(shown(screen, good, &arguments)?)?;
-        }
-        if let Some(error) = failed {
-            return Err(error.into());
+            output::print(rows.iter().map(|row| tree.lines(row.name().as_bytes())).collect::<String>())?;
+        } else if !rows.is_empty() {
+            output::print(shown(screen, rows, &arguments)?)?;
         }
     }
     Ok(())
