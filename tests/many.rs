@@ -278,5 +278,30 @@ fn the_commands_show_and_do_many_keys() {
     fs::write(&file, (0..1_001).map(put).collect::<String>() + "{}").unwrap();
     let ran = ask(api, &["batch", file.to_str().unwrap()]).expect(1);
     assert!(ran.stderr.contains("1000 operations before them are done"), "{}", ran.stderr);
-    assert!(ran.stderr.contains("1001 to 1002") && ran.stderr.contains("Line 2"), "{}", ran.stderr);
+    assert!(
+        ran.stderr.contains("1001 to 1002") && ran.stderr.contains("line 1002, column 2:"),
+        "{}",
+        ran.stderr
+    );
+}
+
+#[test]
+fn a_mistake_in_a_batch_is_located_in_the_file() {
+    let cluster = Cluster::start(1, &[]);
+    let file = cluster.home().join("operations");
+    let good = r#"{"op": "get", "key": "a"}"#;
+    let (unreadable, invalid) = (r#"{"op": "PUT", "key": "b"}"#, r#"{"op": "get", "key": "b", "ttl": "1s"}"#);
+    let document = |before: usize, bad: &str| {
+        format!("{{\n\"operations\": [\n{}{bad}]}}", format!("{good},\n").repeat(before))
+    };
+    for (text, position) in [
+        (document(1, unreadable), ", operation 2: "),
+        (document(1_001, unreadable), ", operation 1002: "),
+        (document(1_001, invalid), ", operation 1002: "),
+        (format!("{good}\n\n{invalid}\n"), ", line 3: "),
+    ] {
+        fs::write(&file, text).unwrap();
+        let ran = ask(cluster.api(0), &["batch", file.to_str().unwrap()]).expect(1);
+        assert!(ran.stderr.contains(position) && !ran.stderr.contains("Line "), "{position}: {}", ran.stderr);
+    }
 }

@@ -50,6 +50,40 @@ struct Part {
     count: usize,
 }
 
+/// How the file holds its operations.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Form {
+    Lines,
+    /// The operations are sent as lines, but those are not the lines of the file.
+    Document,
+}
+
+impl Part {
+    /// Says where in the file a request failed. The node counts lines and operations from the start of the request.
+    fn locate(&self, form: Form, why: &str) -> String {
+        let unit = if form == Form::Lines { "line" } else { "operation" };
+        let all = format!("{unit}s {} to {}", self.first, self.first + self.count - 1);
+        let Some((index, column, what)) = self.mistake(why) else { return format!("in {all}: {why}") };
+        let column =
+            column.filter(|_| form == Form::Lines).map_or_else(String::new, |column| format!(", {column}"));
+        format!("{unit} {}{column}: {what} The node refused {all}", self.first + index)
+    }
+
+    /// Splits a node's `Line 2, column 7: ...` or `Operation 2: ...` into the index of the line, its column and the mistake.
+    fn mistake<'a>(&self, why: &'a str) -> Option<(usize, Option<&'a str>, &'a str)> {
+        let (position, what) = why.split_once(": ")?;
+        let index =
+            |number: &str| number.parse::<usize>().ok()?.checked_sub(1).filter(|index| *index < self.count);
+        if let Some(number) = position.strip_prefix("Operation ") {
+            let lines = self.lines.split(|byte| *byte == b'\n').enumerate();
+            let (line, _) = lines.filter(|(_, line)| !line.trim_ascii().is_empty()).nth(index(number)?)?;
+            return Some((line, None, what));
+        }
+        let (number, column) = position.strip_prefix("Line ")?.split_once(", ")?;
+        Some((index(number)?, Some(column), what))
+    }
+}
+
 /// A batch as the API takes it.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -75,7 +109,7 @@ pub(crate) async fn run(arguments: Batch) -> Result<(), CliError> {
             opened.map_err(|error| CliError::Refused(format!("{name} cannot be read: {error}")))?,
         ))
     };
-    let mut from = lines(from).map_err(|why| CliError::Refused(format!("{name}: {why}")))?;
+    let (form, mut from) = lines(from).map_err(|why| CliError::Refused(format!("{name}: {why}")))?;
     let (mut done, mut failed, mut first) = (0, 0, 1);
     loop {
         let part = part(&mut from, first).map_err(|why| {
@@ -85,12 +119,11 @@ pub(crate) async fn run(arguments: Batch) -> Result<(), CliError> {
             break;
         }
         first = part.first + part.count;
-        let last = first - 1;
-        let answers = remote.client.batch_lines(Bytes::from(part.lines), options).await;
+        let answers = remote.client.batch_lines(Bytes::copy_from_slice(&part.lines), options).await;
         let answers = answers.map_err(|error| match explained_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
-                "{name}, in the lines {} to {last}, counted from there: {why}; {done} operations before them are done",
-                part.first
+                "{name}, {}; {done} operations before them are done",
+                part.locate(form, &why)
             )),
             other => other,
         })?;
@@ -108,7 +141,7 @@ pub(crate) async fn run(arguments: Batch) -> Result<(), CliError> {
 }
 
 /// The operations one a line, also those of a document, which has one object around all of them.
-fn lines(mut from: Box<dyn BufRead>) -> Result<Box<dyn BufRead>, String> {
+fn lines(mut from: Box<dyn BufRead>) -> Result<(Form, Box<dyn BufRead>), String> {
     let unread = |error: std::io::Error| format!("it cannot be read: {error}");
     let most = http_api::BATCH_BYTES_MAX;
     let mut start = Vec::new();
@@ -125,7 +158,7 @@ fn lines(mut from: Box<dyn BufRead>) -> Result<Box<dyn BufRead>, String> {
     let is_document = inner.is_some_and(|inner| inner.is_empty() || inner.starts_with(b"\"operations\""));
     let whole = Cursor::new(start).chain(from);
     if !is_document {
-        return Ok(Box::new(whole));
+        return Ok((Form::Lines, Box::new(whole)));
     }
     let mut document = Vec::new();
     whole.take(most as u64 + 1).read_to_end(&mut document).map_err(unread)?;
@@ -135,7 +168,7 @@ fn lines(mut from: Box<dyn BufRead>) -> Result<Box<dyn BufRead>, String> {
     let Document { operations } = serde_json::from_slice(&document)
         .map_err(|error| format!("it is no document of operations: {error}"))?;
     let lines: String = operations.iter().map(|operation| format!("{operation}\n")).collect();
-    Ok(Box::new(Cursor::new(lines)))
+    Ok((Form::Document, Box::new(Cursor::new(lines))))
 }
 
 /// The next lines, up to the bounds of a request.
@@ -184,7 +217,7 @@ mod tests {
     fn a_document_is_taken_like_lines() {
         let read = |text: &str| {
             let mut read = String::new();
-            lines(Box::new(Cursor::new(text.to_owned())))?.read_to_string(&mut read).unwrap();
+            lines(Box::new(Cursor::new(text.to_owned())))?.1.read_to_string(&mut read).unwrap();
             Ok::<_, String>(read)
         };
         let one = "{\"key\":\"a\",\"op\":\"get\"}\n";
