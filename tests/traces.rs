@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::support::{Cluster, QUICK, SOON, until};
+use crate::support::{Api, Cluster, QUICK, SOON, fails, run, until};
 use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use hyper::Method;
 use tokio::net::TcpListener;
@@ -20,10 +21,11 @@ const SPAN: &str = "b7ad6b7169203331";
 /// Which key it was is nobody's business.
 const KEY: &str = "a-key-of-somebody";
 
-/// Takes what nodes send, and keeps it; only the first request is refused.
+/// Takes what nodes send, and keeps what it has accepted.
 struct Collector {
     address: SocketAddr,
     bodies: Arc<Mutex<Vec<Bytes>>>,
+    requests: Arc<AtomicUsize>,
     _runtime: Runtime,
 }
 
@@ -39,25 +41,42 @@ struct Told {
 }
 
 impl Collector {
+    /// One that refuses only the first request.
     fn start() -> Self {
+        Self::answering(|number| {
+            if number == 0 { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK }.into_response()
+        })
+    }
+
+    /// `respond` is given the number of the request, from 0.
+    fn answering(respond: fn(usize) -> Response) -> Self {
         let runtime = Runtime::new().unwrap();
         let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
         let address = listener.local_addr().unwrap();
         let bodies = Arc::<Mutex<Vec<Bytes>>>::default();
         let kept = Arc::clone(&bodies);
-        let is_ready = Arc::new(AtomicBool::new(false));
+        let requests = Arc::<AtomicUsize>::default();
+        let counted = Arc::clone(&requests);
         let keep = post(move |body: Bytes| {
-            let status = if is_ready.swap(true, Ordering::Relaxed) {
+            let response = respond(counted.fetch_add(1, Ordering::Relaxed));
+            if response.status().is_success() {
                 kept.lock().unwrap().push(body);
-                StatusCode::OK
-            } else {
-                StatusCode::SERVICE_UNAVAILABLE
-            };
-            async move { status }
+            }
+            async move { response }
         });
         let router = Router::new().route("/v1/traces", keep);
         runtime.spawn(async { axum::serve(listener, router).await });
-        Self { address, bodies, _runtime: runtime }
+        Self { address, bodies, requests, _runtime: runtime }
+    }
+
+    /// Starts a node that sends here, with these environment variables.
+    fn node(&self, variables: &[(&str, &str)]) -> Cluster {
+        let mut cluster = Cluster::planned(1, &["--otlp-endpoint", &format!("http://{}", self.address)]);
+        let mut command = cluster.nodes[0].command();
+        command.env_remove("OTEL_SERVICE_NAME").envs(variables.iter().copied());
+        cluster.nodes[0].start_by(command);
+        cluster.nodes[0].wait_ready();
+        cluster
     }
 
     fn spans(&self) -> Vec<Told> {
@@ -212,4 +231,66 @@ fn a_collector_that_is_away_costs_the_node_nothing_but_the_spans() {
         1,
         "told once"
     );
+}
+
+/// The spans that a node counts as `sent` or as `lost`.
+fn counted(api: Api, outcome: &str) -> u64 {
+    let (metrics, name) =
+        (api.fetch("/metrics").unwrap().text(), format!("mangrove_spans_total{{outcome=\"{outcome}\"}} "));
+    metrics.lines().find_map(|line| line.strip_prefix(&name)).unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_collector_that_asks_for_a_pause_is_left_alone() {
+    let collector =
+        Collector::answering(|_| (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "600")]).into_response());
+    let mut cluster = collector.node(&[]);
+    cluster.api(0).put("k", "1");
+    cluster.nodes[0].wait_log("asks for a pause of 600 s", 1);
+    // A stop would send this span.
+    cluster.api(0).put("k", "2");
+    cluster.nodes[0].stop();
+    assert_eq!(collector.requests.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn spans_that_a_collector_rejects_count_as_lost_and_are_not_sent_again() {
+    let collector = Collector::answering(|_| b"\x0a\x09\x08\x01\x12\x05quota".into_response());
+    let cluster = collector.node(&[]);
+    cluster.api(0).put("k", "v");
+    cluster.nodes[0].wait_log("it rejected 1 of the spans: \"quota\"", 1);
+    assert_eq!((counted(cluster.api(0), "sent"), counted(cluster.api(0), "lost")), (0, 1));
+    assert_eq!(collector.spans().len(), 1);
+}
+
+#[test]
+fn resource_attributes_are_decoded_and_only_the_service_name_variable_overrides_them() {
+    let given = ("OTEL_RESOURCE_ATTRIBUTES", "service.name=orders,team=a%2Cb");
+    for (variables, service) in [
+        (&[given][..], "orders"),
+        (&[given, ("OTEL_SERVICE_NAME", "billing")], "billing"),
+        (&[("OTEL_RESOURCE_ATTRIBUTES", "team=a%2Cb")], "mangrove"),
+    ] {
+        let collector = Collector::answering(|_| StatusCode::OK.into_response());
+        let cluster = collector.node(variables);
+        cluster.api(0).put("k", "v");
+        collector.wait("PUT /v1/kv/{key}", 1);
+        let of_node = fields(&collector.bodies.lock().unwrap()[0], 1).concat();
+        let resource = attributes(&fields(&of_node, 1).concat(), 1);
+        assert_eq!((&*resource["service.name"], &*resource["team"]), (service, "a,b"));
+    }
+}
+
+#[test]
+fn a_proxy_that_does_not_speak_plain_http_is_refused_at_the_start() {
+    let mut cluster = Cluster::planned(1, &[]);
+    let (collector, proxy) = (cluster.ports.address(), cluster.ports.address());
+    for scheme in ["https", "socks5"] {
+        let mut command = cluster.nodes[0].command();
+        command.args(["--otlp-endpoint", &format!("https://{collector}"), "--log-level", "error"]);
+        command.env("HTTPS_PROXY", format!("{scheme}://user:password@{proxy}"));
+        let ran = run(command.env_remove("NO_PROXY").env_remove("no_proxy"), SOON);
+        assert!(!ran.stderr.contains("password"), "{}", ran.stderr);
+        fails(ran, 2, &format!("names a {scheme}:// proxy"));
+    }
 }

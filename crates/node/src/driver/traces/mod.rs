@@ -4,6 +4,7 @@
 //! Members need say little to each other for that: a question carries its client's span, and the id of a session is known to both
 //! sides and names its trace.
 
+mod response;
 mod sending;
 
 use std::borrow::Cow;

@@ -17,9 +17,10 @@ use hyper::{HeaderMap, Method, Request, Uri};
 use percent_encoding::percent_decode_str;
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
+use super::response::{self, Rejected};
 use super::{Counts, Span, Traces};
 use crate::exit::Fatal;
 use crate::settings::Settings;
@@ -33,8 +34,10 @@ const GATHERED_FOR: Duration = Duration::from_secs(1);
 const SEND_TIME_MAX: Duration = Duration::from_secs(5);
 /// The same once the node stops.
 const LAST_TIME_MAX: Duration = Duration::from_secs(2);
-/// The pause before spans are sent again; it doubles.
+/// The pause before spans are sent again. It doubles, and is randomised so that nodes do not retry together.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The longest response that is read.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
 /// The path of traces behind a collector's endpoint (OTLP specification, "OTLP/HTTP Request").
 const PATH: &str = "/v1/traces";
@@ -76,6 +79,7 @@ pub fn begin(settings: &Settings, name: &str) -> Result<Option<(Arc<Traces>, Sen
         gathered: Vec::new(),
         counts: Arc::clone(&counts),
         fails: false,
+        not_before: Instant::now(),
     };
     let task = tokio::spawn(sender.run(stop.clone()));
     let traces = Traces { ratio: u64::from(settings.trace_ratio), queue, counts };
@@ -97,22 +101,22 @@ fn headers() -> HeaderMap {
     headers
 }
 
-/// What is known of this node, `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SERVICE_NAME` included.
+/// The node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and `OTEL_SERVICE_NAME` overrides both.
 fn known_of(name: &str) -> Vec<Attribute> {
-    let said = said_by("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
-    let service = said_by("OTEL_SERVICE_NAME").unwrap_or_else(|| "mangrove".to_owned());
-    let mut known: BTreeMap<&str, &str> = pairs(&said).collect();
-    known.extend([
+    let defaults = [
         ("service.instance.id", name),
-        ("service.name", service.as_str()),
+        ("service.name", "mangrove"),
         ("service.version", VERSION),
         ("telemetry.sdk.language", "rust"),
         ("telemetry.sdk.name", "mangrove"),
         ("telemetry.sdk.version", VERSION),
-    ]);
-    let attribute =
-        |(name, value): (&str, &str)| (name.to_owned().into(), Value::Text(value.to_owned().into()));
-    known.into_iter().map(attribute).collect()
+    ];
+    let mut known = BTreeMap::from(defaults.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let decoded = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let said = said_by("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+    known.extend(pairs(&said).map(|(name, value)| (decoded(name), decoded(value))));
+    known.extend(said_by("OTEL_SERVICE_NAME").map(|service| ("service.name".to_owned(), service)));
+    known.into_iter().map(|(name, value)| (name.into(), Value::Text(value.into()))).collect()
 }
 
 fn said_by(variable: &str) -> Option<String> {
@@ -142,6 +146,8 @@ struct Sender {
     counts: Arc<Counts>,
     /// Whether the collector took none the last time.
     fails: bool,
+    /// The collector has asked, by `Retry-After`, not to be sent anything before this time.
+    not_before: Instant,
 }
 
 impl Sender {
@@ -150,7 +156,7 @@ impl Sender {
             self.send().await;
         }
         self.spans.close();
-        while self.take().await || !self.gathered.is_empty() {
+        while self.not_before <= Instant::now() && (self.take().await || !self.gathered.is_empty()) {
             self.send().await;
         }
     }
@@ -163,6 +169,7 @@ impl Sender {
 
     /// Waits for a span, and a little for others. What it has gathered stays if this is dropped.
     async fn gather(&mut self) {
+        sleep_until(self.not_before).await;
         if self.take().await {
             let _ = timeout(GATHERED_FOR, async { while self.take().await {} }).await;
         }
@@ -171,35 +178,40 @@ impl Sender {
     async fn send(&mut self) {
         let spans = std::mem::take(&mut self.gathered);
         let count = spans.len() as u64;
-        let sent = self.post(self.origin.request(&spans)).await;
-        let counted = if sent.is_ok() { &self.counts.sent } else { &self.counts.lost };
-        counted.fetch_add(count, Ordering::Relaxed);
+        let request = self.origin.request(&spans);
+        let rejected = self.post(request).await.unwrap_or_else(|why| Some(Rejected { spans: count, why }));
+        let lost = rejected.as_ref().map_or(0, |rejected| rejected.spans.min(count));
+        self.counts.sent.fetch_add(count - lost, Ordering::Relaxed);
+        self.counts.lost.fetch_add(lost, Ordering::Relaxed);
         let endpoint = &self.collector;
-        match (sent, self.fails) {
-            (Err(why), false) => {
+        match (rejected, self.fails) {
+            (Some(Rejected { why, .. }), false) => {
                 tracing::warn!(%endpoint, %why, "traces are lost: the collector does not take them");
             }
-            (Ok(()), true) => tracing::info!(%endpoint, "the collector takes traces again"),
+            (None, true) => tracing::info!(%endpoint, "the collector takes traces again"),
             _ => return,
         }
         self.fails = !self.fails;
     }
 
-    /// Tried again where the collector may take them in a moment.
-    async fn post(&self, spans: Vec<u8>) -> Result<(), String> {
+    /// Tried again where the collector may take them in a moment. Spans that it has rejected one by one are not sent again.
+    async fn post(&mut self, spans: Vec<u8>) -> Result<Option<Rejected>, String> {
         let (spans, until) = (Bytes::from(spans), Instant::now() + SEND_TIME_MAX);
         let mut pause = PAUSE_MIN;
         loop {
             let left = until.saturating_duration_since(Instant::now());
-            match self.post_once(spans.clone(), left).await {
-                Err(Refusal { may_pass: true, .. }) if Instant::now() + pause < until => sleep(pause).await,
+            let outcome = self.post_once(spans.clone(), left).await;
+            let requested = self.not_before.saturating_duration_since(Instant::now());
+            let wait = pause.mul_f64(rand::random_range(0.5..1.5)).max(requested);
+            match outcome {
+                Err(Refusal { may_pass: true, .. }) if Instant::now() + wait < until => sleep(wait).await,
                 outcome => return outcome.map_err(|refusal| refusal.why),
             }
             pause *= 2;
         }
     }
 
-    async fn post_once(&self, spans: Bytes, time: Duration) -> Result<(), Refusal> {
+    async fn post_once(&mut self, spans: Bytes, time: Duration) -> Result<Option<Rejected>, Refusal> {
         let broken = |error: HttpError| Refusal { why: with_causes(&error), may_pass: true };
         let mut request = Request::new(spans);
         *request.method_mut() = Method::POST;
@@ -209,11 +221,23 @@ impl Sender {
         let status = answer.status;
         if !status.is_success() {
             let may_pass = matches!(status.as_u16(), 429 | 502 | 503 | 504);
-            return Err(Refusal { why: format!("it answers {status}"), may_pass });
+            let mut why = format!("it answers {status}");
+            if let Some(pause) =
+                response::retry_after(&answer.headers, jiff::Timestamp::now()).filter(|_| may_pass)
+            {
+                self.not_before = Instant::now() + pause;
+                why += &format!(", and asks for a pause of {} s", pause.as_secs());
+            }
+            return Err(Refusal { why, may_pass });
         }
-        // Read to its end it leaves its connection for the next.
-        while answer.chunk().await.map_err(broken)?.is_some() {}
-        Ok(())
+        // The spans were accepted. If the body breaks off, sending them again would only duplicate them.
+        let mut body = Vec::new();
+        while body.len() < RESPONSE_BYTES_MAX
+            && let Ok(Some(piece)) = answer.chunk().await
+        {
+            body.extend_from_slice(&piece);
+        }
+        Ok(response::rejected(&body))
     }
 }
 

@@ -1,0 +1,109 @@
+//! Reads an OTLP collector's response: the pause that it asks for, and the spans that it has rejected.
+
+use std::time::Duration;
+
+use hyper::HeaderMap;
+use hyper::header::RETRY_AFTER;
+use jiff::Timestamp;
+use jiff::fmt::rfc2822::DateTimeParser;
+
+/// A longer `Retry-After` is cut to this, so that one wrong response does not end tracing.
+const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+
+/// The most characters of a collector's message that are logged.
+const MESSAGE_CHARS_MAX: usize = 256;
+
+/// Spans that did not reach the collector's storage.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Rejected {
+    pub spans: u64,
+    pub why: String,
+}
+
+/// The pause that `Retry-After` asks for, in seconds or as an HTTP date.
+pub fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    let pause = match text.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => DateTimeParser::new().parse_timestamp(text).ok()?.duration_since(now).try_into().ok()?,
+    };
+    Some(pause.min(PAUSE_MAX))
+}
+
+/// Reads `partial_success` of an `ExportTraceServiceResponse`. Returns `None` if it reports no rejected span.
+pub fn rejected(response: &[u8]) -> Option<Rejected> {
+    let Field::Bytes(partial_success) = field(response, 1)? else { return None };
+    let Field::Number(spans @ 1..) = field(partial_success, 1)? else { return None };
+    let message = match field(partial_success, 2) {
+        Some(Field::Bytes(message)) => {
+            String::from_utf8_lossy(message).chars().take(MESSAGE_CHARS_MAX).collect()
+        }
+        _ => String::new(),
+    };
+    Some(Rejected { spans, why: format!("it rejected {spans} of the spans: {message:?}") })
+}
+
+/// The value of a field in protocol buffers.
+enum Field<'a> {
+    Number(u64),
+    Bytes(&'a [u8]),
+}
+
+/// The first field of this number, or `None` if it is missing or the message is malformed.
+fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
+    loop {
+        let tag = varint(&mut message)?;
+        let value = match tag & 7 {
+            0 => Field::Number(varint(&mut message)?),
+            1 => Field::Bytes(message.split_off(..8)?),
+            2 => {
+                let length = usize::try_from(varint(&mut message)?).ok()?;
+                Field::Bytes(message.split_off(..length)?)
+            }
+            5 => Field::Bytes(message.split_off(..4)?),
+            _ => return None,
+        };
+        if tag >> 3 == wanted {
+            return Some(value);
+        }
+    }
+}
+
+fn varint(message: &mut &[u8]) -> Option<u64> {
+    let last = message.iter().take(10).position(|byte| *byte < 0x80)?;
+    let bytes = message.split_off(..=last)?;
+    Some(bytes.iter().rev().fold(0, |sum, byte| (sum << 7) | u64::from(byte & 0x7f)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_is_bounded() {
+        let now = "2015-10-21T07:28:00Z".parse().unwrap();
+        for (text, seconds) in [
+            ("30", Some(30)),
+            ("Wed, 21 Oct 2015 07:29:00 GMT", Some(60)),
+            ("Wed, 21 Oct 2015 07:27:00 GMT", None),
+            ("18446744073709551615", Some(3_600)),
+            ("soon", None),
+        ] {
+            let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
+            assert_eq!(retry_after(&headers, now), seconds.map(Duration::from_secs), "{text}");
+        }
+    }
+
+    #[test]
+    fn rejected_spans_are_read_and_anything_else_is_a_success() {
+        let response = b"\x10\x07\x0a\x07\x12\x02no\x08\xac\x02";
+        let why = "it rejected 300 of the spans: \"no\"".to_owned();
+        assert_eq!(rejected(response), Some(Rejected { spans: 300, why }));
+        for end in 0..response.len() {
+            assert_eq!(rejected(&response[..end]), None, "cut at {end}");
+        }
+        for other in [&b"\x0a\x00"[..], b"\x0a\x02\x08\x00", b"{}", &[0xff; 20]] {
+            assert_eq!(rejected(other), None, "{other:?}");
+        }
+    }
+}
