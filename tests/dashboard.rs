@@ -16,6 +16,10 @@ fn pictures(browser: &Browser, name: &str) {
             browser.look(size, scheme);
             let wide = browser.run("return document.documentElement.scrollWidth - innerWidth");
             assert!(wide.as_i64() <= Some(0), "{name} is wider than a {screen}: {wide}");
+            let cut = browser.run(
+                "return [...document.querySelectorAll('.scrolls')].filter(box => box.scrollWidth > box.clientWidth).map(box => box.textContent)",
+            );
+            assert_eq!(cut, serde_json::json!([]), "{name} has a table that is cut off on a {screen}");
             browser.picture(&format!("{name}-{screen}-{scheme}"));
         }
     }
@@ -55,6 +59,10 @@ fn the_page_turns_when_a_node_is_cut_off_and_proves_agreement_once_it_is_back() 
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");
     assert_eq!(browser.run("return document.activeElement.textContent"), "n2");
     pictures(&browser, "away");
+    browser.look(PHONE, "light");
+    let red = browser
+        .run("return [...document.querySelectorAll('.ribbon .away')].at(-1).getBoundingClientRect().width");
+    assert!(red.as_f64() >= Some(6.0), "the history bar shows the absence in {red} pixels");
     let cut = identical(cluster.api(0), ["n2", "n3"]);
 
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
@@ -63,6 +71,9 @@ fn the_page_turns_when_a_node_is_cut_off_and_proves_agreement_once_it_is_back() 
         if now > cut { Ok(()) } else { Err(now) }
     });
     cluster.assert_everywhere("written", Some("while n3 is away"));
+    browser.wait_text(".ribbon", "Trouble for");
+    browser.wait_text("#repairs table", "n3");
+    pictures(&browser, "back");
     assert_eq!(browser.console(), [""; 0]);
 }
 
@@ -132,6 +143,7 @@ fn siblings_are_seen_side_by_side_and_resolved_and_a_key_is_deleted() {
     assert!(browser.console().iter().all(|line| line.contains("412")), "the refusal alone");
 
     browser.open(api, "/dashboard/keys?prefix=menu/");
+    pictures(&browser, "keys");
     browser.click(".keys a");
     browser.click("summary");
     browser.click(".danger");
@@ -201,6 +213,7 @@ fn where_two_members_differ_is_found_down_to_the_key() {
     browser.click(".strip .differs a");
     browser.wait_text("#differences table", "has it");
     browser.wait_text("#differences table", "lacks it");
+    pictures(&browser, "differing-keys");
     assert!(browser.text("#differences tbody th").starts_with("here/"));
     assert_eq!(browser.console(), [""; 0]);
 }

@@ -139,8 +139,8 @@ fn node(view: &ClusterView, now: u64) -> Markup {
 
 // The first sentences.
 
-/// How things stand, as a colour shows it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// How things stand, as a colour shows it, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Tone {
     /// All hold the same, but for the last moments.
     Same,
@@ -600,6 +600,8 @@ fn map(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
 /// A sample is one unit wide.
 const WIDTH: u64 = SAMPLES_MAX as u64;
 const HEIGHT: u64 = 60;
+/// Trouble is drawn at least this wide. On a phone one unit is less than a pixel.
+const TROUBLE_WIDTH_MIN: u64 = 8;
 
 /// How things stood in each part of the last hour, and how they stand now, at the right.
 fn ribbon(history: &[SampleView], tone_now: Tone, now: u64) -> Markup {
@@ -623,6 +625,11 @@ fn ribbon(history: &[SampleView], tone_now: Tone, now: u64) -> Markup {
         0 => format!("No trouble in the last {looked}."),
         bad => format!("Trouble for {} of the last {looked}.", span(bad * every)),
     };
+    for (_, from, to) in parts.iter_mut().filter(|(tone, ..)| *tone != Tone::Same) {
+        *from = (*from).min(to.saturating_sub(TROUBLE_WIDTH_MIN));
+    }
+    // Where widened parts overlap, the worse one is on top.
+    parts.sort_by_key(|(tone, ..)| *tone);
     html! {
         figure.ribbon {
             svg viewBox={ "0 0 " (WIDTH) " 8" } preserveAspectRatio="none" role="img" aria-label=(said) {
@@ -700,6 +707,18 @@ pub(crate) mod tests {
         assert!(said(&history[394..], Tone::Same).contains("No trouble in the last 1 min."));
         assert!(said(&history[394..], Tone::Away).contains("Trouble for 10 s of the last 1 min."));
         assert!(said(&[], Tone::Same).contains("No trouble in the last 10 s."));
+    }
+
+    #[test]
+    fn short_trouble_is_drawn_wide_enough_to_see_and_on_top() {
+        let history: Vec<SampleView> =
+            (0..100).rev().map(|ago| sample(ago, usize::from(ago == 50))).collect();
+        let markup = ribbon(&history, Tone::Away, SAMPLED_AT).into_string();
+        let (_, on_top) = markup.rsplit_once(r#"class="same""#).unwrap();
+        for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
+            assert!(on_top.contains(part), "{markup}");
+        }
+        assert!(markup.contains("Trouble for 20 s"), "{markup}");
     }
 
     #[test]

@@ -11,6 +11,9 @@ use tokio_util::sync::CancellationToken;
 use super::clock::wall_ms;
 use super::member::NodeState;
 
+/// How often members are checked between two samples, so that a short absence is recorded too.
+const CHECKS_A_SAMPLE: u32 = 10;
+
 /// The samples of a node.
 #[derive(Debug, Default)]
 pub struct History(Mutex<VecDeque<SampleView>>);
@@ -28,12 +31,12 @@ impl History {
         let node_state = Arc::clone(node_state);
         tokio::spawn(async move {
             let mut before = Counts::default();
-            while stop.run_until_cancelled(tokio::time::sleep(SAMPLED_EVERY)).await.is_some() {
+            while let Some(away) = stop.run_until_cancelled(most_away(|| node_state.away())).await {
                 let now = node_state.counts();
                 let looking = Arc::clone(&node_state);
                 let looked = tokio::task::spawn_blocking(move || looking.cluster_view()).await;
                 let Ok(view) = looked else { continue };
-                let sample = sample(&view, before, now);
+                let sample = sample(&view, away, before, now);
                 node_state.history.push(sample);
                 before = now;
             }
@@ -59,7 +62,23 @@ impl History {
     }
 }
 
+/// Waits until the next sample is due, and returns the most members that were away at once meanwhile.
+async fn most_away(mut away: impl FnMut() -> usize) -> usize {
+    let mut most = 0;
+    for _ in 0..CHECKS_A_SAMPLE {
+        tokio::time::sleep(SAMPLED_EVERY / CHECKS_A_SAMPLE).await;
+        most = most.max(away());
+    }
+    most
+}
+
 impl NodeState {
+    fn away(&self) -> usize {
+        let down =
+            |status: &Status| status.members.iter().filter(|member| member.state == Liveness::Down).count();
+        self.member().map_or(0, |member| down(&member.status.borrow()))
+    }
+
     fn counts(&self) -> Counts {
         let repair_bytes = self.member().map_or(0, |member| repair_bytes(&member.status.borrow()));
         Counts { requests: self.requests.ended_so_far(), repair_bytes }
@@ -73,13 +92,14 @@ fn repair_bytes(status: &Status) -> u64 {
     status.totals.bytes_sent + status.totals.bytes_received + running
 }
 
-fn sample(view: &ClusterView, before: Counts, now: Counts) -> SampleView {
+fn sample(view: &ClusterView, away: usize, before: Counts, now: Counts) -> SampleView {
     // A node that begins another incarnation counts from the start.
     let rate = |before: u64, now: u64| now.saturating_sub(before) / SAMPLED_EVERY.as_secs();
     SampleView {
         at_ms: wall_ms(),
         members: view.members.len(),
-        away: view.members.iter().filter(|member| member.liveness == Liveness::Down).count(),
+        // The dashboard shows a node that does not serve like a member that is away.
+        away: away + usize::from(view.node.ready != Some(true)),
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(before.requests, now.requests),
         repair_bytes_per_second: rate(before.repair_bytes, now.repair_bytes),
@@ -89,6 +109,13 @@ fn sample(view: &ClusterView, before: Counts, now: Counts) -> SampleView {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_absence_between_two_samples_is_recorded() {
+        let began = tokio::time::Instant::now();
+        assert_eq!(most_away(|| usize::from((3..5).contains(&began.elapsed().as_secs()))).await, 1);
+        assert_eq!(began.elapsed(), SAMPLED_EVERY);
+    }
 
     #[test]
     fn an_hour_is_kept_and_no_more() {
