@@ -51,7 +51,10 @@ fn three() -> Cluster {
 /// Sends a request that must succeed with this status.
 #[track_caller]
 fn ask(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str, status: u16) -> Answer {
-    let answer = api.send(method.clone(), target, headers, body.to_owned()).unwrap();
+    let answer = match status {
+        503 => api.send(method.clone(), target, headers, body.to_owned()).unwrap(),
+        _ => api.send_when_members_answer(method.clone(), target, headers, body),
+    };
     assert_eq!(answer.status, status, "{method} {target}: {}", answer.text());
     answer
 }

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use crate::support::{Answer, Api, Cluster, QUICK, ask, fails, json as document};
+use crate::support::{Answer, Api, Cluster, QUICK, SOON, ask, fails, json as document, until};
 use hyper::Method;
 use serde_json::{Value, json};
 
@@ -11,7 +11,31 @@ const STILL: &[&str] = &["--rumors", "off", "--anti-entropy", "off", "--allow-dr
 
 #[track_caller]
 fn send(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str) -> Answer {
-    api.send(method, target, headers, body.to_owned()).unwrap_or_else(|error| panic!("{error}"))
+    api.send_when_members_answer(method, target, headers, body)
+}
+
+#[track_caller]
+fn get(api: Api, key: &str) -> Answer {
+    send(api, Method::GET, &format!("/v1/kv/{key}"), &[], "")
+}
+
+/// Isolates the third node and sends it requests before it has noticed. If it has, the drill ends and is repeated.
+#[track_caller]
+fn before_isolation_is_noticed<const N: usize>(
+    cluster: &Cluster,
+    requests: impl Fn(Api) -> [Answer; N],
+) -> [Answer; N] {
+    let node = &cluster.nodes[2];
+    until("requests arrive before the node knows that it is alone", 2 * SOON, || {
+        node.wait_view("the others alive", |view| view.others_are("alive"));
+        node.api().isolate("10m");
+        let answers = requests(node.api());
+        let Some(refused) = answers.iter().find(|answer| answer.text().contains("too-few-members")) else {
+            return Ok(answers);
+        };
+        node.api().isolate("1s");
+        Err(refused.text())
+    })
 }
 
 #[track_caller]
@@ -48,14 +72,14 @@ fn as_many_members_have_a_write_as_it_asks_for() {
 
     cluster.nodes[2].kill9();
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
-    let refused = put(cluster.api(0), "/v1/kv/refused?w=all", "v");
+    let refused = cluster.api(0).send(Method::PUT, "/v1/kv/refused?w=all", &[], "v").unwrap();
     is_problem(&refused, 503, "too-few-members");
     assert_eq!(refused.header("retry-after"), Some("1"));
     assert_eq!(cluster.api(0).text("refused"), None, "nothing was stored");
     is_problem(&cluster.api(0).get("kept?r=all"), 503, "too-few-members");
     assert_eq!(put(cluster.api(0), "/v1/kv/most?w=quorum", "v").status, 201);
     cluster.assert_everywhere("most", Some("v"));
-    assert_eq!(cluster.api(1).get("most?r=quorum").text(), "v");
+    assert_eq!(get(cluster.api(1), "most?r=quorum").text(), "v");
 }
 
 #[test]
@@ -63,11 +87,11 @@ fn a_write_that_too_few_have_in_time_is_there_later_all_the_same() {
     let flags = [QUICK, &["--allow-drills"]].concat();
     let cluster = Cluster::start(3, &flags);
     let three = cluster.api(2);
-    three.isolate("10m");
-    // The node does not know yet that it is alone, so it tries.
-    let (unmet, unanswered) = std::thread::scope(|scope| {
-        let read = scope.spawn(|| three.get("k?r=2&timeout=300ms"));
-        (put(three, "/v1/kv/k?w=2&timeout=500ms", "v"), read.join().unwrap())
+    let [unmet, unanswered] = before_isolation_is_noticed(&cluster, |three| {
+        thread::scope(|scope| {
+            let read = scope.spawn(|| three.get("k?r=2&timeout=300ms"));
+            [three.send(Method::PUT, "/v1/kv/k?w=2&timeout=500ms", &[], "v").unwrap(), read.join().unwrap()]
+        })
     });
     is_problem(&unmet, 503, "too-few-copies");
     assert_eq!((unmet.header("mangrove-copies"), unmet.header("retry-after")), (Some("1"), Some("1")));
@@ -90,7 +114,7 @@ fn a_read_of_a_quorum_sees_what_its_node_lacks_and_repairs_it() {
     // The write went to two or to three of them; this one to one.
     one.put("k", "w");
     assert_ne!(two.text("k").as_deref(), Some("w"));
-    assert_eq!(two.get("k?r=all").text(), "w");
+    assert_eq!(get(two, "k?r=all").text(), "w");
     assert_eq!((two.text("k").as_deref(), one.text("k").as_deref()), (Some("w"), Some("w")));
     cluster.wait_everywhere("k", Some("w"));
 
@@ -119,7 +143,7 @@ fn a_read_of_a_quorum_is_never_older_than_an_acknowledged_write_of_one() {
                     let written = send(writer, Method::PUT, &target, &headers, &round.to_string());
                     assert_eq!(written.status / 100, 2, "{}", written.text());
                     for _ in 0..3 {
-                        let read = reader.get(&format!("k{client}?r=quorum"));
+                        let read = get(reader, &format!("k{client}?r=quorum"));
                         assert_eq!((read.status, read.text()), (200, round.to_string()));
                         token = read.header("mangrove-context").map(str::to_owned);
                     }
@@ -133,9 +157,10 @@ fn a_read_of_a_quorum_is_never_older_than_an_acknowledged_write_of_one() {
 fn a_batch_is_stored_by_as_many_members_as_it_says() {
     let flags = [STILL, &["--durability", "interval"]].concat();
     let mut cluster = Cluster::start(3, &flags);
+    let headers = [("content-type", "application/json")];
+    let body = |operations: &[Value]| json!({ "operations": operations }).to_string();
     let batch = |api: Api, query: &str, operations: &[Value]| {
-        let body = json!({ "operations": operations }).to_string();
-        send(api, Method::POST, &format!("/v1/batch{query}"), &[("content-type", "application/json")], &body)
+        api.send(Method::POST, &format!("/v1/batch{query}"), &headers, body(operations)).unwrap()
     };
     let results = |answer: &Answer| answer.json()["results"].as_array().unwrap().clone();
     let mut operations: Vec<Value> =
@@ -144,7 +169,13 @@ fn a_batch_is_stored_by_as_many_members_as_it_says() {
     operations.push(json!({"op": "put", "key": "k8", "text": "never", "if_none_match": "*"}));
     operations.push(json!({"op": "delete", "key": "k9"}));
     operations.push(json!({"op": "delete", "key": "none"}));
-    let done = results(&batch(cluster.api(0), "?w=all&timeout=20s", &operations));
+    let done = results(&send(
+        cluster.api(0),
+        Method::POST,
+        "/v1/batch?w=all&timeout=20s",
+        &headers,
+        &body(&operations),
+    ));
     assert!(done[..1_000].iter().all(|result| result["status"] == 201));
     let last: Vec<&Value> = done[1_000..].iter().map(|result| &result["status"]).collect();
     assert_eq!(last, [204, 412, 204, 204]);
@@ -157,11 +188,10 @@ fn a_batch_is_stored_by_as_many_members_as_it_says() {
     }
 
     let three = cluster.api(2);
-    three.isolate("10m");
     let two =
         [json!({"op": "put", "key": "k0", "text": "alone"}), json!({"op": "get", "key": "k1", "text": true})];
-    // The node does not know yet that it is alone, so it tries.
-    let unmet = results(&batch(three, "?w=2&timeout=500ms", &two));
+    let [unmet] = before_isolation_is_noticed(&cluster, |three| [batch(three, "?w=2&timeout=500ms", &two)]);
+    let unmet = results(&unmet);
     assert_eq!((&unmet[0]["status"], &unmet[0]["copies"]), (&json!(503), &json!(1)), "{}", unmet[0]);
     assert_eq!((&unmet[1]["status"], &unmet[1]["text"]), (&json!(200), &json!("1")));
     assert_eq!(three.text("k0").as_deref(), Some("alone"), "it is not undone");

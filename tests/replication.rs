@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{Api, Cluster, Input, QUICK, encoded, noise, real_files, until};
+use crate::support::{Api, Cluster, Input, QUICK, SOON, ask, encoded, noise, real_files, until};
 use jiff::Timestamp;
 
 /// Clients that write or read at the same time.
@@ -81,18 +81,35 @@ fn a_write_just_before_a_clean_stop_reaches_the_others() {
     cluster.wait_everywhere("last", Some(&value));
 }
 
+/// Waits for equal roots. A member that stalls for seconds counts as down, and rumors are not sent to it meanwhile. Only if a node
+/// has logged that are repairs started by hand, because anti-entropy may be off.
+fn wait_converged(cluster: &Cluster) {
+    until("equal roots", SOON, || {
+        let views = cluster.apis().iter().map(|api| api.view()).collect::<Result<Vec<_>, _>>()?;
+        if views.iter().all(|view| view.root == views[0].root) {
+            return Ok(());
+        }
+        if cluster.nodes.iter().any(|node| node.log().contains(": down")) {
+            for peer in &cluster.nodes[1..] {
+                ask(cluster.api(0), &["repair", "--peer", &peer.name]);
+            }
+        }
+        Err(views.iter().map(|view| view.summary() + "\n").collect())
+    });
+}
+
 /// Writes, overwrites and deletes at all nodes in turn, until all of it is everywhere.
 fn converges_with(flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(3, flags);
     let numbers: Vec<usize> = (0..300).collect();
     at_once(&numbers, |number| drop(cluster.api(number % 3).put(&format!("k/{number}"), "first")));
-    cluster.wait_equal_roots();
+    wait_converged(&cluster);
     at_once(&numbers, |number| match number % 3 {
         0 => drop(cluster.api((number + 1) % 3).put(&format!("k/{number}"), format!("second {number}"))),
         1 => drop(cluster.api((number + 2) % 3).delete(&format!("k/{number}"))),
         _ => {}
     });
-    cluster.wait_equal_roots();
+    wait_converged(&cluster);
     for number in &numbers {
         let expected = match number % 3 {
             0 => Some(format!("second {number}")),

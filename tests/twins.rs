@@ -40,7 +40,7 @@ fn goes_on(cluster: &Cluster, node: &Node) {
     node.api().put(&key, "y");
     cluster.wait_everywhere(&key, Some("y"));
     cluster.wait_everywhere("before", Some("x"));
-    for other in [&cluster.nodes[0], &cluster.nodes[2]] {
+    for other in cluster.nodes.iter().filter(|other| other.name != "n2") {
         other.wait_view("the one that goes on", |view| {
             let gossip = view.member("n2").and_then(|n2| n2.gossip.clone());
             // Heartbeats may still look for the one that has ended: then connections say that it is there.
@@ -50,13 +50,42 @@ fn goes_on(cluster: &Cluster, node: &Node) {
     }
 }
 
+/// Waits until one of two processes has ended, and returns whether it is the first.
+#[track_caller]
+fn first_has_ended(first: &mut Node, second: &mut Node) -> bool {
+    until("one of the two has ended", SOON, || match (first.is_alive(), second.is_alive()) {
+        (true, true) => Err("both run".to_owned()),
+        (first, _) => Ok(!first),
+    })
+}
+
+/// Starts a process beside one that runs, and checks that the late one gives way.
+///
+/// Members give the running one a second to answer. If the machine stalls just then, the late one rightly takes its place. So the
+/// first arrangement is restored and the start is repeated, twice at most.
+#[track_caller]
+fn gives_way_to_the_running_one(cluster: &Cluster, late: &mut Node, running: &mut Node) {
+    for _ in 0..3 {
+        late.start();
+        if first_has_ended(late, running) {
+            return gives_way(late, running.gossip);
+        }
+        gives_way(running, late.gossip);
+        late.stop();
+        running.start_ready();
+        goes_on(cluster, running);
+    }
+    panic!("the late process has replaced the running one three times");
+}
+
 #[test]
 fn a_copy_that_starts_beside_its_original_ends_and_serves_nothing() {
     let mut cluster = started();
     let mut copy = copied(&mut cluster, "copy");
     cluster.start_all();
-    copy.start();
-    gives_way(&mut copy, cluster.nodes[ORIGINAL].gossip);
+    let mut original = cluster.nodes.remove(ORIGINAL);
+    gives_way_to_the_running_one(&cluster, &mut copy, &mut original);
+    cluster.nodes.insert(ORIGINAL, original);
     assert!(cluster.nodes[ORIGINAL].is_alive());
     goes_on(&cluster, &cluster.nodes[ORIGINAL]);
     cluster.wait_proven(Timestamp::now());
@@ -68,8 +97,9 @@ fn an_original_that_starts_after_its_copy_ends_and_is_taken_again_once_that_is_g
     let mut copy = copied(&mut cluster, "copy");
     copy.start_ready();
     goes_on(&cluster, &copy);
-    cluster.nodes[ORIGINAL].start();
-    gives_way(&mut cluster.nodes[ORIGINAL], copy.gossip);
+    let mut original = cluster.nodes.remove(ORIGINAL);
+    gives_way_to_the_running_one(&cluster, &mut original, &mut copy);
+    cluster.nodes.insert(ORIGINAL, original);
     copy.api().put("by the copy", "z");
     cluster.wait_everywhere("by%20the%20copy", Some("z"));
     copy.stop();
@@ -85,13 +115,7 @@ fn of_two_that_start_at_once_one_goes_on() {
         let mut copy = copied(&mut cluster, &format!("copy{round}"));
         copy.start();
         cluster.nodes[ORIGINAL].start();
-        let copy_ended = until("one of the two has ended", SOON, || {
-            match (copy.is_alive(), cluster.nodes[ORIGINAL].is_alive()) {
-                (true, true) => Err("both run".to_owned()),
-                (copy, _) => Ok(!copy),
-            }
-        });
-        if !copy_ended {
+        if !first_has_ended(&mut copy, &mut cluster.nodes[ORIGINAL]) {
             std::mem::swap(&mut copy, &mut cluster.nodes[ORIGINAL]);
         }
         gives_way(&mut copy, cluster.nodes[ORIGINAL].gossip);

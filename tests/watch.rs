@@ -123,11 +123,20 @@ fn a_slow_reader_goes_on_at_its_own_pace_until_too_much_has_changed() {
     let mut quick = Watching::begin(api, "prefix=last", None);
     let value = vec![b'x'; 512 << 10];
     // Much more than the system keeps for a connection, and than may wait for one.
-    (0..40).for_each(|number| drop(api.put(&format!("big/{number}"), value.clone())));
+    let mut seen = Vec::new();
+    for number in 0..40 {
+        api.put(&format!("big/{number}"), value.clone());
+        // On a busy machine this loop outlasts the 30 s for which a connection may take nothing.
+        if number % 10 == 9 {
+            seen.extend(slow.upto(&format!("put big/{}", number / 10)));
+            stuck.skip(1 << 19);
+        }
+    }
     api.put("last/1", "v");
     assert_eq!(quick.upto("put last/1"), ["put last/1"]);
     let all: Vec<String> = (0..40).map(|number| format!("put big/{number}")).collect();
-    assert_eq!(slow.upto("put big/39"), all);
+    seen.extend(slow.upto("put big/39"));
+    assert_eq!(seen, all);
     // With long keys the log of changes is soon through, and the line, too. In between a sign of life: a connection that takes
     // nothing at all is closed.
     for round in 0..5 {
@@ -163,7 +172,7 @@ fn an_expiry_is_told_as_a_delete() {
     let cluster = Cluster::start(1, QUICK);
     let api = cluster.api(0);
     let mut watch = Watching::begin(api, "", None);
-    api.send(Method::PUT, "/v1/kv/session?ttl=4s", &[], "v").unwrap();
+    api.send(Method::PUT, "/v1/kv/session?ttl=6s", &[], "v").unwrap();
     let put = watch.next().unwrap();
     assert!(put.data["expires"].is_string(), "{put:?}");
     assert_eq!(watch.upto("delete session"), ["delete session"]);
@@ -180,7 +189,7 @@ fn a_node_that_has_started_alone_tells_what_expires() {
     let mut watch = Watching::begin(api, "", None);
     let keys: Vec<String> = (0..5).map(|number| format!("brief/{number}")).collect();
     for key in &keys {
-        api.send(Method::PUT, &format!("/v1/kv/{key}?ttl=3s"), &[], "v").unwrap();
+        api.send(Method::PUT, &format!("/v1/kv/{key}?ttl=5s"), &[], "v").unwrap();
     }
     let waiting = thread::spawn(move || {
         let tag = api.get("untouched").header("etag").unwrap().to_owned();

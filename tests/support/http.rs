@@ -18,6 +18,7 @@ use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
 use super::view::View;
+use super::wait::{SOON, until};
 
 /// How the error of a request begins that never left.
 pub const NOT_SENT: &str = "no connection to";
@@ -99,6 +100,27 @@ impl Api {
             request = request.header(*name, *value);
         }
         request_to(self.address, request.body(Full::new(body.into())).unwrap())
+    }
+
+    /// Sends a request that needs other members, and repeats it while the node refuses it because too few of them answer. A member
+    /// that stalls for seconds counts as down for a moment. Such a refusal stores nothing.
+    #[track_caller]
+    pub fn send_when_members_answer(
+        self,
+        method: Method,
+        target: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> Answer {
+        until(format!("enough members answer for {method} {target}"), SOON, || {
+            let answer = self
+                .send(method.clone(), target, headers, body.to_owned())
+                .unwrap_or_else(|error| panic!("{error}"));
+            // The response to HEAD has no problem document.
+            let is_refused =
+                answer.status == 503 && (method == Method::HEAD || answer.text().contains("too-few-members"));
+            if is_refused { Err(answer.text()) } else { Ok(answer) }
+        })
     }
 
     pub fn fetch(self, target: &str) -> Result<Answer, String> {
