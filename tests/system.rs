@@ -31,6 +31,7 @@ mod frozen;
 mod governor;
 mod hangup;
 mod heal;
+mod idle_connections;
 mod leave;
 mod lost_disks;
 mod maintenance;
