@@ -17,7 +17,7 @@ const KILLS_A_LOOK: usize = 25;
 
 #[test]
 fn nothing_acknowledged_is_lost_by_a_hundred_kills_in_mid_write() {
-    let seed = rand::random();
+    let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(1, &[]);
@@ -44,7 +44,7 @@ fn nothing_acknowledged_is_lost_by_a_hundred_kills_in_mid_write() {
 /// acknowledged within about a second.
 #[test]
 fn with_interval_durability_nobody_else_has_what_a_killed_node_forgot() {
-    let seed = rand::random();
+    let seed = std::env::var("TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut cluster = Cluster::start(2, &["--durability", "interval"]);

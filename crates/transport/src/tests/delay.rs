@@ -32,15 +32,16 @@ async fn frames_come_late_in_order_and_many_at_once() {
 async fn datagrams_come_late_and_in_order() {
     let (a, mut b) = (slow(1).await, node(2).await);
     let began = Instant::now();
-    for n in 0..20_u8 {
+    // One after the other, 64 would take ten seconds.
+    for n in 0..64_u8 {
         a.transport.send_to(NodeId(2), &b.address(), vec![n].into());
     }
-    for n in 0..20_u8 {
+    for n in 0..64_u8 {
         let Incoming::Datagram { bytes, .. } = b.next().await else { panic!() };
         assert_eq!(bytes.as_ref(), [n]);
         assert!(began.elapsed() >= DELAY, "{:?}", began.elapsed());
     }
-    assert!(began.elapsed() < 10 * DELAY, "{:?}", began.elapsed());
+    assert!(began.elapsed() < 40 * DELAY, "{:?}", began.elapsed());
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ async fn stopping_waits_for_nobody_beyond_its_deadline() {
     a.send(3, "never arrives");
     let before = std::time::Instant::now();
     a.transport.shutdown(Duration::from_millis(300)).await;
-    assert!(before.elapsed() < Duration::from_secs(2));
+    assert!(before.elapsed() < SOON);
     a.transport.shutdown(Duration::from_millis(300)).await;
 }
 
@@ -70,6 +70,6 @@ async fn an_idle_node_stops_at_once_and_frees_its_port() {
     let address = a.transport.local_address();
     let before = std::time::Instant::now();
     a.transport.shutdown(SOON).await;
-    assert!(before.elapsed() < Duration::from_secs(2), "{:?}", before.elapsed());
+    assert!(before.elapsed() < SOON, "{:?}", before.elapsed());
     start_at(address, Limits::default(), DurableGate::open()).await;
 }

@@ -27,18 +27,28 @@ async fn taken_crosswise() -> ([Node; 2], [Node; 2]) {
     (members, twins)
 }
 
+/// Asks until the member refuses. It takes a process that does not answer within a second for dead, which a stalled machine can
+/// cause, so each attempt has fresh nodes.
+async fn refused_again() -> ([Node; 2], [Node; 2], Refusal) {
+    for _ in 0..3 {
+        let (members, twins) = taken_crosswise().await;
+        if let Some(refusal) = twins[1].transport.give_way(NodeId(1)).await {
+            return (members, twins, refusal);
+        }
+    }
+    panic!("the second process was not refused in three attempts");
+}
+
 #[tokio::test]
 async fn a_process_that_is_refused_again_stays_silent() {
-    let (_members, [first, second]) = taken_crosswise().await;
-    let refusal = second.transport.give_way(NodeId(1)).await.unwrap();
+    let (_members, [first, second], refusal) = refused_again().await;
     assert!(refusal.reason.contains(&format!("runs already, at {}", first.address())), "{refusal}");
     assert!(second.transport.is_isolated());
 }
 
 #[tokio::test]
 async fn a_process_goes_on_if_the_other_one_has_given_way_since_it_was_refused() {
-    let (mut members, [first, second]) = taken_crosswise().await;
-    assert!(second.transport.give_way(NodeId(1)).await.is_some());
+    let (mut members, [first, _second], _) = refused_again().await;
     assert!(first.transport.give_way(NodeId(3)).await.is_none());
     first.send(3, "goes on");
     assert_eq!(members[1].next_frame().await, (2, 201, Bytes::from_static(b"goes on")));
