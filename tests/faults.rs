@@ -205,6 +205,110 @@ fn a_disk_that_is_nearly_full_takes_deletes_and_repair_and_no_more_values() {
     cluster.wait_equal_roots();
 }
 
+/// A single node on a disk of this size, or none if no disk may be mounted.
+fn node_on_small_disk(mib: u32, flags: &[&str]) -> Option<(Cluster, SmallDisk)> {
+    let Some(disk) = SmallDisk::mounted(mib) else {
+        println!("SKIPPED: no small disk may be mounted here");
+        return None;
+    };
+    let mut cluster = Cluster::planned(1, flags);
+    cluster.nodes[0].data_dir = disk.path().join("n1");
+    cluster.start_all();
+    Some((cluster, disk))
+}
+
+fn wait_for_accepted_write(cluster: &Cluster) {
+    until("the node accepts values again", SOON, || match cluster.api(0).try_put("again", "x")? {
+        answer if answer.is_success() => Ok(()),
+        answer => Err(answer.text()),
+    });
+}
+
+#[test]
+fn a_node_that_clients_have_filled_accepts_values_again_after_deletes() {
+    for engine in ["sled", "fjall"] {
+        let Some((mut cluster, _disk)) = node_on_small_disk(130, &["--engine", engine]) else { return };
+        let (api, value) = (cluster.api(0), noise(1, 200_000));
+        let mut stored = 0;
+        until("the disk is nearly full", SOON * 4, || {
+            loop {
+                let answer = api.try_put(&format!("k/{stored}"), value.clone())?;
+                if !answer.is_success() {
+                    assert_eq!(answer.status, 507, "{engine}: {}", answer.text());
+                    let is_low = api.fetch("/metrics")?.text().contains("\nmangrove_disk_nearly_full 1\n");
+                    return if is_low { Ok(()) } else { Err(answer.text()) };
+                }
+                stored += 1;
+            }
+        });
+        (0..stored)
+            .filter(|number| number % 4 != 0)
+            .for_each(|number| drop(api.delete(&format!("k/{number}"))));
+        cluster.nodes[0].wait_log("the store was compacted", 1);
+        wait_for_accepted_write(&cluster);
+        cluster.nodes[0].kill9();
+        cluster.nodes[0].start_ready();
+        for number in 0..stored {
+            let expected = (number % 4 == 0).then_some(&value);
+            assert!(api.value(&format!("k/{number}")).as_ref() == expected, "{engine}: k/{number}");
+        }
+    }
+}
+
+#[test]
+fn deletes_and_restarts_work_on_a_disk_that_another_process_has_filled() {
+    for engine in ["sled", "fjall"] {
+        let Some((mut cluster, disk)) = node_on_small_disk(256, &["--engine", engine]) else { return };
+        let (api, reserve) = (cluster.api(0), cluster.nodes[0].data_dir.join("reserve"));
+        (0..200).for_each(|number| drop(api.put(&format!("k/{number}"), noise(number, 10_000))));
+        until("the reserve file is there", SOON, || match reserve.metadata() {
+            Ok(file) if file.len() == 16 << 20 => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+        let fill = |name: &str| {
+            let mut file = std::fs::File::create(disk.path().join(name)).unwrap();
+            std::io::copy(&mut std::io::repeat(1), &mut file).unwrap_err();
+        };
+        fill("first");
+        cluster.nodes[0].wait_log("half of the reserve file was released", 1);
+        // The clock's reservation may have failed just before that. It is retried.
+        cluster.nodes[0].wait_ready();
+        (0..100).for_each(|number| drop(api.delete(&format!("k/{number}"))));
+        cluster.nodes[0].kill9();
+        fill("second");
+        cluster.nodes[0].start_ready();
+        (100..199).for_each(|number| drop(api.delete(&format!("k/{number}"))));
+        assert_eq!(api.keys("k/"), ["k/199"], "{engine}");
+        std::fs::remove_file(disk.path().join("first")).unwrap();
+        wait_for_accepted_write(&cluster);
+    }
+}
+
+#[test]
+fn a_merge_that_does_not_fit_on_the_disk_waits_for_space() {
+    // Without the threshold, clients are not refused in time.
+    let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
+    for restarts in [false, true] {
+        let Some((mut cluster, disk)) = node_on_small_disk(200, &flags) else { return };
+        let (api, value) = (cluster.api(0), noise(1, 50_000));
+        let mut stored = 0;
+        while !cluster.nodes[0].log().contains("a merge of tables is paused") {
+            api.put(&format!("k/{stored}"), value.clone());
+            stored += 1;
+        }
+        api.delete("k/0");
+        if restarts {
+            cluster.nodes[0].stop();
+            cluster.nodes[0].start_ready();
+        } else {
+            disk.grow(600);
+            cluster.nodes[0].wait_log("the merge of tables resumes", 1);
+        }
+        api.delete("k/1");
+        assert_eq!(api.keys("k/").len(), stored - 2);
+    }
+}
+
 #[test]
 fn a_rolling_restart_under_load_loses_nothing_and_stops_nobody_else() {
     let mut cluster = Cluster::start(3, QUICK);

@@ -224,9 +224,9 @@ fn about_limits(error: &ServiceError) -> Problem {
         ServiceError::DiskNearlyFull { free_bytes, kept_bytes } => Problem::new(
             Kind::DiskNearlyFull,
             format!(
-                "This node's disk has {} MiB left, and {} MiB are kept free (--disk-kept-free), so that \
-                 it goes on. Nothing was stored. Deletes are taken, and free space in time; or write to another node, and \
-                 make room on this one.",
+                "This node's disk has {} MiB left, and this write would reach into the {} MiB that are kept free for \
+                 deletes, repair and compaction (--disk-kept-free). Nothing was stored. Delete keys or free disk space, \
+                 and the node accepts values again by itself; or write to another node.",
                 free_bytes >> 20,
                 kept_bytes >> 20
             ),

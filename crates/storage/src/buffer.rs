@@ -10,15 +10,16 @@
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow, RangeBounds};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 
 use bytes::Bytes;
 
 use crate::checksum;
 use crate::engine::{
-    Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, guarded, range_is_empty,
+    Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, guarded, range_is_empty,
 };
+use crate::reserve::Reserve;
 
 /// So many writes, or bytes of values, are a run.
 const RUN_FROM: usize = 64;
@@ -48,6 +49,7 @@ struct Shared<E> {
     work: Condvar,
     /// Rung when the engine has taken a run, or has failed.
     written: Condvar,
+    reserve: OnceLock<Arc<Reserve>>,
 }
 
 #[derive(Default)]
@@ -83,6 +85,7 @@ impl<E: Engine + 'static> WriteBuffer<E> {
             full: AtomicBool::new(false),
             work: Condvar::new(),
             written: Condvar::new(),
+            reserve: OnceLock::new(),
         });
         WriteBuffer { shared, thread: None }
     }
@@ -179,6 +182,7 @@ impl<E: Engine> Shared<E> {
         };
         waiting.writing = true;
         drop(waiting);
+        self.make_space_for(run.bytes);
         let written = guarded("write", || self.engine.apply(&run.batch));
         let mut waiting = self.lock();
         waiting.writing = false;
@@ -197,6 +201,13 @@ impl<E: Engine> Shared<E> {
             }
         }
         written.map(|()| true)
+    }
+
+    /// A single failed write stops the store, so the reserve has to be released before it.
+    fn make_space_for(&self, bytes: usize) {
+        if let Some(reserve) = self.reserve.get() {
+            reserve.make_space_for(bytes as u64);
+        }
     }
 
     /// Nothing more is given to the engine, and nobody waits for it.
@@ -319,6 +330,7 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         let upto = waiting.come;
         drop(waiting);
         self.shared.write_upto(upto)?;
+        self.shared.make_space_for(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
@@ -343,6 +355,22 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
 
     fn readers_max(&self) -> usize {
         self.shared.engine.readers_max()
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        self.shared.engine.disk_use()
+    }
+
+    fn tidy(&self, upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
+        self.shared.engine.tidy(upkeep).inspect_err(|error| self.shared.fail(self.shared.lock(), error))
+    }
+
+    fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
+        self.shared.engine.compact(upkeep).inspect_err(|error| self.shared.fail(self.shared.lock(), error))
+    }
+
+    fn use_reserve(&self, reserve: Arc<Reserve>) {
+        let _ = self.shared.reserve.set(reserve);
     }
 }
 

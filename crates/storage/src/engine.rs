@@ -9,6 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 
+use crate::reserve::Reserve;
+
 /// The spaces of an engine: independent ordered maps from bytes to bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Space {
@@ -154,6 +156,27 @@ pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 /// What a backwards read is called with for each key. It must not call the engine.
 pub type VisitKey<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
+/// The space that an engine takes and needs on the disk, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskUse {
+    /// The stored data, including garbage.
+    pub stored: u64,
+    /// The free space that the engine needs to compact its data.
+    pub headroom: u64,
+    /// An estimate of the unused space inside its files, which it fills before they grow.
+    pub reusable: u64,
+}
+
+/// The circumstances of an engine's background work.
+pub struct Upkeep<'a> {
+    /// Whether the node refuses values for lack of space.
+    pub disk_is_low: bool,
+    /// Whether this is a good moment for work that writes: deletes have paused, or the work has waited long enough.
+    pub is_settled: bool,
+    /// Long work asks this now and then, and ends early if it returns false.
+    pub proceed: &'a dyn Fn() -> bool,
+}
+
 /// An ordered store of bytes. Reads see every write that was applied, durable or not. All methods
 /// may be called from many threads; two batches applied at once are ordered in some way per key.
 pub trait Engine: Send + Sync {
@@ -233,6 +256,31 @@ pub trait Engine: Send + Sync {
     fn readers_max(&self) -> usize {
         usize::MAX
     }
+
+    /// The space that it takes and needs on the disk.
+    fn disk_use(&self) -> DiskUse {
+        DiskUse::default()
+    }
+
+    /// Does the routine background work that is due, which is usually none. Reads and writes continue meanwhile.
+    ///
+    /// # Errors
+    /// When the engine failed; nothing more may be written to it.
+    fn tidy(&self, _upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
+        Ok(())
+    }
+
+    /// Rewrites the live data, so that the space of removed values returns to the file system or becomes reusable. Reads and writes
+    /// continue meanwhile. Returns false if the engine declined, because the work does not fit on the disk or is not worth its cost.
+    ///
+    /// # Errors
+    /// As [`Engine::tidy`].
+    fn compact(&self, _upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
+        Ok(true)
+    }
+
+    /// Lets writes draw on this reserve when the disk is full. Only the first call has an effect.
+    fn use_reserve(&self, _reserve: Arc<Reserve>) {}
 }
 
 /// Why an engine could not do what it was asked to.
@@ -321,11 +369,11 @@ pub(crate) struct Writes {
 
 impl Writes {
     /// Guards a write: after a panic in one, no other is tried.
-    pub(crate) fn guarded(
+    pub(crate) fn guarded<T>(
         &self,
         doing: &'static str,
-        write: impl FnOnce() -> Result<(), EngineError>,
-    ) -> Result<(), EngineError> {
+        write: impl FnOnce() -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         if self.broken.load(Ordering::Acquire) {
             return Err(EngineError::Panicked { doing, why: "an earlier write panicked".into() });
         }

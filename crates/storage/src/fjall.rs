@@ -9,17 +9,22 @@
 //! - In its batches a key may stand once, and no key is empty: see [`last_writes`] and [`key`].
 //! - It reads a value to give any of it. So a large one lies in a tree of its own, with a head in its place. Its snapshots may show
 //!   half of a batch, so one of the two without the other: see `FjallEngine::whole`.
+//! - It frees space and drops deletion marks only in response to writes: see `compaction`. A merge that fails stops it for good: see
+//!   `gate` and `salvage`.
 //! - It panics on some damaged bytes: every call is guarded.
 
 mod check;
+mod compaction;
 mod folder;
 mod front;
+mod gate;
 mod pace;
+mod salvage;
 
 use std::collections::HashSet;
 use std::ops::{Bound, ControlFlow};
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
@@ -27,15 +32,18 @@ use bytes::Bytes;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValue};
 
 use self::front::Front;
+use self::gate::{MergeGate, RESUME_BYTES};
 use self::pace::{Journal, Pace};
 use crate::engine::{
-    Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, Writes, damaged, guarded, range_is_empty,
+    Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, Writes, damaged,
+    guarded, range_is_empty,
 };
 use crate::mark::{FailedWrite, Mark};
 use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
 use crate::parts::{
     INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline, read, small,
 };
+use crate::reserve::free_bytes;
 
 /// Where each tree holds the number of the last flush. No key of a space begins so.
 const FLUSHES: [u8; 1] = [0];
@@ -56,11 +64,15 @@ pub struct FjallEngine {
     /// Of the spaces that are worked off from the front: expiry, and tombstones.
     fronts: [Front; 2],
     writes: Writes,
+    dir: PathBuf,
+    journal: Journal,
+    gate: MergeGate,
+    /// The names that were removed since the rows were last merged as a whole.
+    removed_names: AtomicU64,
 }
 
 /// What a flush needs.
 struct Commit {
-    journal: Journal,
     mark: Mark,
     flushes: u64,
 }
@@ -181,7 +193,29 @@ impl FjallEngine {
     /// The engine could not write, or not sync: the next opening is told, as long as that matters.
     fn has_failed(&self, doing: &'static str, error: fjall::Error) -> EngineError {
         let _ = self.failed.leave();
-        failed(doing, error)
+        salvage::request_verification(&self.dir);
+        let is_poisoned = match &error {
+            fjall::Error::Poisoned => true,
+            // The thread that syncs behind the writes passes that error on in this form.
+            fjall::Error::Io(error) if error.kind() == io::ErrorKind::Other => self.is_poisoned(),
+            _ => false,
+        };
+        if !is_poisoned {
+            return failed(doing, error);
+        }
+        // fjall does not say why its thread failed.
+        match free_bytes(&self.dir) {
+            free if free < RESUME_BYTES => {
+                let why =
+                    format!("No space left on device: a background write failed, and {free} bytes are free");
+                EngineError::Io { doing, kind: io::ErrorKind::StorageFull, why }
+            }
+            _ => failed(doing, fjall::Error::Poisoned),
+        }
+    }
+
+    fn is_poisoned(&self) -> bool {
+        matches!(self.db.persist(PersistMode::Buffer), Err(fjall::Error::Poisoned))
     }
 
     fn front(&self, space: Space) -> Option<&Front> {
@@ -203,10 +237,16 @@ impl FjallEngine {
         writes.commit()?;
         drop(applying);
         for write in batch.writes() {
-            if let Write::Put { space, key, .. } = write
-                && let Some(front) = self.front(*space)
-            {
-                front.wrote(&self::key(*space, key));
+            match write {
+                Write::Put { space, key, .. } => {
+                    if let Some(front) = self.front(*space) {
+                        front.wrote(&self::key(*space, key));
+                    }
+                }
+                Write::Remove { space: Space::Names, .. } => {
+                    self.removed_names.fetch_add(1, Ordering::Relaxed);
+                }
+                Write::Remove { .. } => {}
             }
         }
         self.pace.wrote(bytes)?;
@@ -217,23 +257,38 @@ impl FjallEngine {
 impl Drop for FjallEngine {
     /// Its threads may let go of the journal after they have let go of the lock: nothing must be left for them to write.
     fn drop(&mut self) {
-        let _ = guarded("close", || self.db.persist(PersistMode::Buffer).map_err(|e| failed("close", e)));
+        if guarded("close", || self.db.persist(PersistMode::Buffer).map_err(|e| failed("close", e))).is_err()
+        {
+            salvage::request_verification(&self.dir);
+        }
+        self.gate.close();
     }
 }
 
 impl OnDisk for FjallEngine {
     const KIND: EngineKind = EngineKind::Fjall;
 
-    /// Journals that are damaged are: tables are not.
+    /// Damaged journals can be repaired. A damaged table can only if no live row is affected.
     fn bytes_to_mend(dir: &Path) -> Option<u64> {
         check::trees(dir).is_ok_and(|trees| trees.is_ok()).then(|| folder::bytes(dir))
     }
 
     fn copy_to_mend(dir: &Path, to: &Path) -> io::Result<()> {
-        folder::copy(dir, to)
+        if salvage::copy_live_rows(dir, to)? { Ok(()) } else { folder::copy(dir, to) }
     }
 
     fn open_once(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), Unopened> {
+        let (engine, lost) = FjallEngine::open_unverified(dir, options)?;
+        salvage::verify_if_requested(&engine).map_err(Unopened::of)?;
+        Ok((engine, lost))
+    }
+}
+
+impl FjallEngine {
+    fn open_unverified(
+        dir: &Path,
+        options: &EngineOptions,
+    ) -> Result<(FjallEngine, Option<String>), Unopened> {
         const DOING: &str = "open the engine";
         let refused = |error: io::Error| Unopened::Refused(EngineError::io(DOING, &error));
         // An empty folder is none.
@@ -246,16 +301,22 @@ impl OnDisk for FjallEngine {
             guarded(DOING, || folder::make(dir).map_err(|e| failed(DOING, e))).map_err(Unopened::of)?;
         }
         let failed_write = folder::clear(dir).map_err(unopened)?.map_err(Unopened::Damaged)?;
-        let opened = guarded(DOING, || Ok(folder::open(dir, options)));
+        let gate = MergeGate::new(dir);
+        let opened = guarded(DOING, || Ok(folder::open(dir, options, &gate)));
         let (db, trees) = opened.map_err(Unopened::of)?.map_err(unopened)?;
+        // Dropping the database waits for its merges, so each failure from here on closes the gate first.
         let held = guarded(DOING, || held(&trees).map_err(|e| failed(DOING, e)));
-        let (flushes_held, has_large) = held.map_err(Unopened::of)?;
-        let (mark, flushes_made) = Mark::open(&dir.join("mark")).map_err(refused)?;
+        let (flushes_held, has_large) = held.inspect_err(|_| gate.close()).map_err(Unopened::of)?;
+        let mark = Mark::open(&dir.join("mark")).inspect_err(|_| gate.close());
+        let (mark, flushes_made) = mark.map_err(refused)?;
         let journal = Journal::new(&db, dir);
         // The numbers stay contiguous after a rollback, so that a gap among them proves a missing journal.
-        let commit = Commit { journal: journal.clone(), mark, flushes: flushes_held };
+        let commit = Commit { mark, flushes: flushes_held };
         let engine = FjallEngine {
-            pace: Pace::begin(journal, trees.clone(), options.cache_bytes).map_err(refused)?,
+            pace: Pace::begin(journal.clone(), trees.clone(), options.cache_bytes)
+                .inspect_err(|_| gate.close())
+                .map_err(refused)?,
+            removed_names: compaction::deletion_marks(&trees.rows).into(),
             trees,
             db,
             commit: Mutex::new(commit),
@@ -264,6 +325,9 @@ impl OnDisk for FjallEngine {
             has_large: AtomicBool::new(has_large),
             fronts: Default::default(),
             writes: Writes::default(),
+            dir: dir.into(),
+            journal,
+            gate,
         };
         Ok((engine, rolled_back(flushes_held, flushes_made)))
     }
@@ -278,7 +342,8 @@ fn held(trees: &Trees) -> fjall::Result<(u64, bool)> {
         held = held.min(flushes.unwrap_or_default());
     }
     let mut large = trees.large.range((Bound::Excluded(FLUSHES), Bound::Unbounded));
-    Ok((held, large.next().map(|row| row.key()).transpose()?.is_some()))
+    // A row that cannot be read counts, too. It may be a replaced value, whose damage must not prevent the opening.
+    Ok((held, large.next().is_some()))
 }
 
 impl Engine for FjallEngine {
@@ -390,12 +455,26 @@ impl Engine for FjallEngine {
         32
     }
 
+    fn disk_use(&self) -> DiskUse {
+        guarded("measure", || Ok(self.measure())).unwrap_or_default()
+    }
+
+    fn tidy(&self, upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
+        const DOING: &str = "maintain the tables";
+        self.writes.guarded(DOING, || self.tidy_up(upkeep).map_err(|e| self.has_failed(DOING, e)))
+    }
+
+    fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
+        const DOING: &str = "compact";
+        self.writes.guarded(DOING, || self.compact_trees(upkeep).map_err(|e| self.has_failed(DOING, e)))
+    }
+
     fn flush(&self) -> Result<(), EngineError> {
         const DOING: &str = "flush";
         let mut commit = self.commit.lock().unwrap_or_else(PoisonError::into_inner);
         let flushes = commit.flushes + 1;
         self.writes.guarded(DOING, || {
-            let flushed = count(&self.db, &self.trees, flushes).and_then(|()| commit.journal.sync());
+            let flushed = count(&self.db, &self.trees, flushes).and_then(|()| self.journal.sync());
             flushed.map_err(|e| self.has_failed(DOING, e))
         })?;
         commit.flushes = flushes;
@@ -454,7 +533,8 @@ fn failed(doing: &'static str, error: fjall::Error) -> EngineError {
     match error {
         fjall::Error::Locked => EngineError::InUse { doing, why: "another process has it open".into() },
         fjall::Error::Poisoned => {
-            EngineError::io(doing, &io::Error::other("an earlier write behind the others has failed"))
+            let why = "a background flush or merge failed; the log has its error, and a restart verifies all tables";
+            EngineError::io(doing, &io::Error::other(why))
         }
         fjall::Error::Io(error) | fjall::Error::Storage(fjall::LsmError::Io(error)) => {
             match error.kind() {

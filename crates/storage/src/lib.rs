@@ -29,6 +29,7 @@
 //! | `store` | entries, names, indexes and tree in step |
 //! | `checksum` | noticing records that are gone without a trace |
 //! | `changes` | the log of changed keys |
+//! | `reserve` | disk space that is held back for a full disk |
 //! | `scrub` | when to read what again |
 //! | `quarantine`, `damaged_file` | files for people |
 //! | `data_dir`, `small_file` | the data directory with the marks beside it, and small files in it |
@@ -50,6 +51,7 @@ mod mend;
 mod opening;
 mod parts;
 mod quarantine;
+mod reserve;
 mod scrub;
 mod sled;
 pub mod small_file;
@@ -59,7 +61,9 @@ pub use changes::Changes;
 pub use convert::{Converted, convert};
 pub use data_dir::{DataDir, DirError};
 pub use data_dir::{mark_beside, marked_elsewhere};
-pub use engine::{Batch, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Visit, VisitKey, Write};
+pub use engine::{
+    Batch, DiskUse, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Upkeep, Visit, VisitKey, Write,
+};
 pub use fjall::FjallEngine;
 pub use flusher::{FLUSH_AT_LATEST, Flusher, Waiters, WhenDurable};
 pub use memory::MemoryEngine;
@@ -67,13 +71,15 @@ pub use mend::{MovedAside, forget_losses, moved_aside};
 pub use opening::EngineKind;
 pub use opening::{EngineOptions, OpenedEngine};
 pub use quarantine::{Quarantine, QuarantineError, QuarantineReader, Quarantined, quarantine_bytes};
+pub use reserve::Reserve;
 pub use scrub::{Progress, SCRUB_INTERVAL, Scrub, ScrubCounts, ScrubNext};
 pub use sled::SledEngine;
 pub use store::{
-    Advance, CORRUPT_LISTED_MAX, CorruptRecord, Counts, DAMAGED_TAKEN_OUT_MAX, DamagedRecord, FlushStep,
-    Forgot, FrozenRow, Gap, LIST_BYTES_MAX, Listing, Loss, Marks, MergedBatch, OnFlush, OpenReport, Page,
-    RangeRows, Row, Scrubbed, Seq, SetAside, Store, StoreError, Stored, Unreadable, UpdateError, Updated,
-    VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId, WAITING_NAMES_BYTES_MAX, Waiting, read_all,
+    Advance, CORRUPT_LISTED_MAX, CorruptRecord, Counts, DAMAGED_TAKEN_OUT_MAX, DamagedRecord, DiskState,
+    FlushStep, Forgot, FrozenRow, Gap, LIST_BYTES_MAX, Listing, Loss, Marks, MergedBatch, OnFlush,
+    OpenReport, Page, RangeRows, Reclaimer, Row, Scrubbed, Seq, SetAside, Store, StoreError, Stored,
+    Unreadable, UpdateError, Updated, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId, WAITING_NAMES_BYTES_MAX,
+    Waiting, read_all,
 };
 
 pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, keep_damaged};

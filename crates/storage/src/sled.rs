@@ -12,7 +12,10 @@
 //!   left of them that was broken off it would read: see `leftovers`.
 //! - It recovers a prefix of its log, so writes in order need no transaction.
 //! - It takes damaged bytes in an older segment for the end of that segment, and goes on with the next: see [`Engine::may_leave_gaps`].
+//! - It returns space to the file system only as a side effect of writes: see `compaction`.
 //! - It panics on some damaged bytes: every call is guarded.
+
+mod compaction;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -21,16 +24,17 @@ use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use sled::{Db, IVec, LogKind, Tree};
 
+use self::compaction::Census;
 use crate::behind::Behind;
 use crate::engine::{
-    Batch, Engine, EngineError, Part, Space, Visit, VisitKey, Write, Writes, damaged, guarded, panic_text,
-    range_is_empty,
+    Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, Writes, damaged,
+    guarded, panic_text, range_is_empty,
 };
 use crate::leftovers;
 use crate::mark::{FailedWrite, Mark};
@@ -63,6 +67,10 @@ pub struct SledEngine {
     next_parts_id: AtomicU64,
     looks: Looks,
     writes: Writes,
+    dir: PathBuf,
+    census: Mutex<Option<Census>>,
+    /// How much the live data has grown since the census.
+    grown_bytes: AtomicI64,
 }
 
 impl SledEngine {
@@ -152,6 +160,7 @@ impl SledEngine {
             let Some(id) = PartsId::new(id) else { return Ok(()) };
             self.space(space).insert(key, head(id, value))?
         };
+        self.count_growth(key, before.as_deref(), Some(value.len()));
         self.remove_replaced(before)
     }
 
@@ -167,6 +176,7 @@ impl SledEngine {
             Write::Put { space, key, value } => self.put(*space, key, value, room),
             Write::Remove { space, key } => {
                 let before = self.space(*space).remove(key)?;
+                self.count_growth(key, before.as_deref(), None);
                 self.remove_replaced(before)
             }
         }
@@ -315,6 +325,9 @@ impl OnDisk for SledEngine {
             next_parts_id: AtomicU64::new(last_part.map_or(0, |(id, _)| id) + 1),
             looks: Looks::for_cache(cache_bytes),
             writes: Writes::default(),
+            dir: dir.into(),
+            census: Mutex::default(),
+            grown_bytes: 0.into(),
         };
         engine.remove_orphaned_parts().map_err(Unopened::of)?;
         Ok((engine, rolled_back(flushes_held, flushes_made)))
@@ -402,6 +415,15 @@ impl Engine for SledEngine {
 
     fn may_leave_gaps(&self) -> bool {
         true
+    }
+
+    fn disk_use(&self) -> DiskUse {
+        self.measure()
+    }
+
+    fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
+        const DOING: &str = "compact";
+        self.writes.guarded(DOING, || self.compact_file(upkeep).map_err(|e| self.has_failed(DOING, e)))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -525,6 +547,9 @@ pub(crate) struct Log {
     writes: AtomicU64,
     /// Where it ended when it was looked at last.
     end: AtomicI64,
+    /// A compaction is running. sled truncates a segment as soon as it writes to the one after that which replaced it, so all earlier
+    /// segments are then synced before a new one is written.
+    may_truncate: AtomicBool,
 }
 
 impl Log {
@@ -536,16 +561,25 @@ impl Log {
             of_thread.context.pagecache.log.make_stable(to - 1)?;
             file.sync_data()
         })?;
-        Ok(Log { behind, db: db.clone(), writes: AtomicU64::new(0), end: AtomicI64::new(end) })
+        Ok(Log { behind, db: db.clone(), writes: 0.into(), end: end.into(), may_truncate: false.into() })
     }
 
     /// To be called after each write. Where a segment has begun it waits, should the disk be so slow, until all is synced that was
     /// in front of the last one.
     fn wrote(&self) -> ::sled::Result<()> {
         if self.writes.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_A_LOOK) {
-            let end = end(&self.db)?;
-            self.end.fetch_max(end, Ordering::Relaxed);
-            self.behind.comes_to(end)?;
+            self.keep_pace()?;
+        }
+        Ok(())
+    }
+
+    /// Finds the end of the log, and waits for the syncs that have to precede a write there.
+    fn keep_pace(&self) -> ::sled::Result<()> {
+        let end = end(&self.db)?;
+        self.end.fetch_max(end, Ordering::Relaxed);
+        self.behind.comes_to(end)?;
+        if self.may_truncate.load(Ordering::Relaxed) {
+            self.behind.wait(self.behind.begins(end))?;
         }
         Ok(())
     }
@@ -565,7 +599,11 @@ impl Log {
     fn sync(&self, commit: &mut Commit) -> ::sled::Result<()> {
         let end = end(&self.db)?;
         let begins = self.behind.begins(end);
-        self.behind.wait(begins - SEGMENT)?;
+        self.behind.wait(if self.may_truncate.load(Ordering::Relaxed) {
+            begins
+        } else {
+            begins - SEGMENT
+        })?;
         self.db.context.pagecache.log.make_stable(end)?;
         commit.sync()?;
         self.behind.done(begins);
@@ -756,7 +794,7 @@ mod tests {
     fn after_a_panic_in_a_write_nothing_more_is_written() {
         let (_home, dir) = home();
         let engine = open(&dir);
-        let panicked = engine.writes.guarded("test", || panic!("on purpose"));
+        let panicked = engine.writes.guarded::<()>("test", || panic!("on purpose"));
         assert!(matches!(panicked, Err(EngineError::Panicked { .. })));
         let mut batch = Batch::new();
         batch.put(Space::Entries, &b"k"[..], &b"v"[..]);

@@ -1,4 +1,6 @@
-//! A disk that takes for ever to sync, and a system that starts no more threads.
+//! A disk that takes for ever to sync, a system that starts no more threads, and space that has to be reclaimed.
+
+mod reclaim;
 
 use std::fs;
 use std::path::Path;

@@ -85,10 +85,12 @@ async fn all_done(
     for (operation, at) in operations.into_iter().zip(1..) {
         match operation {
             Operation::Get(key) => done.get(member, &key).await,
-            Operation::Put(request) => match service.room() {
-                Ok(()) => done.write(&taker, Operation::Put(request)).await,
-                Err(full) => done.outcomes.push(Err(full)),
-            },
+            Operation::Put(request) => {
+                match service.node_state.space.admit(request.key.as_bytes().len() + request.value.len()) {
+                    Ok(()) => done.write(&taker, Operation::Put(request)).await,
+                    Err(full) => done.outcomes.push(Err(full)),
+                }
+            }
             delete => done.write(&taker, delete).await,
         }
         if at % WRITES_AT_A_TIME == 0 {

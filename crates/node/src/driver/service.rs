@@ -197,7 +197,7 @@ pub(super) fn failed(error: &StoreError) -> ServiceError {
 
 impl Service for NodeService {
     async fn put(&self, request: PutRequest) -> Result<Written, ServiceError> {
-        self.room()?;
+        self.node_state.space.admit(request.key.as_bytes().len() + request.value.len())?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
         let (member, created, entry) = self.write(&key, context.as_deref(), &options, &put(request)).await?;
@@ -278,7 +278,8 @@ impl Service for NodeService {
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
         let (member, Basis { watermark, .. }) = self.taking()?;
         if !request.dry_run {
-            self.room()?;
+            let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
+            self.node_state.space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         let _under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
         transfer::import(&member, watermark, request).await

@@ -23,7 +23,7 @@ impl Node {
     ) -> JoinHandle<()> {
         let (settings, limits) = (&self.settings, limits::of(&self.settings));
         history::History::begin(&self.node_state, draining.clone());
-        space::follow(&self.node_state, settings.data_dir.clone(), settings.disk_kept_free, draining.clone());
+        space::follow(&self.node_state, settings, self.files.engine(), draining.clone());
         systemd::follow(&self.node_state, draining.clone());
         let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
         let options = RouterOptions {

@@ -1,97 +1,222 @@
-//! Room on the disk: below some free space a node takes no more values from clients, so that it can still delete, repair and
-//! write down what it must. A store whose disk is full would stop for good.
+//! Disk space. Below a threshold the node refuses values from clients, so that deletes, repair and the engine's compaction still fit.
+//! A store whose disk is completely full stops until the node restarts.
 //!
-//! What other members send is always taken: a node that refused it would differ from them for as long as its disk is full. And a
-//! full disk here stops no writes elsewhere: the others can do without this member, and an alert tells of it long before.
+//! What other members send is always accepted, because a node that refused it would differ from them for as long as its disk is full.
+//! A full disk here stops no writes elsewhere: the others can do without this member, and an alert warns of it long before.
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http_api::ServiceError;
+use storage::{DiskState, DiskUse, Reclaimer, Reserve};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::measures;
 use super::member::NodeState;
+use crate::settings::Settings;
 
-/// How often the disk is looked at. Between two looks clients can write some hundred MB on the fastest ones.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The disk is measured this often, and earlier if clients use up half of their budget.
+const MEASURE_EVERY: Duration = Duration::from_millis(250);
 
-/// Where nobody says how much is kept free: this part of the disk, and no more than so many bytes.
-const KEPT_PART: u64 = 20;
+/// The default of `disk_kept_free` is this fraction of the disk, up to this many bytes.
+const KEPT_FRACTION: u64 = 20;
 const KEPT_BYTES_MAX: u64 = 256 << 20;
+/// If `disk_kept_free` is set, the engine's headroom is limited to this, which covers the merges that fjall starts on its own.
+const HEADROOM_BYTES_MAX: u64 = 4 << 30;
+/// After a refusal, this fraction of `disk_kept_free` must be free in addition before clients may write again.
+const HYSTERESIS_FRACTION: u64 = 10;
+/// A value takes up to this multiple of its size for a while: in the log, in its page or table, and as headroom.
+const WRITE_AMPLIFICATION: u64 = 4;
+/// The approximate size of a record and its index rows, apart from key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
 
-/// Once it was too little, so much more than that must be free before clients may write again: a tenth.
-const AGAIN_PART: u64 = 10;
-
-/// How much room there is.
-#[derive(Debug, Default)]
+/// Admits or refuses clients' values, based on the last measurement of the disk.
+#[derive(Debug)]
 pub struct Space {
     free: AtomicU64,
-    /// How much is kept free; 0 while there is enough.
-    lacking: AtomicU64,
+    threshold: AtomicU64,
+    is_low: AtomicBool,
+    /// The bytes that clients may write until the next measurement. A fast client could fill a small disk between two of them.
+    budget: AtomicU64,
+    spent: AtomicU64,
+    /// A write did not fit into the budget. Compaction is then as urgent as on a low disk.
+    was_over_budget: AtomicBool,
+    measure_now: Notify,
+}
+
+impl Default for Space {
+    fn default() -> Self {
+        Self {
+            free: 0.into(),
+            threshold: 0.into(),
+            is_low: false.into(),
+            budget: u64::MAX.into(),
+            spent: 0.into(),
+            was_over_budget: false.into(),
+            measure_now: Notify::new(),
+        }
+    }
+}
+
+/// The disk and the engine at one moment, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct Measurement {
+    free: u64,
+    size: u64,
+    engine: DiskUse,
 }
 
 impl Space {
     /// Whether clients may write values.
     pub fn room(&self) -> Result<(), ServiceError> {
-        match self.lacking.load(Ordering::Relaxed) {
-            0 => Ok(()),
-            kept_bytes => {
-                let free_bytes = self.free.load(Ordering::Relaxed);
-                Err(ServiceError::DiskNearlyFull { free_bytes, kept_bytes })
-            }
+        if self.is_low.load(Ordering::Relaxed) { Err(self.refusal()) } else { Ok(()) }
+    }
+
+    /// Admits a client's write of this many bytes.
+    pub fn admit(&self, bytes: usize) -> Result<(), ServiceError> {
+        self.room()?;
+        let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
+        let budget = self.budget.load(Ordering::Relaxed);
+        let spend = |spent: u64| spent.checked_add(cost).filter(|spent| *spent <= budget);
+        let Ok(before) = self.spent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend) else {
+            self.was_over_budget.store(true, Ordering::Relaxed);
+            return Err(self.refusal());
+        };
+        if before + cost > budget / 2 {
+            self.measure_now.notify_one();
         }
+        Ok(())
     }
 
-    /// Takes in a look: bytes that are free, and how many are to be. Says whether that changes what clients may do.
-    fn looked(&self, free: u64, kept: u64) -> bool {
+    fn refusal(&self) -> ServiceError {
+        let (free_bytes, kept_bytes) =
+            (self.free.load(Ordering::Relaxed), self.threshold.load(Ordering::Relaxed));
+        ServiceError::DiskNearlyFull { free_bytes, kept_bytes }
+    }
+
+    /// Applies a measurement, given the setting `disk_kept_free`. Returns whether clients are now treated differently.
+    fn update(&self, Measurement { free, size, engine }: Measurement, setting: Option<u64>) -> bool {
+        let (kept, headroom) = match setting {
+            Some(0) => return false,
+            Some(kept) => (kept, engine.headroom.min(HEADROOM_BYTES_MAX)),
+            None => ((size / KEPT_FRACTION).min(KEPT_BYTES_MAX), engine.headroom),
+        };
+        let threshold = kept.saturating_add(headroom);
+        // The reusable space is an estimate, so it counts only while a part of the kept space is really free.
+        let usable = if free >= kept / 4 { free.saturating_add(engine.reusable) } else { free };
+        let was_low = self.is_low.load(Ordering::Relaxed);
+        let is_low = usable < threshold.saturating_add(if was_low { kept / HYSTERESIS_FRACTION } else { 0 });
+        // The budget reaches below the threshold, so that ordinary writes are refused only after a measurement.
+        let budget = usable.saturating_sub(threshold).saturating_add(kept / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
-        let lacks = self.lacking.load(Ordering::Relaxed) != 0;
-        let wanted = if lacks { kept.saturating_add(kept / AGAIN_PART) } else { kept };
-        let lacking = if free < wanted { kept } else { 0 };
-        self.lacking.store(lacking, Ordering::Relaxed);
-        (lacking != 0) != lacks
+        self.threshold.store(threshold, Ordering::Relaxed);
+        self.budget.store(budget, Ordering::Relaxed);
+        self.spent.store(0, Ordering::Relaxed);
+        self.is_low.store(is_low, Ordering::Relaxed);
+        is_low != was_low
     }
 }
 
-/// What is kept free of a disk of so many bytes.
-pub fn kept(said: Option<u64>, size: u64) -> u64 {
-    said.unwrap_or_else(|| (size / KEPT_PART).min(KEPT_BYTES_MAX))
-}
-
-/// Looks at the disk until the node stops.
-pub fn follow(node_state: &Arc<NodeState>, data_dir: PathBuf, said: Option<u64>, stop: CancellationToken) {
-    let node_state = Arc::clone(node_state);
+/// Measures the disk and has the engine reclaim space, until the node stops. Call it before the store is opened, because it releases
+/// the reserve file on a full disk.
+pub fn follow(
+    node_state: &Arc<NodeState>,
+    settings: &Settings,
+    engine_dir: PathBuf,
+    stop: CancellationToken,
+) {
+    let setting = settings.disk_kept_free;
+    let reserve = engine_dir.parent().filter(|_| setting != Some(0)).map(|dir| Arc::new(Reserve::open(dir)));
+    let shown_dir = settings.data_dir.join("engine");
+    let monitor = Arc::new(Monitor { node_state: Arc::clone(node_state), engine_dir, shown_dir, reserve });
+    let (report, reports) = sync_channel(1);
+    let weak = Arc::downgrade(node_state);
+    if let Err(error) =
+        std::thread::Builder::new().name("reclaim".into()).spawn(move || reclaim(&weak, &reports))
+    {
+        tracing::error!(%error, "no thread for compaction: the space of deleted values is not reclaimed");
+    }
     tokio::spawn(async move {
+        let space = &monitor.node_state.space;
         loop {
-            let data_dir = data_dir.clone();
-            // A disk that hangs keeps this thread, and no other one.
-            let look = move || (measures::room(&data_dir), storage::moved_aside(&data_dir.join("engine")));
-            let (room, aside) = tokio::task::spawn_blocking(look).await.unwrap_or_default();
-            node_state.set_moved_aside(aside);
-            if let Some((free, size)) = room {
-                let kept = kept(said, size);
-                if node_state.space.looked(free, kept) {
-                    tell(node_state.space.room().is_ok(), free, kept);
+            // A disk that hangs blocks this one thread.
+            let of_thread = Arc::clone(&monitor);
+            if let Ok(Some(measured)) = tokio::task::spawn_blocking(move || of_thread.measure()).await {
+                if space.update(measured, setting) {
+                    log_change(space);
                 }
+                // A full channel means that the thread is busy. It reads a later state when it is done.
+                let _ = report.try_send(());
             }
-            if stop.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_none() {
+            let next = tokio::time::timeout(MEASURE_EVERY, space.measure_now.notified());
+            if stop.run_until_cancelled(next).await.is_none() {
                 return;
             }
         }
     });
 }
 
-fn tell(has_room: bool, free: u64, kept: u64) {
-    if has_room {
+/// The part of the work that may wait for the disk.
+struct Monitor {
+    node_state: Arc<NodeState>,
+    engine_dir: PathBuf,
+    /// The same folder under the configured path, for messages.
+    shown_dir: PathBuf,
+    reserve: Option<Arc<Reserve>>,
+}
+
+impl Monitor {
+    fn measure(&self) -> Option<Measurement> {
+        self.node_state.set_moved_aside(storage::moved_aside(&self.shown_dir));
+        let store = self.node_state.member().map(|member| Arc::clone(&member.store));
+        if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
+            store.use_reserve(Arc::clone(reserve));
+            reserve.adjust();
+        }
+        let engine = store.map(|store| store.disk_use()).unwrap_or_default();
+        // The engine's folder may be on a disk of its own, and does not exist before the first opening.
+        let (free, size) = self.engine_dir.ancestors().take(2).find_map(measures::room)?;
+        Some(Measurement { free, size, engine })
+    }
+}
+
+/// Runs one step of the engine's background work after each measurement.
+fn reclaim(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
+    let mut current = None;
+    for () in measurements {
+        let Some(node_state) = node_state.upgrade() else { return };
+        let Some((incarnation, store)) =
+            node_state.member().map(|member| (member.incarnation, Arc::clone(&member.store)))
+        else {
+            continue;
+        };
+        current.take_if(|(known, _)| *known != incarnation);
+        let (_, reclaimer) = current.get_or_insert_with(|| (incarnation, Reclaimer::new(&store)));
+        let space = &node_state.space;
+        let is_low = space.was_over_budget.swap(false, Ordering::Relaxed) || space.room().is_err();
+        let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
+        let before = store.disk_use().stored;
+        // A store that fails reports that itself.
+        if let Ok(true) = reclaimer.step(&store, disk) {
+            tracing::info!(bytes_before = before, bytes = store.disk_use().stored, "the store was compacted");
+            space.measure_now.notify_one();
+        }
+    }
+}
+
+fn log_change(space: &Space) {
+    let (free, kept) = (space.free.load(Ordering::Relaxed), space.threshold.load(Ordering::Relaxed));
+    if space.room().is_ok() {
         tracing::info!(free, kept, "the disk has room again: clients' writes are taken");
     } else {
         tracing::error!(
             free,
             kept,
-            "the disk is nearly full: clients' writes are refused, deletes and repair go on; make room, or lower disk_kept_free"
+            "the disk is nearly full: clients' writes are refused, deletes and repair go on; delete keys, free space, or lower disk_kept_free"
         );
     }
 }
@@ -100,27 +225,56 @@ fn tell(has_room: bool, free: u64, kept: u64) {
 mod tests {
     use super::*;
 
+    fn disk(free: u64, size: u64, headroom: u64, reusable: u64) -> Measurement {
+        Measurement { free, size, engine: DiskUse { stored: 0, headroom, reusable } }
+    }
+
     #[test]
     fn clients_write_while_enough_is_free_and_again_once_it_is_a_little_more() {
         let space = Space::default();
         for (free, changes, writes) in [
-            (1_000, false, true),
-            (999, true, false),
-            (1_000, false, false),
-            (1_099, false, false),
-            (1_100, true, true),
+            (1_500, false, true),
+            (1_499, true, false),
+            (1_500, false, false),
+            (1_599, false, false),
+            (1_600, true, true),
         ] {
-            assert_eq!((space.looked(free, 1_000), space.room().is_ok()), (changes, writes), "{free}");
+            let changed = space.update(disk(free, 0, 500, 0), Some(1_000));
+            assert_eq!((changed, space.room().is_ok()), (changes, writes), "{free}");
         }
-        assert!(!space.looked(0, 0) && space.room().is_ok(), "nothing is kept free where nobody wants it");
-        let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, kept_bytes: 8 });
-        assert_eq!((space.looked(7, 8), space.room()), (true, full));
+        let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, kept_bytes: 9 });
+        assert_eq!((space.update(disk(7, 0, 1, 0), Some(8)), space.room()), (true, full));
     }
 
     #[test]
-    fn of_a_small_disk_a_part_is_kept_free_and_of_a_large_one_no_more_than_that() {
-        assert_eq!(kept(None, 40 << 20), 2 << 20);
-        assert_eq!(kept(None, 1 << 40), 256 << 20);
-        assert_eq!((kept(Some(0), 1 << 40), kept(Some(5), 1 << 40)), (0, 5));
+    fn the_threshold_is_the_setting_plus_the_headroom_of_the_engine() {
+        let threshold = |size, headroom, setting| {
+            let space = Space::default();
+            space.update(disk(0, size, headroom, 0), setting);
+            space.threshold.load(Ordering::Relaxed)
+        };
+        assert_eq!(threshold(40 << 20, 7, None), (2 << 20) + 7);
+        assert_eq!(threshold(1 << 40, 100 << 30, None), (256 << 20) + (100 << 30));
+        assert_eq!(threshold(1 << 40, 100 << 30, Some(5)), 5 + (4 << 30));
+        assert_eq!(threshold(1 << 40, 100 << 30, Some(0)), 0);
+    }
+
+    #[test]
+    fn reusable_space_counts_unless_the_disk_is_almost_full() {
+        for (free, writes) in [(250, true), (249, false)] {
+            let space = Space::default();
+            space.update(disk(free, 0, 0, 5_000), Some(1_000));
+            assert_eq!(space.room().is_ok(), writes, "{free}");
+        }
+    }
+
+    #[test]
+    fn a_burst_between_two_measurements_cannot_fill_the_disk() {
+        let (space, measured) = (Space::default(), disk(30 << 20, 400 << 20, 0, 0));
+        space.update(measured, None);
+        assert!(space.admit(16 << 20).is_err(), "one large value");
+        assert_eq!((0..100).filter(|_| space.admit(1 << 20).is_ok()).count(), 4);
+        space.update(measured, None);
+        assert!(space.admit(1 << 20).is_ok());
     }
 }

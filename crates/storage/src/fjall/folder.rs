@@ -7,6 +7,7 @@ use std::path::Path;
 use fjall::{Database, KeyspaceCreateOptions};
 
 use super::check::{self, Readable};
+use super::gate::MergeGate;
 use super::pace::{Journal, journal, journals, table_bytes};
 use super::{FLUSHES, Trees, count};
 use crate::engine::guarded;
@@ -180,7 +181,11 @@ fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
     sync_files_in(to)
 }
 
-pub(super) fn open(dir: &Path, options: &EngineOptions) -> fjall::Result<(Database, Trees)> {
+pub(super) fn open(
+    dir: &Path,
+    options: &EngineOptions,
+    gate: &MergeGate,
+) -> fjall::Result<(Database, Trees)> {
     let cache_bytes = options.cache_bytes.max(8 << 20);
     let db = Database::builder(dir)
         .cache_size(cache_bytes - table_bytes(cache_bytes))
@@ -188,6 +193,7 @@ pub(super) fn open(dir: &Path, options: &EngineOptions) -> fjall::Result<(Databa
         .max_journaling_size(JOURNALS_BYTES)
         .manual_journal_persist(true)
         .worker_threads(THREADS)
+        .with_compaction_filter_factories(gate.filters())
         .open()?;
     if !NAMES.into_iter().all(|name| db.keyspace_exists(name)) {
         return Err(fjall::Error::Unrecoverable);

@@ -14,8 +14,10 @@ use std::time::Duration;
 use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 
 use super::Trees;
+use super::gate::FLOOR_BYTES;
 use crate::behind::Behind;
 use crate::mark::FailedWrite;
+use crate::reserve::free_bytes;
 
 /// So many bytes of writes at most are begun before those in front of them are synced.
 const STEP: i64 = 4 << 20;
@@ -81,7 +83,9 @@ pub(super) fn table_bytes(cache_bytes: u64) -> u64 {
 
 /// Begins a new table where this one is full, once there is room for it.
 fn begin_table(journal: &Journal, tree: &Keyspace, table_bytes: u64, ends: &AtomicBool) -> io::Result<()> {
-    if tree.tree.active_memtable().size() < table_bytes {
+    let bytes = tree.tree.active_memtable().size();
+    // A table that does not fit on the disk stays in memory. It can grow only by what still fits into the journal.
+    if bytes < table_bytes || free_bytes(&journal.dir) < bytes + FLOOR_BYTES {
         return Ok(());
     }
     let waiting = || (tree.tree.sealed_memtable_count(), tree.tree.l0_run_count());

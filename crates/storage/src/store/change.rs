@@ -64,6 +64,8 @@ pub(super) struct Was {
     pub(super) standing: Standing,
     /// Of its siblings.
     values: u64,
+    /// The size of the engine key and the record, or 0 if there was none.
+    bytes: usize,
 }
 
 impl Was {
@@ -72,7 +74,8 @@ impl Was {
         let standing = held.digest.map_or(Standing::Absent, |digest| {
             Standing::of(digest, times.leaves, at, held.record_len, purged)
         });
-        Was { digest: held.digest, times, standing, values: values(&held.entry) }
+        let bytes = held.digest.map_or(0, |_| at.len() + held.record_len);
+        Was { digest: held.digest, times, standing, values: values(&held.entry), bytes }
     }
 
     /// The same where nobody was shown its siblings any more.
@@ -118,6 +121,9 @@ pub(super) struct Section<'a> {
     rows_gone: Vec<(Space, Box<[u8]>)>,
     /// When the first of what comes expires.
     expires: Option<Hlc>,
+    /// The size of the records that are written, and of those that they replace.
+    written_bytes: usize,
+    replaced_bytes: usize,
 }
 
 impl<'a> Section<'a> {
@@ -150,6 +156,8 @@ impl<'a> Section<'a> {
         let values_changed_by = (values != was.values).then_some(self.writes());
         let (digest, record) = next.map(|(_, digest, record)| (digest, record)).unzip();
         let step = checksum::term(digest).wrapping_sub(checksum::term(was.digest));
+        self.written_bytes += record.as_ref().map_or(0, |record| at.len() + record.len());
+        self.replaced_bytes += was.bytes;
         self.records.push(Replacement { at: at.into(), record, step });
         self.changes.push(Change { key, token, was: was.standing, is, values_changed_by });
     }
@@ -224,6 +232,7 @@ impl Store {
             self.apply(&batch)?;
         }
         self.waiting_names.remove(section.names(false));
+        self.turnover.add(section.written_bytes as u64, section.replaced_bytes as u64);
         for change in &section.changes {
             let (before, after) = (change.was.in_tree(), change.is.in_tree());
             self.versions.wrote(change.token);

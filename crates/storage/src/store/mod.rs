@@ -12,6 +12,7 @@
 //! | `bulk`, `list` | many entries at once, and live keys in order |
 //! | `names` | names that wait in memory, and those that a crash has left wrong |
 //! | `purge` | forgetting deletes and expired values |
+//! | `reclaim` | when the engine compacts its files |
 
 mod bulk;
 mod change;
@@ -21,6 +22,7 @@ mod merge;
 mod names;
 mod open;
 mod purge;
+mod reclaim;
 mod record;
 mod versions;
 mod views;
@@ -42,6 +44,8 @@ use model::{DigestKey, Entry, Hlc, Key};
 pub use names::WAITING_NAMES_BYTES_MAX;
 use names::WaitingNames;
 pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
+use reclaim::Turnover;
+pub use reclaim::{DiskState, Reclaimer};
 use thiserror::Error;
 use versions::{Version, Versions};
 pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
@@ -104,6 +108,7 @@ pub struct Store {
     stopping: Stopping,
     marks: SharedMarks,
     changes: SharedLog,
+    turnover: Turnover,
     expiring: Expiring,
     waiting_names: WaitingNames,
     report: OpenReport,

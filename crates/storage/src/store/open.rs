@@ -191,6 +191,7 @@ impl Store {
             waiting_names: Default::default(),
             expiring: Default::default(),
             changes: Default::default(),
+            turnover: Default::default(),
             report,
         };
         match damaged {

@@ -1,0 +1,97 @@
+//! Damage that only a merge meets.
+//!
+//! A merge also reads values that are no longer live. If one is damaged, fjall takes no more writes, reports the cause only in the
+//! log, and starts the same merge again at each opening. So a failure leaves a marker file, which makes the next opening read every
+//! table. If a table is damaged but all live rows can be read, they are copied to a new folder and nothing is lost.
+
+use std::fs::{self, File};
+use std::io;
+use std::ops::{Bound, ControlFlow};
+use std::path::Path;
+
+use fjall::AbstractTree;
+
+use super::{FjallEngine, Trees, failed};
+use crate::engine::{Batch, Engine, EngineError, Part, Space, guarded};
+use crate::opening::{EngineOptions, Unopened};
+use crate::small_file::gone;
+
+const MARKER: &str = "verify-tables";
+const VERIFYING: &str = "verify the tables";
+/// The copy is written in batches of about this many bytes.
+const BATCH_BYTES: usize = 1 << 20;
+
+/// Asks the next opening to verify the tables. If the marker is lost, the failure repeats and asks again.
+pub(super) fn request_verification(dir: &Path) {
+    let _ = File::create(dir.join(MARKER));
+}
+
+/// Reads every table as a merge would, if that was requested. The request stays until all tables are intact.
+///
+/// Damage is an error only if all live rows can be read. Otherwise the store finds it, and can still serve the intact keys.
+pub(super) fn verify_if_requested(engine: &FjallEngine) -> Result<(), EngineError> {
+    let marker = engine.dir.join(MARKER);
+    if !marker.exists() {
+        return Ok(());
+    }
+    tracing::info!("the engine failed in its last run: verifying all of its tables");
+    let is_readable = |space| {
+        let all = Bound::Unbounded;
+        engine.range(space, all, all, Part::Whole, &mut |_, _| ControlFlow::Continue(())).is_ok()
+    };
+    match guarded(VERIFYING, || scan_tables(&engine.trees)) {
+        Ok(()) => gone(fs::remove_file(marker)).map_err(|error| EngineError::io(VERIFYING, &error)),
+        Err(error) if error.is_damage() && !Space::ALL.into_iter().all(is_readable) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+fn scan_tables(trees: &Trees) -> Result<(), EngineError> {
+    for tree in trees.each() {
+        for table in tree.tree.current_version().iter_tables() {
+            let scanned = table.scan().and_then(|mut items| items.try_for_each(|item| item.map(drop)));
+            scanned.map_err(|error| failed(VERIFYING, error.into()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Copies the live rows of a folder that failed its verification into the empty folder `to`. Returns false, with `to` empty, if
+/// no verification was requested or live rows are damaged.
+pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
+    if !dir.join(MARKER).exists() {
+        return Ok(false);
+    }
+    let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
+    let copied = FjallEngine::open_unverified(dir, &options).and_then(|(source, _)| {
+        let (target, _) = FjallEngine::open_unverified(to, &options)?;
+        Space::ALL
+            .into_iter()
+            .try_for_each(|space| copy_space(&source, &target, space))
+            .map_err(Unopened::of)?;
+        target.flush().map_err(Unopened::of)
+    });
+    match copied {
+        Ok(()) => Ok(true),
+        Err(Unopened::Refused(error)) => Err(io::Error::other(error)),
+        Err(Unopened::Damaged(_)) => {
+            gone(fs::remove_dir_all(to))?;
+            fs::create_dir(to).map(|()| false)
+        }
+    }
+}
+
+fn copy_space(source: &FjallEngine, target: &FjallEngine, space: Space) -> Result<(), EngineError> {
+    let (mut batch, mut bytes, mut written) = (Batch::new(), 0, Ok(()));
+    source.range(space, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut |key, value| {
+        batch.put(space, key, value.to_vec());
+        bytes += key.len() + value.len();
+        if bytes >= BATCH_BYTES {
+            bytes = 0;
+            written = target.apply(&std::mem::take(&mut batch));
+        }
+        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    written?;
+    target.apply(&batch)
+}

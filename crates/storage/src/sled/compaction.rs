@@ -1,0 +1,226 @@
+//! Frees the space of removed values in sled's file, while the file is in use.
+//!
+//! sled has no call for this, but it has the parts. It writes to the lowest free segment, and truncates free segments at the end of
+//! the file. It rewrites a page at its tenth change, and with each rewrite it moves one other page out of a segment that is at most
+//! half live. All of that happens only during writes, so this module makes writes that change nothing: removals of absent keys.
+//!
+//! The file shrinks reliably only if little live data is left. Once half of the segments are free, sled keeps moving the pages that it
+//! has just written, and never gets to the last pages at the end of the file. The free segments are then reported as reusable.
+
+use std::sync::PoisonError;
+use std::sync::atomic::Ordering;
+
+use sled::Tree;
+
+use super::{SEGMENT_BYTES, SledEngine};
+use crate::engine::{DiskUse, Upkeep};
+use crate::parts::{Stored, read};
+use crate::reserve::free_bytes;
+
+const SEGMENT: u64 = SEGMENT_BYTES as u64;
+/// Deletes and compaction append to the log before they free any of it. This fraction of the file is kept free for them.
+const HEADROOM_FRACTION: u64 = 8;
+/// With at most this many live bytes, a compaction can shrink the file, and may take several passes for it.
+const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
+const PASSES_MAX: usize = 3;
+/// sled rewrites a page at this many changes.
+const CHANGES_PER_REWRITE: usize = 10;
+/// A pass rewrites the page of one row in this many. Pages have 4 to 16 rows, so most are rewritten once.
+const ROWS_PER_REWRITE: usize = 6;
+/// A freed segment is truncated once the log has advanced by this many segments.
+const SETTLING_SEGMENTS: u64 = 3;
+/// A round moves one page for each this many bytes of the file, unless it has written [`ROUND_BYTES_MAX`] before.
+const BYTES_PER_MOVE: u64 = 32 << 10;
+const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
+/// The approximate size of a row in a page, apart from its key and value.
+const ROW_OVERHEAD_BYTES: usize = 16;
+/// A compaction needs this much free space, since sled buffers a segment before it writes it.
+const FREE_BYTES_MIN: u64 = 3 * SEGMENT;
+/// The free space is checked each time that the log has advanced by this many bytes.
+const CHECK_EVERY_BYTES: u64 = 256 << 10;
+/// An absent key of the tree `meta` whose removal takes much of the log.
+static PADDING: [u8; 16 << 10] = [0; 16 << 10];
+
+/// What the last pass found. It gives an estimate of the free segments inside the file.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Census {
+    live_bytes: u64,
+    /// The length of the file. sled uses free segments before it extends the file, so growth disproves the estimate.
+    file_bytes: u64,
+}
+
+/// Why a compaction ends early.
+enum Interrupted {
+    /// The store is closing, or the compaction has used its share of the free space.
+    Stopped,
+    Failed(sled::Error),
+}
+
+impl From<sled::Error> for Interrupted {
+    fn from(error: sled::Error) -> Self {
+        Interrupted::Failed(error)
+    }
+}
+
+fn row_bytes(key: &[u8], value_bytes: u64) -> u64 {
+    (key.len() + ROW_OVERHEAD_BYTES) as u64 + value_bytes
+}
+
+impl SledEngine {
+    /// Records that the stored form `before` was replaced by a value of this size, or removed.
+    pub(super) fn count_growth(&self, key: &[u8], before: Option<&[u8]>, value_bytes: Option<usize>) {
+        let removed = before.and_then(read).map_or(0, |stored| match stored {
+            Stored::Inline(value) => row_bytes(key, value.len() as u64),
+            Stored::Cut(head) => row_bytes(key, head.len),
+        });
+        let added = value_bytes.map_or(0, |bytes| row_bytes(key, bytes as u64));
+        self.grown_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
+    }
+
+    pub(super) fn measure(&self) -> DiskUse {
+        let stored = self.file_bytes();
+        let mut census = self.census.lock().unwrap_or_else(PoisonError::into_inner);
+        census.take_if(|census| stored > census.file_bytes);
+        // Later deletes count only after another pass.
+        let grown = self.grown_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
+        let reusable =
+            census.map_or(0, |census| stored.saturating_sub(compact_bytes(census.live_bytes + grown)));
+        DiskUse { stored, headroom: stored / HEADROOM_FRACTION, reusable }
+    }
+
+    /// Returns false if there is too little free space to begin, or if neither the node nor the file system would gain any.
+    pub(super) fn compact_file(&self, upkeep: &Upkeep<'_>) -> sled::Result<bool> {
+        let (free, is_shrinkable) = (free_bytes(&self.dir), self.is_shrinkable()?);
+        if free < FREE_BYTES_MIN || !(is_shrinkable || upkeep.disk_is_low) {
+            return Ok(false);
+        }
+        let growth_max = (free / 4).max((free / 2).min(4 * SEGMENT));
+        let mut compaction = Compaction { engine: self, upkeep, free_min: free - growth_max, checked_at: 0 };
+        self.log.may_truncate.store(true, Ordering::Relaxed);
+        let ended = compaction.run(if is_shrinkable { PASSES_MAX } else { 1 });
+        self.log.may_truncate.store(false, Ordering::Relaxed);
+        match ended {
+            Ok(()) | Err(Interrupted::Stopped) => Ok(true),
+            Err(Interrupted::Failed(error)) => Err(error),
+        }
+    }
+
+    fn is_shrinkable(&self) -> sled::Result<bool> {
+        let mut live = 0;
+        for row in self.trees().flatten() {
+            let (key, value) = row?;
+            live += row_bytes(&key, value.len() as u64);
+            if live > SHRINKABLE_BYTES_MAX {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn trees(&self) -> impl Iterator<Item = &Tree> {
+        self.spaces.iter().chain([&self.parts])
+    }
+
+    /// The length of the file, in whole segments.
+    fn file_bytes(&self) -> u64 {
+        self.dir.join("db").metadata().map_or(0, |file| file.len().next_multiple_of(SEGMENT))
+    }
+}
+
+/// The space that this much live data takes at most. A segment that is at most half live gets emptied.
+fn compact_bytes(live: u64) -> u64 {
+    2 * live + (SETTLING_SEGMENTS + 1) * SEGMENT
+}
+
+struct Compaction<'a> {
+    engine: &'a SledEngine,
+    upkeep: &'a Upkeep<'a>,
+    /// The compaction stops when less than this is free, so that deletes still fit.
+    free_min: u64,
+    /// The end of the log at the last check.
+    checked_at: u64,
+}
+
+impl Compaction<'_> {
+    fn run(&mut self, passes: usize) -> Result<(), Interrupted> {
+        self.drain_segments()?;
+        for pass in 0..passes {
+            self.engine.grown_bytes.store(0, Ordering::Relaxed);
+            let live_bytes = self.rewrite_pages(pass)?;
+            let drained = self.drain_segments();
+            let file_bytes = self.engine.file_bytes();
+            *self.engine.census.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(Census { live_bytes, file_bytes });
+            drained?;
+            if file_bytes <= compact_bytes(live_bytes) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rewrites most pages, which drops the removed values in them. The others are left in sparse segments. Returns the live bytes.
+    fn rewrite_pages(&mut self, pass: usize) -> Result<u64, Interrupted> {
+        let (engine, mut live) = (self.engine, 0);
+        for tree in engine.trees() {
+            let mut uncounted = engine.looks.begin();
+            // Each pass picks other rows.
+            for (row, number) in tree.iter().zip(2 * pass..) {
+                let (key, value) = row?;
+                uncounted.add(tree, &key, value.len())?;
+                live += row_bytes(&key, value.len() as u64);
+                if number.is_multiple_of(ROWS_PER_REWRITE) {
+                    self.rewrite_page(tree, &[&key[..], &[0]].concat())?;
+                }
+            }
+        }
+        Ok(live)
+    }
+
+    /// Empties sparse segments and lets sled truncate them, for as long as the file shrinks.
+    fn drain_segments(&mut self) -> Result<(), Interrupted> {
+        let meta = &self.engine.meta;
+        loop {
+            let (before, began) = (self.engine.file_bytes(), self.advance()?);
+            for _ in 0..before / BYTES_PER_MOVE {
+                // This page is tiny, so nearly all that is written is the page that sled moves along with it.
+                if self.rewrite_page(meta, &[])? - began > ROUND_BYTES_MAX {
+                    break;
+                }
+            }
+            for _ in 0..SETTLING_SEGMENTS * SEGMENT / PADDING.len() as u64 {
+                log_removal(meta, &PADDING)?;
+                self.advance()?;
+            }
+            if self.engine.file_bytes() >= before {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Rewrites the page that would hold an absent key. Returns the end of the log.
+    fn rewrite_page(&mut self, tree: &Tree, absent: &[u8]) -> Result<u64, Interrupted> {
+        for _ in 0..CHANGES_PER_REWRITE {
+            log_removal(tree, absent)?;
+        }
+        self.advance()
+    }
+
+    /// Keeps the log synced behind the work, and checks whether the compaction may continue. Returns the end of the log.
+    fn advance(&mut self) -> Result<u64, Interrupted> {
+        self.engine.log.keep_pace()?;
+        let end = self.engine.log.end.load(Ordering::Relaxed).cast_unsigned();
+        if end - self.checked_at >= CHECK_EVERY_BYTES {
+            self.checked_at = end;
+            if free_bytes(&self.engine.dir) < self.free_min || !(self.upkeep.proceed)() {
+                return Err(Interrupted::Stopped);
+            }
+        }
+        Ok(end)
+    }
+}
+
+/// Logs the removal of `key` if it is absent, and does nothing if it is present. `Tree::remove` does not log such a removal.
+fn log_removal(tree: &Tree, key: &[u8]) -> sled::Result<()> {
+    tree.compare_and_swap(key, None::<&[u8]>, None::<&[u8]>).map(drop)
+}

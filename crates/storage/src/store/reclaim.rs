@@ -1,0 +1,123 @@
+//! Decides when the engine compacts its files, so that the space of deleted and replaced values becomes usable again.
+//!
+//! A compaction rewrites all live data. It therefore runs only when much of the store has been deleted, or when the disk is low.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::{Store, StoreError};
+use crate::engine::{DiskUse, EngineError, Upkeep};
+use crate::reserve::Reserve;
+
+/// No compaction runs before this fraction of the stored bytes, and this many bytes, have been deleted or replaced.
+const REPLACED_FRACTION: u64 = 32;
+const REPLACED_BYTES_MIN: u64 = 256 << 10;
+/// While the disk has space, the live data must also have shrunk by this fraction of the stored bytes, and by this many bytes.
+const SHRUNK_FRACTION: u64 = 4;
+const SHRUNK_BYTES_MIN: u64 = 16 << 20;
+/// An empty store takes at most this many bytes.
+const EMPTY_BYTES_MAX: u64 = 4 << 20;
+/// Work waits for a pause in the deletes, so that it does not rewrite data that is about to go, but for at most this many steps.
+const POSTPONED_STEPS_MAX: u32 = 20;
+
+/// The bytes of the records that were written, and of those that they replaced, since the store was opened.
+#[derive(Debug, Default)]
+pub(super) struct Turnover {
+    written: AtomicU64,
+    replaced: AtomicU64,
+}
+
+impl Turnover {
+    pub(super) fn add(&self, written: u64, replaced: u64) {
+        self.written.fetch_add(written, Ordering::Relaxed);
+        self.replaced.fetch_add(replaced, Ordering::Relaxed);
+    }
+
+    fn take(&self) -> (u64, u64) {
+        (self.written.swap(0, Ordering::Relaxed), self.replaced.swap(0, Ordering::Relaxed))
+    }
+}
+
+/// The state of the disk, as the node last saw it.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskState {
+    /// The free bytes.
+    pub free: u64,
+    /// Whether the node refuses values for lack of space.
+    pub is_low: bool,
+}
+
+/// Schedules the background work of one store's engine.
+#[derive(Debug)]
+pub struct Reclaimer {
+    /// The bytes that were deleted or replaced since the last compaction.
+    replaced: u64,
+    /// How far the live data is below its peak since the last compaction, in bytes.
+    shrunk: u64,
+    postponed_steps: u32,
+    /// The free bytes when the engine declined the last compaction.
+    declined_at: Option<u64>,
+}
+
+impl Reclaimer {
+    /// Starts with a store that has just been opened. Its files may hold any amount of garbage from earlier runs.
+    #[must_use]
+    pub fn new(store: &Store) -> Reclaimer {
+        let replaced = store.disk_use().stored.saturating_sub(EMPTY_BYTES_MAX);
+        Reclaimer { replaced, shrunk: 0, postponed_steps: 0, declined_at: None }
+    }
+
+    /// Does the work that is due, which can take minutes. Call it a few times a second on a thread of its own. Reads and writes
+    /// continue meanwhile. Returns whether it compacted the store.
+    ///
+    /// # Errors
+    /// The store is closed or has stopped, or the engine fails, which stops the store.
+    pub fn step(&mut self, store: &Store, disk: DiskState) -> Result<bool, StoreError> {
+        drop(store.lock_open()?);
+        let (written, replaced) = store.turnover.take();
+        self.replaced = self.replaced.saturating_add(replaced);
+        self.shrunk = self.shrunk.saturating_add(replaced).saturating_sub(written);
+        let is_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
+        self.postponed_steps = if is_settled { 0 } else { self.postponed_steps + 1 };
+
+        let proceed = || store.lock_open().is_ok();
+        let upkeep = Upkeep { disk_is_low: disk.is_low, is_settled, proceed: &proceed };
+        let failed = |error: EngineError| store.stop(&format!("background work failed: {error}"));
+        store.engine.tidy(&upkeep).map_err(failed)?;
+        if !is_settled || !self.is_due(store.disk_use().stored, disk) {
+            return Ok(false);
+        }
+        // The engine has to hold the deletes before it can drop what they replaced.
+        store.flush()?;
+        let compacted = store.engine.compact(&upkeep).map_err(failed)?;
+        self.replaced = 0;
+        // What was not worth its cost so far is due as soon as the disk is low.
+        self.declined_at = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
+        if compacted {
+            self.shrunk = 0;
+        }
+        Ok(compacted)
+    }
+
+    fn is_due(&self, stored: u64, disk: DiskState) -> bool {
+        let is_worthwhile = self.replaced >= (stored / REPLACED_FRACTION).max(REPLACED_BYTES_MIN);
+        if disk.is_low {
+            let may_fit_now = |before: u64| disk.free > before.saturating_add((before / 4).max(1 << 20));
+            is_worthwhile || self.declined_at.is_some_and(may_fit_now)
+        } else {
+            is_worthwhile && self.shrunk >= (stored / SHRUNK_FRACTION).max(SHRUNK_BYTES_MIN)
+        }
+    }
+}
+
+impl Store {
+    /// The space that the engine takes and needs on the disk. It may wait for the disk.
+    #[must_use]
+    pub fn disk_use(&self) -> DiskUse {
+        self.engine.disk_use()
+    }
+
+    /// Lets writes draw on this reserve when the disk is full.
+    pub fn use_reserve(&self, reserve: std::sync::Arc<Reserve>) {
+        self.engine.use_reserve(reserve);
+    }
+}
