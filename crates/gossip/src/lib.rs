@@ -9,6 +9,7 @@
 //! | [`core`] | one member: the entry point, what comes in and what goes out |
 //! | [`driver`] | what the program and the simulator both do around that |
 //! | [`session`] | anti-entropy between two members |
+//! | [`repair`] | which sessions run, and when they time out |
 //! | [`rumor`] | spreading news at once |
 //! | [`coordinator`] | what becomes of a client's write |
 //! | [`import`] | what becomes of values that come back from an export |
@@ -40,6 +41,7 @@ pub mod meta;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;
+pub mod repair;
 pub mod rules;
 pub mod rumor;
 pub mod session;

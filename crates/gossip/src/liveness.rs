@@ -611,6 +611,8 @@ struct Ways {
     dialed: bool,
     /// The other one's, on which its frames come.
     accepted: bool,
+    /// Whether a long repair moves over them.
+    transfer: bool,
 }
 
 impl Reached {
@@ -620,9 +622,11 @@ impl Reached {
         if heartbeats == LivenessState::Down && both() { LivenessState::Alive } else { heartbeats }
     }
 
-    /// What stands now proves nothing any more.
+    /// The connections that stand now prove nothing any more, unless a repair moves over them.
     fn doubt(&mut self, node: NodeId) {
-        self.ways.remove(&node);
+        if self.ways.get(&node).is_some_and(|ways| !ways.transfer) {
+            self.ways.remove(&node);
+        }
     }
 
     fn set(&mut self, node: NodeId, dialed: bool, stands: bool) {
@@ -649,6 +653,21 @@ impl Liveness {
     pub fn disconnected(&mut self, now: Now, node: NodeId, dialed: bool) {
         self.link(now, node, dialed, false);
         self.doubt(now, node);
+    }
+
+    /// Part of a long repair has arrived from the member, which takes connections both ways. Until [`Liveness::end_transfer`] the
+    /// member counts as alive even if its heartbeats fail.
+    pub fn note_transfer(&mut self, now: Now, node: NodeId) {
+        self.link(now, node, true, true);
+        self.link(now, node, false, true);
+        self.reached.ways.entry(node).or_default().transfer = true;
+    }
+
+    /// The repair with the member has ended.
+    pub fn end_transfer(&mut self, node: NodeId) {
+        if let Some(ways) = self.reached.ways.get_mut(&node) {
+            ways.transfer = false;
+        }
     }
 
     /// Whether a connection with it stands, either way.

@@ -288,19 +288,38 @@ fn a_lie_about_counts_and_cells_that_are_none_end_in_nothing() {
     }
 }
 
-/// A peer that has fallen silent is waited for 15 s; meanwhile nobody else is repaired with, afterwards they are.
+/// A peer that has fallen silent is waited for 15 s. Others are repaired with meanwhile.
 #[test]
-fn a_stalled_peer_frees_its_place() {
+fn a_stalled_peer_delays_no_other_and_times_out() {
     let mut stage = Stage::with(2, 3, |_| {});
     stage.open(128);
     assert!(!stage.is_over());
     stage.cluster.event(id(3), gossip::core::Event::RepairWanted { peer: id(1) });
     stage.cluster.run(Duration::from_secs(10));
     assert!(!stage.is_over(), "waited for");
-    assert_eq!(stage.cluster.nodes[&id(3)].store.counts().keys, 0);
+    assert_eq!(stage.cluster.nodes[&id(3)].store.counts().keys, 2, "the other one is repaired with");
     stage.cluster.run(Duration::from_secs(9));
     assert_eq!(stage.failures("timed_out"), 1);
-    assert_eq!(stage.cluster.nodes[&id(3)].store.counts().keys, 2, "the other one is repaired with");
+}
+
+#[test]
+fn a_session_that_the_peer_replaces_is_not_reported_as_a_lost_peer() {
+    let mut stage = Stage::new(2);
+    stage.open(128);
+    stage.open(128);
+    assert_eq!((stage.failures("replaced"), stage.failures("peer_gone")), (1, 0));
+}
+
+/// Each byte looks like progress, but the throughput is below the minimum.
+#[test]
+fn a_peer_that_sends_a_frame_byte_by_byte_is_dropped() {
+    let mut stage = Stage::new(2);
+    stage.open(128);
+    for _ in 0..62 {
+        stage.cluster.event(id(1), Event::Receiving { peer: id(LIAR), bytes: 1 });
+        stage.cluster.run(Duration::from_secs(5));
+    }
+    assert_eq!((stage.failures("overlong"), stage.failures("timed_out")), (1, 0));
 }
 
 /// Saying for ever that one is still there does not hold the place for ever.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::meta::Meta;
@@ -60,6 +61,8 @@ pub(crate) struct Disk {
     pub(crate) flush_fails: bool,
     /// How many times longer than usual a flush takes; 0 counts as 1.
     pub(crate) slow: u32,
+    /// No sync returns before this time.
+    pub(crate) hangs_until: Duration,
     /// Records that were damaged at rest: their place, and their bytes since. A backup may bring one back.
     rotten: BTreeSet<(Box<[u8]>, Bytes)>,
     /// Records that a checker has read, by their place. While one is held here, no other lies at its address.

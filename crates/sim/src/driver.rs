@@ -200,8 +200,9 @@ impl World {
         if let Some(watch) = &mut self.watch {
             watch.datagram(id, bytes.len());
         }
+        let Some(queued) = self.datagram_queued_for(id, to) else { return };
         for delay in self.net.datagram(id, to, bytes.len()) {
-            self.event_queue.push(self.now + delay, Due::Datagram { to, bytes: bytes.clone() });
+            self.event_queue.push(self.now + queued + delay, Due::Datagram { to, bytes: bytes.clone() });
         }
     }
 
@@ -231,6 +232,7 @@ impl World {
             let time = Duration::from_micros(micros).min(RECORD_TAKES_AT_MOST);
             host.paused_until = host.paused_until.max(now + time);
         }
+        host.paused_until = host.paused_until.max(host.disk.hangs_until);
         let before = host.record();
         host.disk.small.borrow_mut().member = Some(Record::new(Rc::clone(&meta)));
         self.check_record(id, before.as_deref(), &meta);
@@ -432,6 +434,7 @@ fn kind(event: &Event) -> &'static str {
         Event::Wake => "wake",
         Event::Heartbeat { .. } => "heartbeat",
         Event::Frame { .. } => "frame",
+        Event::Receiving { .. } => "receiving",
         Event::Connected { .. } => "connected",
         Event::Disconnected { .. } => "disconnected",
         Event::Wrote { .. } => "wrote",

@@ -11,6 +11,7 @@ use model::Key;
 use crate::disk::{Disk, Kept, place};
 use crate::host::{Death, HostId};
 use crate::network::LinkId;
+use crate::thin::ThinLink;
 use crate::world::{Due, World};
 
 /// A fault.
@@ -108,6 +109,35 @@ pub enum Fault {
         other: HostId,
         /// How many times.
         times: u32,
+        /// For how long.
+        time: Duration,
+    },
+    /// The link between two machines has little bandwidth. Frames queue up, and datagrams wait behind them or are dropped.
+    Thin {
+        /// One.
+        one: HostId,
+        /// The other.
+        other: HostId,
+        /// The properties of the link.
+        link: ThinLink,
+        /// For how long.
+        time: Duration,
+    },
+    /// Connections between two machines stall at the first long frame, as with a wrong MTU. Datagrams and handshakes pass.
+    Stall {
+        /// One.
+        one: HostId,
+        /// The other.
+        other: HostId,
+        /// The longest frame that passes.
+        passes: usize,
+        /// For how long.
+        time: Duration,
+    },
+    /// No sync returns. The process stops at its next write of the member record.
+    HungDisk {
+        /// Where.
+        host: HostId,
         /// For how long.
         time: Duration,
     },
@@ -273,11 +303,8 @@ impl World {
             }
             Fault::FlushFails { host, off } => self.disk_fault(*host, *off, fault),
             Fault::DiskFull { host, time } => self.disk_fault(*host, *time, fault),
-            Fault::SlowDisk { host, times, time } => {
-                if let Some(host) = self.hosts.get_mut(host) {
-                    host.disk.slow = *times;
-                }
-                self.ends_after(*time, fault);
+            Fault::SlowDisk { host, time, .. } | Fault::HungDisk { host, time } => {
+                self.delay_disk(*host, *time, fault)
             }
             Fault::Jump { host, by_ms } => {
                 if let Some(host) = self.hosts.get_mut(host) {
@@ -324,6 +351,14 @@ impl World {
             }
             Fault::Slow { one, other, times, time } => {
                 self.net.set_slow(*one, *other, *times);
+                self.ends_after(*time, fault);
+            }
+            Fault::Thin { one, other, link, time } => {
+                self.net.thin.extend([((*one, *other), *link), ((*other, *one), *link)]);
+                self.ends_after(*time, fault);
+            }
+            Fault::Stall { one, other, passes, time } => {
+                self.net.stalls.extend([((*one, *other), *passes), ((*other, *one), *passes)]);
                 self.ends_after(*time, fault);
             }
             Fault::Lossy { lost, doubled, time } => {
@@ -380,6 +415,13 @@ impl World {
                 self.links_go_on();
             }
             Fault::Slow { one, other, .. } => self.end_slowness(*one, *other),
+            Fault::Thin { one, other, .. } => {
+                self.widen_links(|way| way == (*one, *other) || way == (*other, *one))
+            }
+            Fault::Stall { one, other, .. } => {
+                self.net.stalls.retain(|way, _| *way != (*one, *other) && *way != (*other, *one));
+                self.links_go_on();
+            }
             Fault::Mute { .. } => self.mute(fault, false),
             Fault::Lossy { .. } => (self.net.config.lost_permille, self.net.config.doubled_permille) = (0, 0),
             Fault::SlowDisk { host, .. } => {
@@ -415,11 +457,12 @@ impl World {
     pub(crate) fn end_all_faults(&mut self) {
         self.trace.say(self.now, || "no more faults".to_owned());
         self.end_all_slowness();
+        self.widen_links(|_| true);
         self.net.heal();
         self.links_go_on();
         for id in self.hosts.keys().copied().collect::<Vec<_>>() {
             if let Some(host) = self.hosts.get_mut(&id) {
-                host.disk.slow = 1;
+                (host.disk.slow, host.disk.hangs_until) = (1, Duration::ZERO);
                 host.paused_until = Duration::ZERO;
                 host.dies = None;
             }
@@ -442,6 +485,16 @@ impl World {
             }
         } else {
             host.disk.flush_fails = true;
+        }
+        self.ends_after(time, fault);
+    }
+
+    fn delay_disk(&mut self, id: HostId, time: Duration, fault: &Fault) {
+        let until = self.now + time;
+        let Some(disk) = self.hosts.get_mut(&id).map(|host| &mut host.disk) else { return };
+        match fault {
+            Fault::SlowDisk { times, .. } => disk.slow = *times,
+            _ => disk.hangs_until = disk.hangs_until.max(until),
         }
         self.ends_after(time, fault);
     }

@@ -9,7 +9,7 @@
 //! | `trace` | what happened, as a hash and in words |
 //! | `host`, `disk`, `clock` | a machine: what runs on it, what it keeps, what it takes for the time |
 //! | `lifecycle`, `driver` | what the program does around the core: starts and ends, finding a cluster, doing what the core says |
-//! | `network` | connections and datagrams |
+//! | `network`, `thin` | connections and datagrams, and links with little bandwidth |
 //! | `client`, `reading`, `ledger` | writes, reads, and what became of each |
 //! | `checks` | what must hold |
 //! | `fault` | what goes wrong |
@@ -44,6 +44,7 @@ pub mod plan;
 mod reading;
 pub mod run;
 pub mod scenarios;
+mod thin;
 mod trace;
 mod world;
 
@@ -51,4 +52,5 @@ pub use disk::Kept;
 pub use gossip::rules::{NoSuchRule, Rule, Rules};
 pub use host::{HostId, HostSettings};
 pub use network::NetworkConfig;
+pub use thin::ThinLink;
 pub use world::{Count, Setting, World};

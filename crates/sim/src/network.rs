@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 use storage::Seq;
 
 use crate::host::{HostId, Out};
+use crate::thin::ThinLink;
 use crate::world::{Due, RngSource, World};
 
 /// How the network treats what is sent, apart from faults.
@@ -60,7 +61,7 @@ impl Default for NetworkConfig {
 const RESENT_MAX: Duration = Duration::from_secs(20);
 
 /// One direction between two machines.
-type Way = (HostId, HostId);
+pub(crate) type Way = (HostId, HostId);
 
 /// The network.
 #[derive(Debug)]
@@ -72,6 +73,10 @@ pub(crate) struct Network {
     muted: BTreeMap<HostId, (u32, u32)>,
     /// How many times longer than usual a way takes.
     slow: BTreeMap<Way, u32>,
+    /// The ways with little bandwidth.
+    pub(crate) thin: BTreeMap<Way, ThinLink>,
+    /// The ways on which connections stall, each with the longest frame that passes.
+    pub(crate) stalls: BTreeMap<Way, usize>,
     /// Who listens where.
     listeners: BTreeMap<String, HostId>,
     /// Names that lead to a machine wherever it is, as a name service's do.
@@ -88,6 +93,8 @@ impl Network {
             blocked: BTreeMap::new(),
             muted: BTreeMap::new(),
             slow: BTreeMap::new(),
+            thin: BTreeMap::new(),
+            stalls: BTreeMap::new(),
             listeners: BTreeMap::new(),
             names: BTreeMap::new(),
             rng_source,
@@ -180,6 +187,7 @@ impl Network {
     pub(crate) fn heal(&mut self) {
         self.blocked.clear();
         self.slow.clear();
+        self.stalls.clear();
         (self.config.lost_permille, self.config.doubled_permille) = (0, 0);
     }
 
@@ -198,7 +206,8 @@ impl Network {
         let (least, most) = if long { (delay_usual, delay_long) } else { (delay_min, delay_usual) };
         let way = rng.random_range(least.as_micros() as u64..=most.max(least).as_micros() as u64);
         let bulk = bytes as u64 * 1_000 / u64::from(bytes_a_ms.max(1));
-        Duration::from_micros(way + bulk) * self.slowness(from, to)
+        let latency = self.thin.get(&(from, to)).map_or(Duration::ZERO, |thin| thin.round_trip / 2);
+        Duration::from_micros(way + bulk) * self.slowness(from, to) + latency
     }
 
     /// How much longer a frame takes since it was lost and sent again, perhaps more than once.
@@ -279,6 +288,7 @@ impl World {
             in_flight: VecDeque::new(),
             last_arrival: now,
             stalled: None,
+            reports_progress: false,
             broken: false,
             from_told: false,
             to_told: false,
@@ -486,6 +496,8 @@ pub(crate) struct Link {
     pub(crate) last_arrival: Duration,
     /// Since when nothing passes.
     pub(crate) stalled: Option<Duration>,
+    /// Whether a [`Due::Receiving`] is queued.
+    pub(crate) reports_progress: bool,
     pub(crate) broken: bool,
     /// Which ends have learned that it is no more.
     pub(crate) from_told: bool,
@@ -570,13 +582,15 @@ impl World {
         let Some(link) = self.links.get_mut(&id).filter(|link| !link.broken) else { return };
         let delay = self.net.delay(link.from, link.to, bytes.len());
         let delay = delay + self.net.resent(link.from, link.to);
-        let at = (now + delay).max(link.last_arrival);
+        let at =
+            (now + delay).max(link.last_arrival) + self.net.transmission(link.from, link.to, bytes.len());
         link.last_arrival = at;
         let first = link.in_flight.is_empty();
         link.in_flight.push_back((at, bytes));
         if first && link.stalled.is_none() {
             self.event_queue.push(at, Due::Deliver { link: id });
         }
+        self.watch_progress(id);
     }
 
     /// Everything takes its usual time between the two again, the rest of what is under way, too.
@@ -608,7 +622,9 @@ impl World {
         if link.stalled.is_some() || link.in_flight.front().is_none_or(|(at, _)| *at > now) {
             return;
         }
-        if self.net.is_cut(from, to) && !link.broken {
+        let length = link.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
+        let stalls = self.net.stalls.get(&(from, to)).is_some_and(|passes| length > *passes);
+        if (stalls || self.net.is_cut(from, to)) && !link.broken {
             link.stalled = Some(now);
             return self.event_queue.push(now + SILENCE_MAX, Due::Silent { link: id, since: now });
         }
@@ -703,6 +719,8 @@ impl World {
         // Some of what was under way may still come, and everything behind it never will.
         let kept =
             if cut || by == Some(to) { 0 } else { self.net.draw(from, to, link.in_flight.len() as u64 + 1) };
+        // A thin link has not delivered its backlog, and the reset does not wait for it.
+        let kept = if self.net.thin.contains_key(&(from, to)) { 0 } else { kept };
         link.in_flight.truncate(kept as usize);
         link.stalled = None;
         let behind = link.in_flight.back().map_or(now, |(at, _)| *at);

@@ -18,6 +18,7 @@ use crate::disk::Kept;
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
 use crate::network::NetworkConfig;
+use crate::thin::ThinLink;
 use crate::world::{RngSource, Setting};
 
 /// The first of many keys: the few that most requests are for come before.
@@ -96,6 +97,7 @@ impl Plan {
         faults.extend(acts(hosts.len() as u16, end, &faults, &mut rng_source.of("acts", (0, 0))));
         faults.extend(clocks(hosts.len() as u16, &mut rng_source.of("clocks", (0, 0))));
         faults.extend(lost_datagrams(hosts.len() as u16, end, &mut rng_source.of("datagrams", (0, 0))));
+        faults.extend(stalls(hosts.len() as u16, end, &mut rng_source.of("stalls", (0, 0))));
         faults.sort_by_key(|(at, _)| *at);
         for (at, fault) in &faults {
             if let Fault::Rot { host, found, .. } = fault
@@ -442,4 +444,28 @@ fn lost_datagrams(hosts: u16, end: Duration, rng: &mut StdRng) -> Option<(Durati
     let at = if rng.random() { Duration::ZERO } else { end.mul_f64(rng.random_range(0.0..1.0)) };
     let time = if rng.random() { FOR_GOOD } else { end.mul_f64(rng.random_range(0.0..0.5)) };
     Some((at, Fault::Mute { hosts, sent, received, time }))
+}
+
+/// In every fourth run, links are thin, lossy or stall, and disks hang.
+fn stalls(hosts: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
+    let count = if rng.random_ratio(1, 4) { rng.random_range(1..=4) } else { 0 };
+    let mut draw = |_| {
+        let at = end.mul_f64(rng.random_range(0.05..0.9));
+        let time = (end - at).mul_f64(rng.random_range(0.1..1.0));
+        let (one, other) = (HostId(rng.random_range(1..=hosts)), HostId(rng.random_range(1..=hosts)));
+        let fault = match rng.random_range(0..4) {
+            0 => Fault::HungDisk { host: one, time },
+            1 => Fault::Stall { one, other, passes: *[0, 200, 1_400].choose(rng).unwrap_or(&0), time },
+            _ => {
+                let link = ThinLink {
+                    bytes_per_second: *[2_000, 8_000, 125_000].choose(rng).unwrap_or(&8_000),
+                    round_trip: ms(rng, 10, 1_200),
+                    lost_permille: *[0, 20, 100].choose(rng).unwrap_or(&0),
+                };
+                Fault::Thin { one, other, link, time }
+            }
+        };
+        (at, fault)
+    };
+    (0..count).map(&mut draw).collect()
 }

@@ -100,6 +100,7 @@ pub(crate) enum Due {
     Hello { link: LinkId },
     Welcome { link: LinkId },
     Deliver { link: LinkId },
+    Receiving { link: LinkId },
     Silent { link: LinkId, since: Duration },
     Lost { link: LinkId, side: Side },
     AskArrives { ask: u64, to: HostId },
@@ -273,9 +274,12 @@ impl World {
     /// Until when the one concerned handles nothing, if that is so.
     fn paused(&self, due: &Due) -> Option<Duration> {
         let host = match due {
+            Due::Flushed { host, .. } => {
+                let until = self.hosts.get(host).map(|host| host.paused_until.max(host.disk.hangs_until));
+                return until.filter(|until| *until > self.now);
+            }
             Due::Wake { host, .. }
             | Due::Tell { host, .. }
-            | Due::Flushed { host, .. }
             | Due::IdleFlush { host, .. }
             | Due::Merged { host, .. }
             | Due::News { host, .. }
@@ -284,9 +288,10 @@ impl World {
             | Due::CheckSeeds { host, .. }
             | Due::Datagram { to: host, .. }
             | Due::AskArrives { to: host, .. } => *host,
-            Due::Hello { link } | Due::Deliver { link } | Due::Lost { link, side: Side::To } => {
-                self.links.get(link)?.to
-            }
+            Due::Hello { link }
+            | Due::Deliver { link }
+            | Due::Receiving { link }
+            | Due::Lost { link, side: Side::To } => self.links.get(link)?.to,
             Due::Welcome { link } | Due::Lost { link, side: Side::From } => self.links.get(link)?.from,
             _ => return None,
         };
@@ -313,6 +318,7 @@ impl World {
             Due::Hello { link } => self.hello(link),
             Due::Welcome { link } => self.welcome(link),
             Due::Deliver { link } => self.deliver(link),
+            Due::Receiving { link } => self.report_progress(link),
             Due::Silent { link, since } => self.silent(link, since),
             Due::Lost { link, side } => self.lose_side(link, side),
             Due::AskArrives { ask, to } => self.ask_arrives(ask, to),

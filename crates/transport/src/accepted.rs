@@ -24,7 +24,7 @@ use crate::incoming::{DriverGone, Incoming, JoinReply, Loss, Way};
 use crate::questions::{self, Answerer};
 use crate::secured::{Moving, Proof, Reader, Secured, TLS_FIRST_BYTE, TlsError, Writer, accept};
 use crate::shared::{Incarnation, Shared, lock};
-use crate::stream::{Patient, classify, codec, write_beat, write_frames};
+use crate::stream::{Patient, Progress, Read, classify, codec, write_beat, write_frames};
 use crate::writer::Closer;
 
 struct Accepted {
@@ -318,7 +318,7 @@ impl Accepted {
         let last = !matches!(answer, Answer::Welcome { .. });
         let Ok(bytes) = answer.encode(limits.wire_min, limits.wire_max) else { return false };
         debug_assert!(bytes.len() <= limits.frame_bytes_max + PRELUDE_BYTES);
-        let stall_max = limits.write_time_max.min(limits.join_time_max);
+        let stall_max = limits.answer_time_max();
         let written = write_frames(&mut self.writer, &[bytes], &mut BytesMut::new(), stall_max).await;
         if last {
             // TLS has a last word of its own, for which whoever reads nothing leaves no room. Failing here means that the other
@@ -358,8 +358,16 @@ async fn read_frames(
     remote: SocketAddr,
     link: &Link,
 ) -> Loss {
+    let mut progress = Progress::default();
     loop {
-        let frame = match reader.next().await {
+        let frame = match progress.next(reader).await {
+            Read::Frame(frame) => frame,
+            Read::Partial(bytes) => match shared.tell(Incoming::Receiving { peer: link.peer, bytes }).await {
+                Ok(()) => continue,
+                Err(DriverGone) => return Loss::Stopping,
+            },
+        };
+        let frame = match frame {
             None => return Loss::Ended,
             Some(Ok(frame)) if frame.is_empty() => continue,
             Some(Ok(frame)) => frame.freeze(),

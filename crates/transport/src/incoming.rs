@@ -53,6 +53,13 @@ pub enum Incoming {
         /// The frame, never empty.
         bytes: Bytes,
     },
+    /// Part of a frame has arrived over a slow link. It is reported about twice a second while bytes arrive.
+    Receiving {
+        /// The sender.
+        peer: NodeId,
+        /// The bytes that have arrived since the last report or frame.
+        bytes: u64,
+    },
     /// A connection ended, or frames for a peer that could not be reached were dropped. None of
     /// the frames queued before this will be sent again. A connection that ends before the driver
     /// took note of its beginning is told of by this alone.

@@ -30,7 +30,8 @@ pub struct Limits {
     pub queue_bytes_max: usize,
     /// How long frames may wait for a peer that cannot be reached before they are dropped.
     pub queue_wait_max: Duration,
-    /// How long a write may go without any progress.
+    /// How long a write of frames may block. The kernel wakes a writer only once a third of the socket's buffer has drained, which
+    /// takes minutes on a thin link. `silence_max` detects a dead peer long before.
     pub write_time_max: Duration,
     /// How often each side of a connection says that it is alive. Heartbeats find out dead members and close their
     /// connections long before: this is for connections that are lost between members that answer.
@@ -81,7 +82,7 @@ impl Default for Limits {
             queue_frames_max: outgoing::QUEUE_FRAMES_MAX,
             queue_bytes_max: outgoing::QUEUE_BYTES_MAX,
             queue_wait_max: outgoing::QUEUE_WAIT_MAX,
-            write_time_max: Duration::from_secs(10),
+            write_time_max: Duration::from_secs(600),
             beat_every: Duration::from_secs(8),
             silence_max: outgoing::SILENCE_MAX,
             backoff_min: outgoing::BACKOFF_MIN,
@@ -107,6 +108,11 @@ impl Limits {
     pub(super) fn common_wire(&self, theirs_min: u16, theirs_max: u16) -> Option<u16> {
         let wire = self.wire_max.min(theirs_max);
         (wire >= self.wire_min && wire >= theirs_min).then_some(wire)
+    }
+
+    /// How long the write of a short answer may block.
+    pub(super) fn answer_time_max(&self) -> Duration {
+        self.write_time_max.min(self.join_time_max)
     }
 
     /// Longest frame that may open a connection.

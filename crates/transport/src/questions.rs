@@ -279,7 +279,7 @@ pub(super) async fn serve(shared: &Shared, answerer: &Answerer, peer: NodeId, st
                     return Loss::NotDurable;
                 }
                 let answers = take_durable(shared, &mut held, first.unwrap_or_default());
-                let stall_max = shared.limits.write_time_max;
+                let stall_max = shared.limits.answer_time_max();
                 if write_frames(&mut writer, &answers, &mut buffer, stall_max).await.is_err() {
                     return Loss::Broken;
                 }

@@ -1,16 +1,18 @@
 //! Reading and writing with a limit on how long nothing may happen.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::StreamExt;
+use gossip::driver::connections::RECEIVING_EVERY;
 use gossip::driver::outgoing::SMALL_FRAME_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, timeout};
-use tokio_util::codec::LengthDelimitedCodec;
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 use super::counters::Bad;
 use super::incoming::Loss;
@@ -60,6 +62,47 @@ impl<R: AsyncRead + Unpin> AsyncRead for Patient<R> {
             this.alarm.as_mut().reset(Instant::now() + this.silence_max);
         }
         this.alarm.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+    }
+}
+
+/// The result of [`Progress::next`].
+pub(super) enum Read {
+    /// A whole frame, an error, or the end of the stream.
+    Frame(Option<io::Result<BytesMut>>),
+    /// So many more bytes of an incomplete frame have arrived.
+    Partial(u64),
+}
+
+/// Tracks an incomplete frame, so that a slow transfer can be told from a stalled one.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// When the frame's first bytes arrived, or its progress was last reported.
+    since: Option<Instant>,
+    reported: usize,
+}
+
+impl Progress {
+    /// Reads the next frame, or reports that it is still arriving. It needs no timer: only arriving bytes wake it.
+    pub(super) async fn next<R: AsyncRead + Unpin>(
+        &mut self,
+        reader: &mut FramedRead<R, LengthDelimitedCodec>,
+    ) -> Read {
+        poll_fn(|context| {
+            if let Poll::Ready(frame) = reader.poll_next_unpin(context) {
+                *self = Self::default();
+                return Poll::Ready(Read::Frame(frame));
+            }
+            let arrived = reader.read_buffer().len();
+            if arrived <= self.reported
+                || self.since.get_or_insert_with(Instant::now).elapsed() < RECEIVING_EVERY
+            {
+                return Poll::Pending;
+            }
+            let bytes = (arrived - self.reported) as u64;
+            *self = Self { since: Some(Instant::now()), reported: arrived };
+            Poll::Ready(Read::Partial(bytes))
+        })
+        .await
     }
 }
 

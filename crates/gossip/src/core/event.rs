@@ -39,6 +39,14 @@ pub enum Event {
         /// What it says.
         frame: Frame,
     },
+    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::driver::connections::RECEIVING_EVERY`]
+    /// while bytes arrive.
+    Receiving {
+        /// The sender.
+        peer: NodeId,
+        /// The bytes that have arrived since the last such event or frame.
+        bytes: u64,
+    },
     /// A connection with a peer stands, in one of the two directions.
     Connected {
         /// The peer.

@@ -374,14 +374,14 @@ impl Core {
         let told: Vec<NodeId> = live.sample(&mut self.rng, TOLD_OF_MARKS).copied().collect();
         for peer in told {
             let jitter = MARKS_TOLD_WITHIN.mul_f64(self.rng.random_range(0.0..1.0));
-            self.schedule.soon(peer, env.now.mono + jitter);
+            self.repair.schedule(peer, env.now.mono + jitter);
         }
     }
 
     /// Whether a session is open in which a purged tombstone may still be needed (H9).
     fn forget_waits(&self) -> bool {
         let Some(purge) = self.forgetting.purges.front() else { return false };
-        self.sessions.values().any(|session| session.started().mono <= purge.at)
+        self.repair.sessions().any(|session| session.started().mono <= purge.at)
     }
 
     /// Takes tombstones off the disk that left the tree long enough ago.

@@ -19,9 +19,8 @@ use super::{Action, Core, Env, Op, ReplyId};
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, Removal};
 use crate::rules::Rule;
-use crate::session::{AbortReason, Ending, Session, SessionFrame, SessionId};
+use crate::session::{Session, SessionId};
 use crate::stability::split;
-use crate::wire::Frame;
 
 /// Sessions to hand over in are asked for so often.
 const ASKED_EVERY: Duration = Duration::from_secs(1);
@@ -167,10 +166,8 @@ impl Core {
 
     /// A peer that is leaving, too, may have begun one before it knew that this node is no partner.
     fn give_up_sessions(&mut self, env: Env<'_>) {
-        let open: Vec<(SessionId, NodeId)> = self.sessions.values().map(|s| (s.id(), s.peer())).collect();
-        for (id, peer) in open {
-            self.say(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
-            self.end_session(id, &Ending::Busy, env);
+        for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
+            self.abort_as_busy(id, env);
         }
     }
 
@@ -191,7 +188,7 @@ impl Core {
         if !matches!(self.leaving.step, Some(Step::Closing)) {
             return;
         }
-        let earlier = self.sessions.keys().copied().collect();
+        let earlier = self.repair.sessions().map(Session::id).collect();
         self.leaving.step = Some(Step::HandingOver { earlier, ask_at: env.now.mono });
         self.changed = true;
         if !self.config.rules.hold(Rule::H14) {
@@ -229,11 +226,10 @@ impl Core {
     }
 
     fn ask_partners(&mut self, now: Duration) {
-        let may = |id: &NodeId| self.is_partner(*id) && !self.asked_for.contains(id);
+        let may = |id: &NodeId| self.is_partner(*id) && !self.repair.requested().contains(id);
         let partners: Vec<NodeId> = self.live().iter().copied().filter(may).collect();
         for peer in partners.into_iter().sample(&mut self.rng, PARTNERS_MAX) {
-            self.asked_for.insert(peer);
-            self.schedule.wanted(peer, now);
+            self.repair.request(peer, now);
         }
     }
 

@@ -121,7 +121,7 @@ impl Core {
     fn part(&mut self, peer: NodeId, env: Env<'_>) {
         self.end_sessions_with(peer, env);
         self.liveness.remove_member(env.now, peer);
-        self.schedule.forget(peer);
+        self.repair.forget(peer);
         self.peers.remove(&peer);
         self.trim_skews();
         self.forget_told(peer);
@@ -224,7 +224,7 @@ impl Core {
         self.names.take();
         self.meta.promises.release(&self.meta.membership);
         if before.len() <= 1 {
-            self.met = env.now.mono;
+            self.repair.restart_progress(env.now.mono);
         }
         // Who was alone, and has lost records, is behind as soon as it hears of somebody.
         if self.config.rules.hold(Rule::H30) && before.len() == 1 {
@@ -353,7 +353,7 @@ impl Core {
                 if self.is_chosen() {
                     self.introduce(peer);
                     let jitter = WELCOME_JITTER.mul_f64(self.rng.random_range(0.0..1.0));
-                    self.schedule.soon(peer, env.now.mono + jitter);
+                    self.repair.schedule(peer, env.now.mono + jitter);
                 }
             }
             LivenessState::Down if was_up => {
@@ -371,11 +371,15 @@ impl Core {
                     // Perhaps heartbeats alone do not get through: a new connection shows it.
                     self.retry_down_at = env.now.mono;
                 }
+                // Heartbeats get lost on a link that a repair saturates, and a node that is busy storing answers them late. So a
+                // repair ends by its own timeouts, or with its connection.
+                if !known.said_goodbye && self.repair.is_repairing_with(peer) {
+                    return;
+                }
                 // A goodbye by datagram may have overtaken its last writes. The one on the connection comes after them.
                 let disconnect = (!known.said_goodbye).then_some(Action::Disconnect { peer, forget: false });
                 self.end_sessions_with(peer, env);
-                self.asked_for.remove(&peer);
-                self.schedule.not_wanted(peer);
+                self.repair.cancel_request(peer);
                 self.out.extend(disconnect);
             }
             LivenessState::Suspect => tracing::debug!(member = %membership.shown_name(peer), "suspected"),
@@ -444,7 +448,7 @@ impl Core {
         self.end_sessions_with(peer, env);
         self.forget_told(peer);
         self.heard_of_incarnation(peer, env.now.mono);
-        self.repairs.went_well(peer);
+        self.repair.reset_backoff(peer);
         let known = self.peers.entry(peer).or_default();
         let left = known.incarnation;
         let (up, root) = (known.up, known.root);
@@ -456,7 +460,7 @@ impl Core {
         self.sessions_needed(env);
         // In a large cluster most connections are the first one of two members, and no incarnation has ended.
         if left.is_some() || self.is_chosen() {
-            self.schedule.soon(peer, env.now.mono);
+            self.repair.schedule(peer, env.now.mono);
         }
     }
 

@@ -12,7 +12,7 @@
 //! | `joining` | letting in a node that asks to join |
 //! | `eviction` | removing a member that is down, by promises |
 //! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
-//! | `anti_entropy` | sessions, and what becomes of their ends |
+//! | `anti_entropy` | the frames, steps and outcomes of sessions |
 //! | `forgetting` | summary vectors, the watermark and the horizon |
 //! | `validation` | whether this node holds what the others count on |
 //! | `evidence` | since when members are proven to hold the same |
@@ -33,7 +33,7 @@ mod rumors;
 mod status;
 mod validation;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -44,7 +44,8 @@ use model::{Hlc, NodeId, WriterId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 pub use status::{
-    ForgettingStatus, MemberStatus, Met, RemovedStatus, Serving, SessionStatus, Status, WaitsWhy,
+    ForgettingStatus, MajorityRepair, MemberStatus, Met, RemovedStatus, Serving, SessionStatus, Status,
+    WaitsWhy,
 };
 use storage::{Seq, Store};
 
@@ -52,13 +53,14 @@ use crate::bootstrap::WireVersions;
 use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
 pub use crate::core::leaving::Known;
 pub use crate::core::status::Bounded;
-use crate::governor::{Governor, GovernorConfig};
+use crate::governor::GovernorConfig;
 use crate::liveness::{Liveness, LivenessConfig};
 use crate::membership::{Contact, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
+use crate::repair::RepairScheduler;
 use crate::rules::Rules;
 use crate::rumor::Rumors;
-use crate::session::{AbortReason, Schedule, Session, SessionConfig, SessionFrame, SessionId};
+use crate::session::{AbortReason, SessionConfig, SessionFrame, SessionId};
 use crate::wire::{Frame, WIRE_VERSION};
 
 /// How the protocol is paced.
@@ -166,18 +168,12 @@ pub struct Core {
     /// The version of the membership's contacts, once it was needed.
     contacts: OnceLock<MembershipVersion>,
     names: OnceLock<status::Names>,
-    sessions: BTreeMap<SessionId, Session>,
-    schedule: Schedule,
+    repair: RepairScheduler,
+    evidence_unsaved_since: Option<Duration>,
     /// The store's last write when it was looked at last.
     noted: Seq,
     /// When the store is to write more of the names that a repair has left waiting.
     maintain_at: Option<Duration>,
-    governor: Governor,
-    repairs: anti_entropy::Repairs,
-    /// When a session last completed, with whomever; or when there first was somebody.
-    met: Duration,
-    /// Members with which a session was asked for that is not over yet.
-    asked_for: BTreeSet<NodeId>,
     /// What running sessions did since the last status.
     progress: bool,
     published: Duration,
@@ -195,13 +191,8 @@ pub struct Core {
     news: membership::News,
     ops: BTreeMap<u64, Op>,
     op_last: u64,
-    evidence_unsaved_since: Option<Duration>,
-    /// Sessions with more to do at once, or as soon as repair may go on.
-    searching: BTreeSet<SessionId>,
     /// The session that is not open here whose frame came last.
     refused: Option<SessionId>,
-    /// When peers are next told that repair is held back.
-    beat_at: Duration,
     /// When members that are down are tried again.
     retry_down_at: Duration,
     /// Members that are tried for a while at an address that the membership does not name, and since when.
@@ -227,9 +218,8 @@ impl Core {
         meta.membership.forget(meta.membership.forgotten(), meta.node);
         let epoch = contact.stamp.millis();
         let liveness = Liveness::new(meta.node, meta.cluster, epoch, seed ^ SWIM, config.liveness.clone());
-        let mut schedule = Schedule::new(config.sessions, env.now.mono, &mut rng);
-        schedule.set_needed(!meta.caught_up);
-        let governor = Governor::new(config.governor, env.now.mono);
+        let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
+        repair.set_behind(!meta.caught_up);
         let rumors = Rumors::new(meta.node, config.fanout);
         let here = stamped_at_founding(&meta, &contact).unwrap_or_else(|| contact.clone());
         let mut core = Self {
@@ -243,13 +233,9 @@ impl Core {
             live: OnceLock::new(),
             contacts: OnceLock::new(),
             names: OnceLock::new(),
-            sessions: BTreeMap::new(),
-            schedule,
+            repair,
+            evidence_unsaved_since: None,
             noted: env.store.counted(),
-            governor,
-            repairs: anti_entropy::Repairs::default(),
-            met: env.now.mono,
-            asked_for: BTreeSet::new(),
             progress: false,
             published: env.now.mono,
             shown: None,
@@ -265,11 +251,8 @@ impl Core {
             news: membership::News::default(),
             ops: BTreeMap::new(),
             op_last: 0,
-            evidence_unsaved_since: None,
-            searching: BTreeSet::new(),
             refused: None,
             maintain_at: None,
-            beat_at: Duration::ZERO,
             retry_down_at: env.now.mono + RETRY_DOWN,
             tried_elsewhere: BTreeMap::new(),
             stopped: None,
@@ -293,6 +276,7 @@ impl Core {
             Event::Wake => {}
             Event::Heartbeat { bytes } => self.heartbeat(&bytes, env),
             Event::Frame { from, incarnation, frame } => self.frame(from, incarnation, frame, env),
+            Event::Receiving { peer, bytes } => self.handle_receiving(peer, bytes, env),
             Event::Connected { peer, incarnation, address, forgets } => {
                 self.connected(peer, incarnation, address, env);
                 let known = self.peers.get_mut(&peer).filter(|known| known.incarnation == Some(incarnation));
@@ -309,9 +293,9 @@ impl Core {
             Event::JoinAsked { reply, request } => self.join_asked(reply, &request, env),
             Event::StoreStopped { reason } => self.store_stopped(reason, env),
             Event::Foreground(window) => {
-                self.governor.foreground(env.now.mono, window);
+                self.repair.observe_foreground(env.now.mono, window);
                 // What people see of running sessions goes on as often.
-                self.changed |= self.sessions.values().any(|session| !session.is_check());
+                self.changed |= self.repair.is_repairing();
             }
             Event::MembershipHeard { membership } => self.membership_heard(&membership, env),
             Event::RepairWanted { peer } => self.repair_wanted(peer, env),
@@ -336,18 +320,17 @@ impl Core {
     pub fn next_wake(&self) -> Option<Duration> {
         let liveness = self.liveness.next_wake();
         let may_begin = self.may_repair() && self.has_advanced();
-        let sessions = if may_begin { self.schedule.next_wake() } else { None };
-        let timeouts = self.overdue_at();
+        let sessions = if may_begin { self.repair.next_pick() } else { None };
+        let timeouts = self.repair.next_wake();
         let rumors = if self.may_spread() { self.rumors.next_wake() } else { None };
         let evidence = self.evidence_unsaved_since.map(|since| since + EVIDENCE_SAVED_AFTER);
         let progress = self.publishes_at();
-        let searching = self.going_on_at();
         let retry = (!self.stopping).then_some(self.retry_down_at);
         let (evictions, forgetting) = (self.evictions.next_wake(), self.forgetting_wakes());
         let gone = [self.leaving_wakes(), self.unreplicated.next_wake()].into_iter().flatten().min();
         let protocol =
             [liveness, sessions, timeouts, rumors, evictions, self.joining.next_wake(), forgetting, gone];
-        let keeping = [evidence, searching, retry, progress, self.news_wakes(), self.quorums.next_wake()];
+        let keeping = [evidence, retry, progress, self.news_wakes(), self.quorums.next_wake()];
         protocol.into_iter().chain(keeping).chain([self.maintain_at]).flatten().min()
     }
 
@@ -369,8 +352,8 @@ impl Core {
             self.membership_news_due(env);
             self.evictions_due(env);
             self.joins_due(env);
-            self.forgetting_due(env);
             self.note_writes(env);
+            self.forgetting_due(env);
             self.unreplicated_due(env);
             self.leaving_due(env);
             self.sessions_due(env);
@@ -434,10 +417,6 @@ impl Core {
     }
 }
 
-/// Proofs of identity are put on disk this long after the first unsaved one, at a stop, and whenever the record is
-/// written anyway. Saved at once they would cost a write a second and peer. What a crash takes of them only makes the evidence
-/// look older.
-const EVIDENCE_SAVED_AFTER: Duration = Duration::from_secs(15);
 
 /// Members that are down are told this node's membership, and so where it is, this often: heartbeats alone never reach one
 /// that knows a former address.
@@ -523,3 +502,6 @@ impl Core {
         }
     }
 }
+
+/// Proofs of identity are saved this long after the first unsaved one, at a stop, and whenever the record is written anyway.
+const EVIDENCE_SAVED_AFTER: Duration = Duration::from_secs(15);

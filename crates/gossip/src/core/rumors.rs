@@ -65,7 +65,7 @@ impl Core {
             let News::Entry(entry) = news else {
                 whole = false;
                 if matches!(news, News::TooHeavy) {
-                    self.schedule.soon(push.to, std::time::Duration::ZERO);
+                    self.repair.schedule(push.to, std::time::Duration::ZERO);
                 }
                 continue;
             };

@@ -7,10 +7,11 @@ use std::time::Duration;
 use api::{RepairSession, RepairTotals};
 use model::{ClusterId, Hlc, NodeId};
 
-use super::{Core, Known, LeavingStatus, anti_entropy, joining, quorum, rumors};
+use super::{Core, Known, LeavingStatus, joining, quorum, rumors};
 use crate::governor::GovernorStatus;
 use crate::liveness::LivenessState;
 use crate::membership::{Membership, MembershipVersion, Removal};
+use crate::repair::{ENDED_MAX, LastError};
 use crate::rumor::{AWAITED_MAX, PENDING_KEYS_MAX};
 use crate::session::{Session, Tally};
 use crate::stability::{Cause, Evidence, Pair, Waits};
@@ -107,6 +108,27 @@ impl Met {
     }
 }
 
+/// Whether this node completes repairs with a majority of the members, itself counted in.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MajorityRepair {
+    /// Since this time, by [`crate::clock::Now::mono`], a session has completed with enough different peers to make a majority.
+    /// Before that has happened, it is the time since which this node has had peers.
+    pub completed: Duration,
+    /// The age that `completed` stays below in a healthy cluster. None where no sessions are expected, as in [`Met::within`].
+    pub within: Option<Duration>,
+    /// The latest error among the peers whose last session failed.
+    pub last_error: Option<LastError>,
+}
+
+impl MajorityRepair {
+    /// For how long no repair with a majority has completed, if that is longer than in a healthy cluster.
+    #[must_use]
+    pub fn stalled_for(&self, now: Duration) -> Option<Duration> {
+        let age = now.saturating_sub(self.completed);
+        self.within.filter(|within| age > *within).map(|_| age)
+    }
+}
+
 /// A member's view of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
@@ -127,6 +149,8 @@ pub struct Status {
     pub members: Vec<MemberStatus>,
     /// How long ago this node has exchanged anything with another member.
     pub met: Met,
+    /// When it last completed repairs with a majority.
+    pub majority_repair: MajorityRepair,
     /// When each two members were last proven identical; none in a cluster of more than [`crate::stability::PAIRS_MEMBERS_MAX`].
     pub pairs: Vec<Pair>,
     /// The latest time of which is known that every member holds all that any member held then, milliseconds since 1970.
@@ -272,7 +296,7 @@ impl Core {
         };
         let members: Vec<MemberStatus> =
             names.members.iter().map(|(id, name)| self.member(*id, name.clone(), holds(id))).collect();
-        let vouches = self.vouches();
+        let (vouches, history) = (self.vouches(), self.repair.history());
         Status {
             cluster: self.meta.cluster,
             node: self.meta.node,
@@ -283,14 +307,15 @@ impl Core {
             repairs: self.reports(&members, now),
             members,
             met: self.met(),
+            majority_repair: self.majority_repair(),
             pairs: evidence.pairs,
             converged_ms: Some(self.meta.converged_ms).filter(|at| *at > 0),
             removed: Arc::clone(&names.removed),
-            governor: self.governor.status(now),
-            checks: self.repairs.checks,
-            session_outcomes: self.repairs.outcomes.clone(),
-            session_failures: self.repairs.failures.clone(),
-            totals: self.repairs.totals,
+            governor: self.repair.governor_status(now),
+            checks: history.checks,
+            session_outcomes: history.outcomes.clone(),
+            session_failures: history.failures.clone(),
+            totals: history.totals,
             forgetting: self.forgetting_status(),
             leaving: self.leaving_status(),
             known: self.known_to_others(),
@@ -301,13 +326,26 @@ impl Core {
         }
     }
 
-    fn met(&self) -> Met {
+    /// The time within which a healthy node completes a session with some peer.
+    fn session_expected_within(&self) -> Option<Duration> {
         let sessions = self.config.sessions;
         let expected = sessions.enabled && self.may_repair() && self.meta.has_others();
-        let within = sessions.interval_max() * 2 + MET_LATE;
-        // A long session is an exchange as long as it moves.
-        let moved = self.sessions.values().filter(|session| !session.is_opening()).map(Session::progressed);
-        Met { last: moved.chain([self.met]).max().unwrap_or_default(), within: expected.then_some(within) }
+        expected.then(|| sessions.interval_max() * 2 + MET_LATE)
+    }
+
+    fn met(&self) -> Met {
+        Met { last: self.repair.last_exchange(), within: self.session_expected_within() }
+    }
+
+    fn majority_repair(&self) -> MajorityRepair {
+        let peers = self.meta.membership.len() / 2;
+        // A quiet node checks its peers in turn, so a majority takes longer the more members there are.
+        let turns = self.config.sessions.interval_max() * 2 * u32::try_from(peers).unwrap_or(u32::MAX);
+        MajorityRepair {
+            completed: self.repair.completed_with(peers),
+            within: self.session_expected_within().map(|within| within + turns),
+            last_error: self.repair.last_error().cloned(),
+        }
     }
 
     fn forgetting_status(&self) -> ForgettingStatus {
@@ -344,7 +382,7 @@ impl Core {
 
     fn reports(&self, members: &[MemberStatus], now: Duration) -> Vec<RepairSession> {
         let mut running: Vec<RepairSession> =
-            self.sessions.values().filter(|s| !s.is_check()).map(|s| s.report(now)).collect();
+            self.repair.sessions().filter(|s| !s.is_check()).map(|s| s.report(now)).collect();
         running.sort_by_key(|report| report.started_ms);
         let named = |report: RepairSession| {
             let peer = members.iter().find(|member| member.id == report.peer_id);
@@ -352,7 +390,7 @@ impl Core {
             let peer = peer.map_or_else(|| report.peer_id.to_string(), |peer| peer.name.clone());
             RepairSession { peer, ..report }
         };
-        running.into_iter().chain(self.repairs.reports().cloned()).map(named).collect()
+        running.into_iter().chain(self.repair.history().reports.iter().cloned()).map(named).collect()
     }
 
     fn serving(&self) -> Serving {
@@ -375,7 +413,7 @@ impl Core {
     fn member(&self, id: NodeId, name: String, holds_ms: Option<u64>) -> MemberStatus {
         let contact = self.meta.membership.contact(id);
         let peer = self.peers.get(&id);
-        let running: Option<&Session> = self.sessions.values().find(|s| s.peer() == id && !s.is_opening());
+        let running: Option<&Session> = self.repair.session_with(id).filter(|s| !s.is_opening());
         MemberStatus {
             id,
             name,
@@ -421,14 +459,16 @@ pub struct Bounded {
 
 impl Core {
     /// What grows with what others send, each with its bound: for whoever judges a core from outside.
-    pub fn bounded(&self) -> [Bounded; 12] {
+    pub fn bounded(&self) -> [Bounded; 13] {
         let of = |what, held, most| Bounded { what, held, most };
         // An id that was once added stays: whoever was asked may have been removed since.
         let ids = self.meta.membership.ids();
+        let repairs = self.repair.sessions().filter(|session| !session.is_check()).count();
         [
-            of("open sessions", self.sessions.len(), self.config.sessions.open_max),
-            of("ended sessions", self.repairs.kept(), anti_entropy::ENDED_MAX),
-            of("members asked for a session", self.asked_for.len(), ids),
+            of("open sessions", self.repair.sessions().count(), self.config.sessions.open_max),
+            of("sessions that repair", repairs, self.config.sessions.repairs_max),
+            of("ended sessions", self.repair.history().reports.len(), ENDED_MAX),
+            of("members asked for a session", self.repair.requested().len(), ids),
             of("members tried at another address", self.tried_elsewhere.len(), joining::TRIED_MAX),
             of("requests to join that wait", self.joining.waiting(), joining::WAITING_MAX),
             of("nodes refused for their name", self.joining.refused(), joining::REFUSED_MAX),

@@ -66,7 +66,7 @@ impl Core {
             self.meta.stability.behind = None;
             if !std::mem::replace(&mut self.meta.caught_up, true) {
                 tracing::warn!("this node is the only member left; going on with what it holds");
-                self.schedule.set_needed(false);
+                self.repair.set_behind(false);
             }
         }
     }
@@ -90,7 +90,7 @@ impl Core {
         self.meta.caught_up = false;
         self.meta.stability.behind = Some(Cause::Restored);
         self.forgetting.met.clear();
-        self.schedule.set_needed(true);
+        self.repair.set_behind(true);
         self.changed = true;
     }
 
@@ -183,7 +183,16 @@ impl Core {
             // As if any session ended it.
             (self.meta.caught_up, self.meta.stability.behind) = (true, None);
         }
+        self.end_refills(env);
         self.publish_early(env);
+    }
+
+    /// Once this node has caught up, the other sessions that refill it have nothing left to bring.
+    fn end_refills(&mut self, env: Env<'_>) {
+        let is_redundant = |session: &&Session| self.meta.caught_up && session.terms() == Terms::Behind;
+        for id in self.repair.sessions().filter(is_redundant).map(Session::id).collect::<Vec<_>>() {
+            self.abort_as_busy(id, env);
+        }
     }
 
     /// ... with a member that is not behind, or one of a cluster in which all are. It held what this node did at `held`.
@@ -204,7 +213,7 @@ impl Core {
         let behind = self.meta.stability.completed(self.meta.node, &self.meta.membership, proves, held);
         if behind == self.meta.caught_up {
             self.meta.caught_up = !behind;
-            self.schedule.set_needed(behind);
+            self.repair.set_behind(behind);
         }
         if self.meta.caught_up && !was.0 {
             self.grace_begins_anew(now);

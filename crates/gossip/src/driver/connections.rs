@@ -4,7 +4,12 @@
 //! Of two that the peer has made the later one stays: it knows best when the earlier one is dead. And all are with one incarnation of
 //! the peer, the one that was met last: frames of an earlier one may rest on data that is gone.
 
+use std::time::Duration;
+
 use model::WriterId;
+
+/// While a frame arrives slowly, the core is told of its progress at this interval.
+pub const RECEIVING_EVERY: Duration = Duration::from_millis(500);
 
 /// A connection with a peer, as this node has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! Merges that run beside the core, and what must wait for them.
 //!
-//! The keys in the frames of one exchange differ from each other, and the tree is a sum. So their merges may run side by side and end in
+//! Merging is commutative, and the tree is a sum. So the merges of exchanges may run side by side and end in
 //! any order, while the core takes the next frames. All other events and actions wait until they are in the store: the close of the
 //! session, a rumor, a new watermark.
 //!
@@ -15,7 +15,7 @@ use crate::wire::Frame;
 pub fn event_waits(event: &Event) -> bool {
     match event {
         Event::Frame { frame, .. } => !is_of_an_exchange(frame),
-        Event::Stored { .. } => false,
+        Event::Stored { .. } | Event::Receiving { .. } => false,
         _ => true,
     }
 }

@@ -78,6 +78,9 @@ pub enum SessionFrame {
 }
 
 impl SessionFrame {
+    /// A frame that only says that the sender is still there. It returns no credit.
+    pub const KEEPALIVE: Self = Self::Taken { names: 0, data: 0 };
+
     /// The bytes of data in it, which count against credit; 0 where it is no data.
     pub fn data_bytes(&self) -> u64 {
         match self {

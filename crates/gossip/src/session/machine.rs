@@ -247,6 +247,16 @@ impl Session {
         self.progressed
     }
 
+    /// Notes that bytes of the peer have arrived, although they do not make a whole frame yet.
+    pub fn note_progress(&mut self, now: Duration) {
+        (self.heard, self.progressed) = (now, now);
+    }
+
+    /// Whether entries that it received are still on their way into the store.
+    pub fn has_pending_merges(&self) -> bool {
+        !self.merges.is_empty()
+    }
+
     /// Its span, for what is logged of it: peer, method, reason, estimate.
     pub fn span(&self) -> &tracing::Span {
         &self.span
@@ -515,6 +525,9 @@ impl Session {
         if !matches!(frame, SessionFrame::Taken { names: 0, data: 0..PROGRESS_BYTES }) {
             self.progressed = env.now.mono;
         }
+        if frame == SessionFrame::KEEPALIVE {
+            return Vec::new();
+        }
         if !self.working || matches!(frame, SessionFrame::Abort(_)) {
             return self.take(frame, env).unwrap_or_else(|failure| self.fail(failure));
         }
@@ -527,7 +540,7 @@ impl Session {
 
     /// A merge asked for with [`Step::Merge`] is in the store.
     pub fn stored(&mut self, env: SessionEnv<'_>) -> Vec<Step> {
-        (self.heard, self.progressed) = (env.now.mono, env.now.mono);
+        self.note_progress(env.now.mono);
         let bytes = self.merges.pop_front().unwrap_or(0);
         self.flow.data_done(bytes);
         let credit = self.flow.credit(env.allowed).into_iter().collect();

@@ -26,14 +26,13 @@
 //! | `flow` | how much may be on its way |
 //! | `incoming` | received deltas made into entries |
 //! | `report` | what a session says of itself to people |
-//! | `table` | when a node begins a session, and with whom |
 //!
 //! What bounds a session:
 //!
 //! * Names and data on their way have windows, which the receiver opens: 8 frames of names, 512 KiB of data, 4 MiB once data
 //!   comes (`flow`). While clients wait longer than without repair, slices are smaller: see [`crate::governor`].
 //! * More than 125,000 names on a side are cut. Their data counts, nothing is claimed, and the next session begins at once.
-//! * It ends after 15 s without a frame, after 30 s if nothing is repaired, and after 5 minutes in all. What was merged stays.
+//! * It ends after 15 s without a byte from the peer, or if it moves less than 2 kB a second: see [`crate::repair`]. What was merged stays.
 //! * A peer whose session failed is left alone for a second, then for twice as long each time, up to 5 minutes.
 //! * Of two openings that cross, that of the smaller node id stands.
 //!
@@ -47,20 +46,19 @@ mod incoming;
 mod machine;
 pub mod packed;
 mod report;
-mod table;
 
 use model::{Entry, Key};
 use storage::{Seq, StoreError};
 use thiserror::Error;
 
 use crate::membership::Membership;
+pub use crate::repair::SessionConfig;
 
 pub use flow::Allowance;
 pub use frames::{AbortReason, Close, Data, Names, Open, Opened, SessionFrame, SessionId, Stability};
 pub use machine::{Begin, Session, SessionEnv};
 pub use merkle::Prefer;
 pub use report::{Account, Way};
-pub use table::{Schedule, SessionConfig};
 
 /// An entry of the frozen view that differs from the other side's, or is missing there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,8 +143,8 @@ pub enum Failure {
     /// Too long without a frame.
     #[error("the peer has fallen silent")]
     TimedOut,
-    /// It ran for as long as one may. The next one goes on.
-    #[error("it has run for as long as a session may")]
+    /// Its throughput was too low to count as progress. The next one continues.
+    #[error("it has moved too little for the time that it has run")]
     Overlong,
     /// Even at full width not all that differs was named.
     #[error("the roots differ, yet a search at full width did not name what differs")]
@@ -157,6 +155,9 @@ pub enum Failure {
     /// The peer restarted, went away, or is no member any more.
     #[error("the peer went away")]
     PeerGone,
+    /// The peer opened another session while this one was still open here.
+    #[error("the peer began another session")]
+    Replaced,
 }
 
 impl Failure {
@@ -165,7 +166,7 @@ impl Failure {
             Self::ViewLost | Self::Find(merkle::FindError::View(_)) => AbortReason::ViewLost,
             Self::Protocol(_) | Self::Form(_) | Self::Find(_) => AbortReason::Protocol,
             Self::Store(_) | Self::Stopping => AbortReason::Stopped,
-            Self::TimedOut | Self::PeerGone => AbortReason::TimedOut,
+            Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
             Self::Overlong => AbortReason::Overlong,
             Self::Unequal => AbortReason::Unequal,
         }
@@ -184,6 +185,7 @@ impl Failure {
             Self::Overlong => "overlong",
             Self::Unequal => "unequal",
             Self::PeerGone => "peer_gone",
+            Self::Replaced => "replaced",
             Self::Stopping => "stopping",
         }
     }

@@ -259,6 +259,7 @@ pub fn not_yet(meta: &Meta) -> Status {
         membership: meta.membership.version(),
         members: Vec::new(),
         met: gossip::core::Met::default(),
+        majority_repair: gossip::core::MajorityRepair::default(),
         pairs: Vec::new(),
         converged_ms: Some(meta.converged_ms).filter(|at| *at > 0),
         agreed_ms: None,

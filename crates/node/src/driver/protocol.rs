@@ -169,6 +169,7 @@ impl Protocol {
             }
             // It comes as an arrival of its own.
             Incoming::Frame { .. } => None,
+            Incoming::Receiving { peer, bytes } => Some(Event::Receiving { peer, bytes }),
             Incoming::Disconnected { peer, way, why, .. } => {
                 tracing::debug!(%peer, ?way, %why, "connection ended");
                 Some(Event::Disconnected { peer, dialed: way == Way::Out })

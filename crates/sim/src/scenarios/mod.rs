@@ -12,6 +12,7 @@
 //! | `several` | H41, H42, H43, H46: of reads and writes that several members take part in |
 //! | `members` | H15, H16, H22, H23, H34, H44, H49: of who belongs, who is held for alive, and who may answer |
 //! | `limits` | tests of what is not promised |
+//! | `stalls` | tests of thin and stalling links, hung disks and idle clusters |
 
 mod behind;
 mod deletes;
@@ -21,6 +22,8 @@ mod leaving;
 mod limits;
 mod members;
 mod several;
+#[cfg(test)]
+mod stalls;
 mod vectors;
 mod writes;
 

@@ -1,72 +1,19 @@
-//! When a node begins a session, and with whom.
-//!
-//! A node repairs with one peer at a time. Several at once would fetch the same entries twice, unless each kept claims on up
-//! to a million keys; and one session already keeps the disk busy. Checks that find equal roots are always answered.
+//! Which peer is due for a session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use merkle::Prefer;
 use model::NodeId;
 use rand::seq::IteratorRandom;
 use rand::{Rng, RngExt};
 
-/// How sessions are paced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionConfig {
-    /// Whether this node begins sessions. Off, it still answers them, and begins some while it is behind. For tests
-    /// and benchmarks.
-    pub enabled: bool,
-    /// The time between two sessions begun, 10 ms to 1 h; a quarter of it is jitter. Shorter finds what rumors missed
-    /// sooner, and costs a round trip each time. It doubles up to eightfold while nothing changes and all
-    /// live members were found identical.
-    pub interval: Duration,
-    /// A session without a frame for this long ends.
-    pub idle_max: Duration,
-    /// The same for one that repairs, or waits for the answer to its opening: shorter, since a node repairs in one at a
-    /// time and a peer that has stalled must not keep it from the others; longer than the longest round trip.
-    pub repairing_idle_max: Duration,
-    /// A session in which the peer only says for this long that it is still there ends.
-    pub progress_max: Duration,
-    /// A session this long ends; shorter than the grace after which purged tombstones leave the disk.
-    pub total_max: Duration,
-    /// How this node searches in the sessions that it answers: who answers chooses.
-    pub prefer: Prefer,
-    /// Sessions open at a time, begun and answered together.
-    pub open_max: usize,
-}
-
-impl Default for SessionConfig {
-    fn default() -> Self {
-        Self {
-            enabled: true,
-            interval: Duration::from_secs(1),
-            idle_max: Duration::from_secs(30),
-            repairing_idle_max: Duration::from_secs(15),
-            progress_max: Duration::from_secs(120),
-            total_max: Duration::from_secs(300),
-            prefer: Prefer::Auto,
-            open_max: 8,
-        }
-    }
-}
-
-impl SessionConfig {
-    /// The time between two sessions begun while all is quiet, but for jitter.
-    #[must_use]
-    pub fn interval_max(&self) -> Duration {
-        self.interval * QUIET_MAX
-    }
-}
-
-/// How many times as long as the interval a node waits between two sessions at most, while all is quiet.
-pub const QUIET_MAX: u32 = 8;
+use super::config::{QUIET_MAX, SessionConfig};
 
 /// Which session to begin next.
 ///
-/// A node that holds something new looks at each live member in turn until it has found all of them identical to what
-/// it holds; only then it looks less and less often. So whoever has a change that others lack keeps looking: it does
-/// not matter that those others, which see no change, are quiet.
+/// A node whose data changed checks each live member until it has found all of them identical. Only then does it slow down, so a
+/// node with a change that others lack keeps trying although those others are quiet. A quiet node checks its peers in turn, which
+/// bounds the age of its proofs.
 #[derive(Debug)]
 pub struct Schedule {
     config: SessionConfig,
@@ -74,8 +21,9 @@ pub struct Schedule {
     next: Duration,
     /// How many times the interval lies between two sessions now.
     quiet: u32,
-    /// Members found identical since something changed last.
-    identical: BTreeSet<NodeId>,
+    /// Members found identical since the last change, each with the number of its last check.
+    identical: BTreeMap<NodeId, u64>,
+    checks: u64,
     urgent: BTreeMap<NodeId, Duration>,
     /// Sessions that somebody asked for: begun even where this node begins none by itself.
     wanted: BTreeMap<NodeId, Duration>,
@@ -90,7 +38,8 @@ impl Schedule {
             enabled: config.enabled,
             next,
             quiet: 1,
-            identical: BTreeSet::new(),
+            identical: BTreeMap::new(),
+            checks: 0,
             urgent: BTreeMap::new(),
             wanted: BTreeMap::new(),
         }
@@ -108,7 +57,13 @@ impl Schedule {
 
     /// The member holds just what this node holds.
     pub fn identical(&mut self, peer: NodeId) {
-        self.identical.insert(peer);
+        self.checks += 1;
+        self.identical.insert(peer, self.checks);
+    }
+
+    /// Whether the member was found identical since the last change.
+    pub fn is_identical(&self, peer: NodeId) -> bool {
+        self.identical.contains_key(&peer)
     }
 
     fn after_interval(&self, now: Duration, rng: &mut impl Rng) -> Duration {
@@ -188,11 +143,13 @@ impl Schedule {
         if now < self.next {
             return None;
         }
-        let all_identical = live.is_subset(&self.identical);
+        let all_identical = live.iter().all(|peer| self.is_identical(*peer));
         self.quiet = if all_identical { (self.quiet * 2).min(QUIET_MAX) } else { 1 };
         self.next = self.after_interval(now, rng);
-        let unproven = free.difference(&self.identical).copied().choose(rng);
-        unproven.or_else(|| free.iter().copied().choose(rng))
+        // A peer that waits for a retry has its own timer. If it stays busy, it must not take the turns of the others.
+        let candidates = || free.iter().copied().filter(|peer| !self.urgent.contains_key(peer));
+        let unproven = candidates().filter(|peer| !self.is_identical(*peer)).choose(rng);
+        unproven.or_else(|| candidates().min_by_key(|peer| self.identical.get(peer)))
     }
 }
 
@@ -268,6 +225,18 @@ mod tests {
         let sessions = begun(&mut schedule, (0, 60), &members, |peer| peer != NodeId(4));
         assert!((57..=64).contains(&sessions.len()), "{}", sessions.len());
         assert!(sessions[8..].iter().all(|(_, peer)| *peer == NodeId(4)), "{sessions:?}");
+    }
+
+    #[test]
+    fn identical_peers_are_checked_in_turn() {
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut schedule = Schedule::new(SessionConfig::default(), Duration::ZERO, &mut rng);
+        let members: BTreeSet<_> = (2..8).map(NodeId).collect();
+        let sessions = begun(&mut schedule, (0, 200), &members, |_| true);
+        assert!(sessions.len() > 18, "{sessions:?}");
+        for round in sessions.windows(members.len()) {
+            assert_eq!(round.iter().map(|(_, peer)| *peer).collect::<BTreeSet<_>>(), members);
+        }
     }
 
     #[test]

@@ -1,0 +1,46 @@
+//! Counters and reports of the sessions that have ended.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use api::{RepairOutcome, RepairSession, RepairTotals};
+
+/// How many reports are kept.
+pub const ENDED_MAX: usize = 64;
+
+/// The ended sessions of a node.
+#[derive(Debug, Default)]
+pub struct History {
+    /// The latest reports, the newest first.
+    pub reports: VecDeque<RepairSession>,
+    /// Sessions that found equal roots.
+    pub checks: u64,
+    /// Sessions by [`RepairOutcome::name`].
+    pub outcomes: BTreeMap<&'static str, u64>,
+    /// Failed sessions by reason.
+    pub failures: BTreeMap<String, u64>,
+    /// The sums over all sessions.
+    pub totals: RepairTotals,
+}
+
+impl History {
+    pub(super) fn count(&mut self, report: &RepairSession, outcome: RepairOutcome, is_check: bool) {
+        self.checks += u64::from(is_check);
+        *self.outcomes.entry(outcome.name()).or_default() += 1;
+        let totals = &mut self.totals;
+        totals.sessions += 1;
+        totals.found += report.found;
+        totals.sent += report.sent;
+        totals.received += report.received;
+        totals.bytes_sent += report.bytes_sent;
+        totals.bytes_received += report.bytes_received;
+    }
+
+    pub(super) fn count_failure(&mut self, reason: String) {
+        *self.failures.entry(reason).or_default() += 1;
+    }
+
+    pub(super) fn keep(&mut self, report: RepairSession) {
+        self.reports.push_front(report);
+        self.reports.truncate(ENDED_MAX);
+    }
+}

@@ -1,0 +1,173 @@
+//! How sessions with each peer went: backoff, the last completed session and the last error.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use model::NodeId;
+
+/// The backoff after a first failed session. It doubles with each further one ...
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// ... up to this limit.
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// A peer whose session was preempted is avoided for this long, or until no repair runs.
+const PREEMPTED_FOR: Duration = Duration::from_secs(60);
+
+/// Why a session failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LastError {
+    /// The other side of the session.
+    pub peer: NodeId,
+    /// The label under which metrics count the failure.
+    pub kind: String,
+    /// The failure, in words.
+    pub message: String,
+    /// When the session failed, by [`crate::clock::Now::mono`].
+    pub at: Duration,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Peer {
+    /// Sessions in a row that failed through the peer's fault.
+    failures: u32,
+    backoff_until: Duration,
+    preempted_until: Duration,
+    /// Attempts in a row that ended before the roots were compared.
+    busy: u32,
+    completed: Option<Duration>,
+    /// Set while the last session with this peer is one that failed.
+    error: Option<LastError>,
+}
+
+/// The recent outcomes of sessions, by peer.
+#[derive(Debug)]
+pub struct Peers {
+    peers: BTreeMap<NodeId, Peer>,
+    /// Since when this node has had peers.
+    since: Duration,
+    last_exchange: Duration,
+}
+
+impl Peers {
+    pub fn new(now: Duration) -> Self {
+        Self { peers: BTreeMap::new(), since: now, last_exchange: now }
+    }
+
+    /// Starts measuring progress from now.
+    pub fn restart(&mut self, now: Duration) {
+        (self.since, self.last_exchange) = (now, now);
+    }
+
+    pub fn forget(&mut self, peer: NodeId) {
+        self.peers.remove(&peer);
+    }
+
+    /// A session has proven the peer identical.
+    pub fn completed(&mut self, peer: NodeId, now: Duration) {
+        self.exchanged(peer, now);
+        self.peers.entry(peer).or_default().completed = Some(now);
+    }
+
+    /// A session has exchanged all that it could.
+    pub fn exchanged(&mut self, peer: NodeId, now: Duration) {
+        self.reset_backoff(peer);
+        self.peers.entry(peer).or_default().error = None;
+        self.last_exchange = now;
+    }
+
+    /// A busy peer still takes rumors, so it counts as reached unless sessions with it fail.
+    pub fn answered_busy(&mut self, peer: NodeId, now: Duration) {
+        if !self.is_failing(peer) {
+            self.last_exchange = now;
+        }
+    }
+
+    pub fn failed(&mut self, error: LastError) {
+        let peer = self.peers.entry(error.peer).or_default();
+        peer.error = Some(error);
+    }
+
+    pub fn reset_backoff(&mut self, peer: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&peer) {
+            *peer = Peer { completed: peer.completed, error: peer.error.take(), ..Peer::default() };
+        }
+    }
+
+    pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
+        let peer = self.peers.entry(peer).or_default();
+        let pause = BACKOFF_MIN.saturating_mul(1 << peer.failures.min(16)).min(BACKOFF_MAX);
+        peer.failures += u32::from(at_fault);
+        peer.backoff_until = now + if at_fault { pause } else { BACKOFF_MIN };
+    }
+
+    pub fn preempt(&mut self, peer: NodeId, now: Duration) {
+        self.peers.entry(peer).or_default().preempted_until = now + PREEMPTED_FOR;
+    }
+
+    pub fn end_preemptions(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.preempted_until = Duration::ZERO);
+    }
+
+    pub fn is_backed_off(&self, peer: NodeId, now: Duration) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preempted_until))
+    }
+
+    /// Whether the last session with this peer failed.
+    pub fn is_failing(&self, peer: NodeId) -> bool {
+        self.peers.get(&peer).is_some_and(|peer| peer.error.is_some())
+    }
+
+    /// Counts an attempt that ended before the roots were compared. Returns how many did so in a row before it.
+    pub fn count_busy(&mut self, peer: NodeId) -> u32 {
+        let peer = self.peers.entry(peer).or_default();
+        peer.busy = peer.busy.saturating_add(1);
+        peer.busy - 1
+    }
+
+    pub fn last_exchange(&self) -> Duration {
+        self.last_exchange
+    }
+
+    /// The time since which a session has completed with each of `count` different peers.
+    pub fn completed_with(&self, count: usize) -> Duration {
+        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed).collect();
+        times.sort_unstable_by(|one, other| other.cmp(one));
+        times.get(count.saturating_sub(1)).map_or(self.since, |at| self.since.max(*at))
+    }
+
+    pub fn last_error(&self) -> Option<&LastError> {
+        self.peers.values().filter_map(|peer| peer.error.as_ref()).max_by_key(|error| error.at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backoff_doubles_until_a_session_succeeds() {
+        let (peer, now) = (NodeId(1), Duration::from_secs(1_000));
+        let mut peers = Peers::new(now);
+        let mut pauses = Vec::new();
+        for _ in 0..12 {
+            peers.back_off(peer, now, true);
+            pauses.extend((0..400).find(|s| !peers.is_backed_off(peer, now + Duration::from_secs(*s))));
+        }
+        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300, 300]);
+        peers.back_off(peer, now, false);
+        assert!(!peers.is_backed_off(peer, now + BACKOFF_MIN));
+        peers.back_off(peer, now, true);
+        peers.completed(peer, now);
+        assert!(!peers.is_backed_off(peer, now));
+    }
+
+    #[test]
+    fn sessions_with_one_peer_do_not_count_for_two() {
+        let secs = Duration::from_secs;
+        let mut peers = Peers::new(secs(1));
+        peers.completed(NodeId(1), secs(5));
+        peers.completed(NodeId(1), secs(9));
+        assert_eq!([peers.completed_with(1), peers.completed_with(2)], [secs(9), secs(1)]);
+        peers.completed(NodeId(2), secs(20));
+        assert_eq!([peers.completed_with(1), peers.completed_with(2)], [secs(20), secs(9)]);
+    }
+}
