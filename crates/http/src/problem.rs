@@ -110,6 +110,10 @@ impl From<ServiceError> for Problem {
                     sentence(&reason)
                 ),
             ),
+            ServiceError::Stalled { reason } => Problem::new(
+                Kind::Stopped,
+                format!("{} The write may still take effect. Use another node for now.", sentence(&reason)),
+            ),
             ServiceError::BadContext { reason } => Problem::new(
                 Kind::BadContext,
                 format!(

@@ -479,6 +479,12 @@ pub enum ServiceError {
         /// What failed, shown to the client.
         reason: String,
     },
+    /// 503: the disk began to hang while this write waited for it. The write may still take effect.
+    #[error("stalled: {reason}")]
+    Stalled {
+        /// What hangs, shown to the client.
+        reason: String,
+    },
     /// 400: the context token was not made by this cluster for this key. Nothing stored.
     #[error("bad context token: {reason}")]
     BadContext {

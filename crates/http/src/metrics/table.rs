@@ -111,6 +111,8 @@ table! {
         FLUSH_DURATION Histogram "mangrove_flush_duration_seconds" []
             "How long it took to make writes durable. One flush serves all writes that wait.";
         FLUSH_AGE Gauge "mangrove_flush_age_seconds" [] "How long the current flush has been running; 0 if none is.";
+        DISK_HUNG Gauge "mangrove_disk_hung" []
+            "1 while a disk operation has not returned for 10 s. The node refuses writes and is not ready until it returns.";
         UNVERIFIED_AGE Gauge "mangrove_oldest_unverified_age_seconds" []
             "The longest time that an entry may have gone without being verified by the scrub; absent if unknown.";
         SCRUB_ENTRIES Counter "mangrove_scrub_entries_total" [] "Entries verified by the scrub.";

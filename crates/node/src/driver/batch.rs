@@ -46,6 +46,12 @@ struct Untold {
 
 pub(super) async fn batch(service: &NodeService, request: BatchRequest) -> Result<Outcomes, ServiceError> {
     let internal = |reason: String| ServiceError::Internal { reason };
+    // Batches that wait for a hung disk keep their permits.
+    if let Some(reason) =
+        service.node_state.watchdog.hung().filter(|_| service.batches.available_permits() == 0)
+    {
+        return Err(ServiceError::NotReady { reason });
+    }
     let place = Arc::clone(&service.batches).acquire_owned().await;
     let place = place.map_err(|error| internal(error.to_string()))?;
     let owned = service.clone();

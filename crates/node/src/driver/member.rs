@@ -28,6 +28,7 @@ use super::requests::Requests;
 use super::space::Space;
 use super::traces::Traces;
 use super::unmet::Refusals;
+use super::watchdog::{Tracker, Watchdog};
 use super::watches::Watches;
 
 /// A member at work: what clients' requests need of it.
@@ -72,6 +73,8 @@ pub struct ActiveMember {
     pub watches: Arc<Watches>,
     /// Peers that take no connection.
     pub refusals: Refusals,
+    /// Tells the watchdog while a write waits for the clock's reservation.
+    pub reserving: Tracker,
     /// What it keeps apart from the data.
     pub files: Arc<NodeFiles>,
 }
@@ -172,6 +175,8 @@ pub struct NodeState {
     pub measuring: Measuring,
     /// Room on its disk.
     pub space: Space,
+    /// Detects a disk that hangs.
+    pub watchdog: Arc<Watchdog>,
     /// Where spans go, if anywhere.
     pub traces: Option<Arc<Traces>>,
     /// Holds it apart from the others, where that is allowed.
@@ -210,6 +215,7 @@ impl NodeState {
             damage,
             measuring,
             space,
+            watchdog: Arc::default(),
             traces,
             transport,
             drills,

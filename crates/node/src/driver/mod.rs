@@ -41,6 +41,7 @@
 //! | `transfer` | exports and imports |
 //! | `tree` | what the node holds in a range, as keyed hashes |
 //! | `unmet` | peers that take no connection; why this node meets nobody, or members by connections alone |
+//! | `watchdog` | detects disk operations that do not return |
 //! | `watches` | whoever follows keys is told what changes |
 
 mod arrivals;
@@ -82,6 +83,7 @@ mod traces;
 mod transfer;
 mod tree;
 mod unmet;
+mod watchdog;
 mod watches;
 
 use std::collections::BTreeMap;
@@ -105,6 +107,7 @@ use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
+use watchdog::Operation;
 
 use crate::driver::ground::Ground;
 use crate::exit::Fatal;
@@ -292,10 +295,13 @@ impl Node {
             scrubbing,
             watches: watches::Watches::new(incarnation, limits::of(&self.settings).watches),
             refusals: Default::default(),
+            reserving: self.node_state.watchdog.operation(Operation::Reservation),
             files: Arc::clone(&self.files),
         });
         damage::Scrubbing::begin(&member)?;
-        self.node_state.measuring.hear_flushes(&member.store);
+        self.node_state
+            .measuring
+            .hear_flushes(&member.store, self.node_state.watchdog.operation(Operation::Flush));
         watches::begin(&member, tokens.1.clone());
         let env = Env { now: member.line.now(), store: &member.store, time: &*member.clock };
         let (core, first) = Core::start(self.core_config(), meta, contact, rand::random(), env);

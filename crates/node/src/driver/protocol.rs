@@ -29,6 +29,7 @@ use super::merges::Merges;
 use super::requests::WINDOW;
 use super::traces::Questions;
 use super::unmet::Told;
+use super::watchdog::{Operation, Tracker};
 
 /// The protocol of a running member.
 pub struct Protocol {
@@ -64,6 +65,8 @@ pub struct Back {
 struct Work {
     merges: Merges,
     tell: mpsc::UnboundedSender<Event>,
+    /// A turn of the protocol blocks on nothing but the disk.
+    turn: Tracker,
 }
 
 impl Protocol {
@@ -80,9 +83,9 @@ impl Protocol {
     ) -> Result<Back, String> {
         let (tell, mut told) = mpsc::unbounded_channel();
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let mut work =
-            Work { merges: Merges::start(Arc::clone(&self.member.store), tell.clone(), cores), tell };
-        self.act(first, &mut work)?;
+        let merges = Merges::start(Arc::clone(&self.member.store), tell.clone(), cores);
+        let mut work = Work { merges, tell, turn: self.node_state.watchdog.operation(Operation::Protocol) };
+        work.turn.clone().track(|| self.act(first, &mut work))?;
         let mut window_ends = Instant::now() + WINDOW;
         let member = Arc::clone(&self.member);
         let mut news_from = Instant::now();
@@ -127,12 +130,15 @@ impl Protocol {
     }
 
     fn handle(&mut self, event: Event, work: &mut Work) -> Result<(), String> {
-        if event_waits(&event) {
-            work.merges.wait()?;
-        }
-        let env = Env { now: self.member.line.now(), store: &self.member.store, time: &*self.member.clock };
-        let actions = self.core.handle(event, env);
-        self.act(actions, work)
+        work.turn.clone().track(|| {
+            if event_waits(&event) {
+                work.merges.wait()?;
+            }
+            let env =
+                Env { now: self.member.line.now(), store: &self.member.store, time: &*self.member.clock };
+            let actions = self.core.handle(event, env);
+            self.act(actions, work)
+        })
     }
 
     fn act(&mut self, actions: Vec<Action>, work: &mut Work) -> Result<(), String> {

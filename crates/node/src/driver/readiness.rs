@@ -33,6 +33,9 @@ impl NodeState {
                 "no write can be taken: the clock's reservation cannot be written: {reason}"
             ));
         }
+        if let Some(reason) = self.watchdog.hung() {
+            return Some(reason);
+        }
         match &status.serving {
             Serving::Yes => None,
             Serving::Behind => {

@@ -70,7 +70,24 @@ impl NodeService {
 
     /// The same where it takes writes, too.
     pub(super) fn taking(&self) -> Result<Taking, ServiceError> {
+        if let Some(reason) = self.node_state.watchdog.hung() {
+            return Err(ServiceError::NotReady { reason });
+        }
         self.serves(Intent::Write)
+    }
+
+    /// Runs a request that may write, and gives it up if the disk begins to hang meanwhile.
+    async fn unless_hung<T>(
+        &self,
+        request: impl Future<Output = Result<T, ServiceError>>,
+    ) -> Result<T, ServiceError> {
+        // If it hangs already, the request is refused before it writes, or it only reads.
+        let can_begin = self.node_state.watchdog.hung().is_none();
+        tokio::select! {
+            biased;
+            result = request => result,
+            reason = self.node_state.watchdog.until_hung(), if can_begin => Err(ServiceError::Stalled { reason }),
+        }
     }
 
     fn serves(&self, intent: Intent) -> Result<Taking, ServiceError> {
@@ -90,6 +107,16 @@ impl NodeService {
 
     /// Makes a client's write, if its conditions hold, and makes it durable, here and at as many members as its options say.
     pub(super) async fn write(
+        &self,
+        key: &Key,
+        token: Option<&str>,
+        options: &WriteOptions,
+        change: &Change,
+    ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
+        self.unless_hung(self.write_durably(key, token, options, change)).await
+    }
+
+    async fn write_durably(
         &self,
         key: &Key,
         token: Option<&str>,
@@ -163,7 +190,9 @@ pub(super) fn put(request: PutRequest) -> Change {
 /// Puts a reservation for the clock on disk, off the runtime's threads.
 pub(super) async fn reserve(member: &Arc<ActiveMember>, need: NeedReservation) -> Result<(), ServiceError> {
     let (clock, _first) = (Arc::clone(&member.clock), member.writes.at_disk.lock().await);
-    let reserved = tokio::task::spawn_blocking(move || clock.reserve(need.at_least)).await;
+    let reserving = member.reserving.clone();
+    let reserved =
+        tokio::task::spawn_blocking(move || reserving.track(|| clock.reserve(need.at_least))).await;
     match reserved {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(ServiceError::NotReady {
@@ -243,11 +272,11 @@ impl Service for NodeService {
     }
 
     async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        listing::delete_range(self, range, limit).await
+        self.unless_hung(listing::delete_range(self, range, limit)).await
     }
 
     async fn batch(&self, request: BatchRequest) -> Result<Outcomes, ServiceError> {
-        batch::batch(self, request).await
+        self.unless_hung(batch::batch(self, request)).await
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<Watch, ServiceError> {
@@ -282,7 +311,7 @@ impl Service for NodeService {
             self.node_state.space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
         }
         let _under_way = member.writes.enter().ok_or_else(|| self.not_ready())?;
-        transfer::import(&member, watermark, request).await
+        self.unless_hung(transfer::import(&member, watermark, request)).await
     }
 
     async fn access(&self, token: &str) -> Result<Access, ServiceError> {

@@ -15,6 +15,7 @@ use walkdir::WalkDir;
 use self::process::ProcessMeasured;
 use super::https::Shown;
 use super::member::NodeState;
+use super::watchdog::Tracker;
 
 /// A disk that has not answered by then is left out of this scrape.
 const LOOK_TIME_MAX: Duration = Duration::from_secs(1);
@@ -65,10 +66,16 @@ impl Measuring {
         Self { data_dir, transport, certificate, flushes: Arc::default(), looks }
     }
 
-    /// Measures the flushes of this store from now on.
-    pub fn hear_flushes(&self, store: &Store) {
+    /// Measures the flushes of this store from now on, and reports them to the watchdog's tracker.
+    pub fn hear_flushes(&self, store: &Store, tracker: Tracker) {
         let flushes = Arc::clone(&self.flushes);
-        store.on_flush(Box::new(move |step| flushes.step(step)));
+        store.on_flush(Box::new(move |step| {
+            match step {
+                FlushStep::Begins => tracker.begin(),
+                FlushStep::Ended => tracker.end(),
+            }
+            flushes.step(step);
+        }));
     }
 
     /// For whom there is a certificate that ends, and when.
@@ -109,6 +116,7 @@ impl NodeState {
         page.one(&metric::WATCH_WAITING, watches.waiting_bytes);
         page.times(&metric::FLUSH_DURATION, [([], &measuring.flushes.times)]);
         page.one(&metric::FLUSH_AGE, measuring.flushes.runs().unwrap_or_default().as_secs_f64());
+        page.one(&metric::DISK_HUNG, self.watchdog.hung().is_some());
         page.known(&metric::DISK_FREE, disk.map(|disk| disk.free));
         page.known(&metric::DISK_SIZE, disk.map(|disk| disk.size));
         let parts = |disk: DiskMeasured| [(["engine"], disk.engine), (["aside"], disk.aside)];
