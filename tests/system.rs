@@ -55,6 +55,7 @@ mod service_manager;
 mod simulate;
 mod slow_readers;
 mod source_tree;
+mod stalls;
 mod starts;
 mod style;
 mod support;

@@ -160,6 +160,29 @@ tests:
           - labels: ALERTS{alertname="MangroveStoreMovedAside", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="store-moved-aside"}
             value: 1
 
+  - name: repair stalls, its error changes, and a seed is of another cluster
+    interval: 1m
+    input_series:
+      - series: mangrove_serving{job="mangrove", instance="n1"}
+        values: 1x30
+      - series: mangrove_repair_stalled_seconds{job="mangrove", instance="n1", last_error="peer_gone"}
+        values: 0+60x9 stale
+      - series: mangrove_repair_stalled_seconds{job="mangrove", instance="n1", last_error="timed_out"}
+        values: _x10 600+60x20
+      - series: mangrove_warning{job="mangrove", instance="n1", type="foreign-seed"}
+        values: 0x5 1x25
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 9m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - labels: ALERTS{alertname="MangroveRepairStalled", alertstate="firing", severity="ticket", job="mangrove", instance="n1", last_error="timed_out"}
+            value: 1
+          - labels: ALERTS{alertname="MangroveForeignSeed", alertstate="firing", severity="ticket", job="mangrove", instance="n1", type="foreign-seed"}
+            value: 1
+
   - name: a node that was removed is back, and hears nobody
     interval: 1m
     input_series:

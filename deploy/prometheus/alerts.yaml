@@ -67,6 +67,16 @@ groups:
           description: They come by connections instead, so the data is replicated. It takes longer until a member that has died is seen as down.
           runbook: docs/runbook.md#mangrovenodatagrams
 
+      - alert: MangroveForeignSeed
+        expr: mangrove_warning{type="foreign-seed"} == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "A seed of {{ $labels.instance }} belongs to another cluster."
+          description: The two clusters never merge. Clients that use both see different data.
+          runbook: docs/runbook.md#mangroveforeignseed
+
       - alert: MangroveNodeDown
         expr: up{job=~"mangrove.*"} == 0
         for: 5m
@@ -107,8 +117,18 @@ groups:
           description: Both answer, their data differs, and repair has not brought them together. Clients may read old values.
           runbook: docs/runbook.md#mangrovereplicasdiffer
 
+      - alert: MangroveRepairStalled
+        # The age makes a `for` needless, and another last error would restart it.
+        expr: mangrove_repair_stalled_seconds > 600
+        labels:
+          severity: ticket
+        annotations:
+          summary: "{{ $labels.instance }} has completed no repair with a majority for {{ $value | humanizeDuration }}."
+          description: "It may lack writes of other members, and they may lack its writes. The last error is: {{ $labels.last_error }}."
+          runbook: docs/runbook.md#mangroverepairstalled
+
       - alert: MangroveRepairFails
-        expr: sum by (job, instance) (increase(mangrove_repair_failures_total{reason!~".*(gone|stopping|not_member)"}[30m])) > 10
+        expr: sum by (job, instance) (increase(mangrove_repair_failures_total{reason!~".*(gone|replaced|stopping|not_member)"}[30m])) > 10
         labels:
           severity: ticket
         annotations:

@@ -236,12 +236,21 @@ pub enum WarningType {
     NoDatagrams,
     /// A store that could not be opened was moved aside, and still lies there.
     StoreMovedAside,
+    /// The node has not completed a repair with a majority of the members for a while.
+    RepairStalled,
+    /// One of the node's seeds belongs to another cluster.
+    ForeignSeed,
 }
 
 impl WarningType {
     /// All there are.
-    pub const ALL: [WarningType; 3] =
-        [WarningType::Isolated, WarningType::NoDatagrams, WarningType::StoreMovedAside];
+    pub const ALL: [WarningType; 5] = [
+        WarningType::Isolated,
+        WarningType::NoDatagrams,
+        WarningType::StoreMovedAside,
+        WarningType::RepairStalled,
+        WarningType::ForeignSeed,
+    ];
 
     /// As the API and metrics name it.
     pub fn name(self) -> &'static str {
@@ -249,6 +258,8 @@ impl WarningType {
             WarningType::Isolated => "isolated",
             WarningType::NoDatagrams => "no-datagrams",
             WarningType::StoreMovedAside => "store-moved-aside",
+            WarningType::RepairStalled => "repair-stalled",
+            WarningType::ForeignSeed => "foreign-seed",
         }
     }
 }

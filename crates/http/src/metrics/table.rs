@@ -76,7 +76,7 @@ table! {
     "Who answers?" {
         SERVING Gauge "mangrove_serving" [] "1 while the node serves reads and writes; /readyz says why not.";
         WARNING Gauge "mangrove_warning" ["type"]
-            "1 for what somebody should look into although the node serves: isolated (it has met no other member for a while), no-datagrams (heartbeats come by connections alone), store-moved-aside (a store that could not be opened still lies there). /readyz and mangrove status say more.";
+            "1 for what somebody should look into although the node serves: isolated (it has met no other member for a while), no-datagrams (heartbeats come by connections alone), store-moved-aside (a store that could not be opened still lies there), repair-stalled (no repair with a majority has completed for a while), foreign-seed (a seed belongs to another cluster). /readyz and mangrove status say more.";
         BEHIND Gauge "mangrove_behind" [] "1 while the node waits for a session before it answers clients.";
         WRITES_STOPPED Gauge "mangrove_writes_stopped" []
             "1 once the store has stopped writing, for a disk that is full or fails.";
@@ -127,6 +127,8 @@ table! {
     }
     "What does repair do?" {
         REPAIR_RUNNING Gauge "mangrove_repair_running" [] "Sessions that are open now.";
+        REPAIR_STALLED Gauge "mangrove_repair_stalled_seconds" ["last_error"]
+            "For how long no repair with a majority has completed, with the reason why the last session failed, or none. 0 while repairs complete.";
         REPAIR_REMAINING Gauge "mangrove_repair_remaining_seconds" []
             "How long the longest of them will still take; absent where that is not known.";
         REPAIR_RATE Gauge "mangrove_repair_rate_bytes_per_second" []

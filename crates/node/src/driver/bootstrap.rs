@@ -1,9 +1,10 @@
 //! Asking the seeds. A node without a cluster looks for one there, as [`gossip::bootstrap`] says; a member checks that they are of its own.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use api::WarningType;
 use bytes::Bytes;
 use gossip::bootstrap::{
     Bootstrap, BootstrapSettings, BootstrapStep, ClusterFacts, JoinAnswer, JoinRequest, SeedResult,
@@ -11,12 +12,14 @@ use gossip::bootstrap::{
 use gossip::core::Event;
 use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
 use gossip::meta::Meta;
+use http_api::Warning;
 use model::{ClusterId, DigestKey};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use transport::{Inbox, Incoming, Transport};
 
 use super::member::ActiveMember;
+use super::unmet::listed;
 use super::{Node, Timeline, random_bytes};
 use crate::exit::Fatal;
 use crate::settings::Found;
@@ -133,6 +136,30 @@ impl Node {
     }
 }
 
+/// The seeds that answered for another cluster when they were last asked, each with that cluster.
+#[derive(Debug, Default)]
+pub struct ForeignSeeds(Mutex<BTreeMap<String, ClusterId>>);
+
+impl ForeignSeeds {
+    /// Stores the result of a round, and returns that of the round before.
+    fn replace(&self, seeds: &[(String, ClusterFacts)]) -> BTreeMap<String, ClusterId> {
+        let seeds = seeds.iter().map(|(seed, theirs)| (seed.clone(), theirs.cluster)).collect();
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), seeds)
+    }
+
+    /// The warning for operators, if there is such a seed.
+    pub fn warning(&self) -> Option<Warning> {
+        let seeds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seeds: Vec<String> =
+            seeds.iter().map(|(seed, cluster)| format!("{seed} (cluster {cluster})")).collect();
+        (!seeds.is_empty()).then(|| Warning {
+            kind: WarningType::ForeignSeed.name().to_owned(),
+            since: None,
+            detail: format!("A seed belongs to another cluster: {}. Two clusters never merge, so correct --join on one of them.", listed(&seeds)),
+        })
+    }
+}
+
 fn facts(member: &ActiveMember) -> ClusterFacts {
     let members = member.status.borrow().members.len();
     member.at_disk.run_now(|| ClusterFacts::of(member.cluster, members, &member.store))
@@ -154,7 +181,9 @@ pub(super) async fn until_dissolved(
         return std::future::pending().await;
     }
     loop {
-        if started_on_data || wants_seeds(&member.status.borrow()) {
+        // A foreign seed is asked again, so that the warning ends once the seed is corrected.
+        if started_on_data || member.foreign_seeds.warning().is_some() || wants_seeds(&member.status.borrow())
+        {
             let round = Round::new((node.request.node, member.cluster), node.ask_seeds(member.cluster).await);
             if heard(node, member, round, started_on_data).await? {
                 return Ok(());
@@ -185,7 +214,10 @@ async fn heard(
             theirs: theirs.cluster.to_string(),
         }),
         Verdict::GoesOn => {
-            for (seed, theirs) in &round.strangers {
+            let known = member.foreign_seeds.replace(&round.strangers);
+            for (seed, theirs) in
+                round.strangers.iter().filter(|(seed, theirs)| known.get(seed) != Some(&theirs.cluster))
+            {
                 tracing::error!(%seed, %ours, theirs = %theirs.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
             }
             for membership in round.memberships {

@@ -16,6 +16,7 @@ use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
 use super::at_disk::AtDisk;
+use super::bootstrap::ForeignSeeds;
 use super::clock::{IncarnationClock, Timeline};
 use super::damage::{Damage, Scrubbing};
 use super::drill::Drills;
@@ -73,6 +74,8 @@ pub struct ActiveMember {
     pub watches: Arc<Watches>,
     /// Peers that take no connection.
     pub refusals: Refusals,
+    /// Seeds that belong to another cluster.
+    pub foreign_seeds: ForeignSeeds,
     /// Tells the watchdog while a write waits for the clock's reservation.
     pub reserving: Tracker,
     /// What it keeps apart from the data.

@@ -34,6 +34,7 @@
 //! | `service` | what the HTTP API asks of the node |
 //! | `serving` | the API before the node, and what follows the node as long as it serves |
 //! | `shown` | what people see of the node and its cluster |
+//! | `stalled` | the warning that no repair with a majority completes |
 //! | `space` | room on the disk |
 //! | `systemd` | what a service manager is told |
 //! | `tokens` | access tokens |
@@ -77,6 +78,7 @@ mod service;
 mod serving;
 mod shown;
 mod space;
+mod stalled;
 mod systemd;
 mod tokens;
 mod traces;
@@ -295,6 +297,7 @@ impl Node {
             scrubbing,
             watches: watches::Watches::new(incarnation, limits::of(&self.settings).watches),
             refusals: Default::default(),
+            foreign_seeds: Default::default(),
             reserving: self.node_state.watchdog.operation(Operation::Reservation),
             files: Arc::clone(&self.files),
         });

@@ -91,7 +91,14 @@ impl NodeState {
             detail: sentence(&why),
         });
         let aside = self.moved_aside();
-        isolated.into_iter().chain(no_datagrams).chain(aside.iter().map(moved_aside)).collect()
+        let stalled = self.repair_stall().map(|stall| Warning {
+            kind: WarningType::RepairStalled.name().to_owned(),
+            since: Some(Moment(stall.since_ms)),
+            detail: sentence(&stall.description),
+        });
+        let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
+        let warnings = [isolated, stalled, no_datagrams, foreign_seeds].into_iter().flatten();
+        warnings.chain(aside.iter().map(moved_aside)).collect()
     }
 }
 

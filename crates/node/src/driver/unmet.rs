@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gossip::core::{MemberStatus, Serving, Status};
+use gossip::core::{MemberStatus, Serving, SessionStatus, Status};
 use gossip::liveness::LivenessState;
 use model::NodeId;
 use tokio::sync::watch;
@@ -86,6 +86,7 @@ pub struct Told {
     /// That nobody is met, and when that was told.
     unmet: Option<(String, Instant)>,
     no_datagrams: bool,
+    repair_stalled: bool,
 }
 
 impl Told {
@@ -100,6 +101,12 @@ impl Told {
         match unmet {
             Some(said) if self.is_news(&said, now) => tracing::warn!("{said}"),
             None if self.unmet.take().is_some() => tracing::info!("other members are met again"),
+            _ => {}
+        }
+        let stall = node_state.repair_stall();
+        match (std::mem::replace(&mut self.repair_stalled, stall.is_some()), stall) {
+            (false, Some(stall)) => tracing::warn!("{}", stall.description),
+            (true, None) => tracing::info!("repairs with a majority complete again"),
             _ => {}
         }
         match (self.no_datagrams, node_state.no_datagrams()) {
@@ -132,8 +139,14 @@ impl Told {
 /// The names of the members that connections reach and heartbeats do not.
 fn unheard(member: &ActiveMember) -> Vec<String> {
     let now = member.line.now().mono;
-    let is_unheard =
-        |other: &&MemberStatus| other.unheard_since.is_some_and(|since| now >= since + UNHEARD_FOR);
+    // A long repair over a thin link crowds out heartbeats, which is no fault of a firewall.
+    let is_long = |session: SessionStatus| {
+        u128::from(wall_ms().saturating_sub(session.started_ms)) >= UNHEARD_FOR.as_millis()
+    };
+    let is_unheard = |other: &&MemberStatus| {
+        other.unheard_since.is_some_and(|since| now >= since + UNHEARD_FOR)
+            && !other.session.is_some_and(is_long)
+    };
     let status = member.status.borrow();
     // The others send none to one that was removed.
     let is_member = status.serving != Serving::Removed;
@@ -177,14 +190,20 @@ fn why_unmet(status: &Status, way: &dyn Fn(NodeId) -> Way) -> String {
                     "heartbeats of {name} come, and no connection can be made ({trouble}): let TCP pass at the gossip port"
                 )
             }
-            (_, _) => format!("{name} answers, and no session with it completes"),
+            (_, _) => match status.majority_repair.last_error.as_ref().filter(|error| error.peer == other.id)
+            {
+                Some(error) => {
+                    format!("{name} answers, and no session with it completes ({})", error.message)
+                }
+                None => format!("{name} answers, and no session with it completes"),
+            },
         }
     };
     listed(&others.map(why).collect::<Vec<_>>())
 }
 
 /// The first of these, and how many there are beside them.
-fn listed(all: &[String]) -> String {
+pub(super) fn listed(all: &[String]) -> String {
     let named: Vec<&str> = all.iter().take(NAMED_MAX).map(String::as_str).collect();
     match all.len().saturating_sub(NAMED_MAX) {
         0 => named.join(", "),

@@ -15,6 +15,7 @@ use walkdir::WalkDir;
 use self::process::ProcessMeasured;
 use super::https::Shown;
 use super::member::NodeState;
+use super::stalled::NO_ERROR;
 use super::watchdog::Tracker;
 
 /// A disk that has not answered by then is left out of this scrape.
@@ -117,6 +118,10 @@ impl NodeState {
         page.times(&metric::FLUSH_DURATION, [([], &measuring.flushes.times)]);
         page.one(&metric::FLUSH_AGE, measuring.flushes.runs().unwrap_or_default().as_secs_f64());
         page.one(&metric::DISK_HUNG, self.watchdog.hung().is_some());
+        let stall = self.repair_stall();
+        let (error, age) =
+            stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.age));
+        page.each(&metric::REPAIR_STALLED, [([error], age.as_secs_f64())]);
         page.known(&metric::DISK_FREE, disk.map(|disk| disk.free));
         page.known(&metric::DISK_SIZE, disk.map(|disk| disk.size));
         let parts = |disk: DiskMeasured| [(["engine"], disk.engine), (["aside"], disk.aside)];
