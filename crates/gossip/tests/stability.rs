@@ -252,7 +252,9 @@ fn restarts_put_nobody_behind() {
         cluster.run(Duration::from_millis(1_700 * (round % 4)));
         cluster.restart(id((round + 1) % 3 + 1));
         for member in 1..=3 {
-            assert_eq!(status(&cluster, member).serving, Serving::Yes, "round {round}");
+            let restarted = member == (round + 1) % 3 + 1;
+            let expected = if restarted { Serving::Starting } else { Serving::Yes };
+            assert_eq!(status(&cluster, member).serving, expected, "round {round}");
         }
     }
     cluster.run(secs(60));

@@ -50,18 +50,19 @@ fn a_node_whose_id_was_removed_before_it_had_a_record_waits_for_ever() {
     assert_eq!(run(&plan, false).violation, None);
 }
 
-/// Seed 314 with `--forget-deletes`: a member that was replaced is put back to an old backup, on a slow clock, and takes
-/// writes before it hears that it was removed. Nobody takes them for its members' any more.
+/// Seed 314 with `--forget-deletes`: a member that was replaced is put back to an old backup, on a slow clock and behind a cut, and
+/// takes writes before it hears that it was removed. Nobody takes them for its members' any more.
 #[test]
 fn a_removed_member_may_write_under_a_watermark() {
     let plan = Plan {
         setting: Setting { seed: 1, ..Setting::default() },
         hosts: vec![host(1, None, 0), host(2, Some(1), 10), host(3, Some(1), 20), host(4, Some(1), 30)],
-        ops: (0..40).map(|number| put(4, 1, 80_500_020 + number * 50)).collect(),
+        ops: (0..40).map(|number| put(4, 1, 82_600_020 + number * 50)).collect(),
         faults: vec![
             (ms(3_000), Fault::Jump { host: h(4), by_ms: -940_000 }),
             (ms(10_000), Fault::BackUp { host: h(4) }),
             (ms(20_000), Fault::Wipe { host: h(4), off: ms(500) }),
+            (ms(80_000), Fault::Cut { group: vec![h(4)], one_way: false, time: ms(3_000) }),
             (ms(80_000), Fault::Restore { host: h(4), off: ms(500) }),
         ],
         end: ms(85_000),

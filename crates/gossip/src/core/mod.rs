@@ -174,6 +174,8 @@ pub struct Core {
     noted: Seq,
     /// When the store is to write more of the names that a repair has left waiting.
     maintain_at: Option<Duration>,
+    /// Until when this node waits for the first answer of a peer before it serves. None once the wait is over.
+    first_answer_by: Option<Duration>,
     /// What running sessions did since the last status.
     progress: bool,
     published: Duration,
@@ -220,6 +222,7 @@ impl Core {
         let liveness = Liveness::new(meta.node, meta.cluster, epoch, seed ^ SWIM, config.liveness.clone());
         let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
         repair.set_behind(!meta.caught_up);
+        let has_restarted = meta.has_others() && !meta.stability.founded_now;
         let rumors = Rumors::new(meta.node, config.fanout);
         let here = stamped_at_founding(&meta, &contact).unwrap_or_else(|| contact.clone());
         let mut core = Self {
@@ -236,6 +239,7 @@ impl Core {
             repair,
             evidence_unsaved_since: None,
             noted: env.store.counted(),
+            first_answer_by: has_restarted.then_some(env.now.mono + FIRST_ANSWER_WITHIN),
             progress: false,
             published: env.now.mono,
             shown: None,
@@ -325,12 +329,13 @@ impl Core {
         let rumors = if self.may_spread() { self.rumors.next_wake() } else { None };
         let evidence = self.evidence_unsaved_since.map(|since| since + EVIDENCE_SAVED_AFTER);
         let progress = self.publishes_at();
+        let first_answer = self.first_answer_by.filter(|_| !self.stopping);
         let retry = (!self.stopping).then_some(self.retry_down_at);
         let (evictions, forgetting) = (self.evictions.next_wake(), self.forgetting_wakes());
         let gone = [self.leaving_wakes(), self.unreplicated.next_wake()].into_iter().flatten().min();
         let protocol =
             [liveness, sessions, timeouts, rumors, evictions, self.joining.next_wake(), forgetting, gone];
-        let keeping = [evidence, retry, progress, self.news_wakes(), self.quorums.next_wake()];
+        let keeping = [evidence, first_answer, retry, progress, self.news_wakes(), self.quorums.next_wake()];
         protocol.into_iter().chain(keeping).chain([self.maintain_at]).flatten().min()
     }
 
@@ -347,6 +352,9 @@ impl Core {
     /// Everything that time and what came before make due, then the latest status.
     fn drain(&mut self, env: Env<'_>) -> Vec<Action> {
         if !self.stopping {
+            if self.first_answer_by.is_some_and(|by| by <= env.now.mono) {
+                self.end_first_wait();
+            }
             self.liveness_due(env);
             self.retry_down(env);
             self.membership_news_due(env);
@@ -394,6 +402,10 @@ impl Core {
         self.changed = true;
     }
 
+    fn end_first_wait(&mut self) {
+        self.changed |= self.first_answer_by.take().is_some();
+    }
+
     fn store_stopped(&mut self, reason: String, env: Env<'_>) {
         if self.stopped.is_none() {
             tracing::error!(%reason, "the store stopped; this node takes no more writes");
@@ -417,6 +429,9 @@ impl Core {
     }
 }
 
+/// A member that restarts may have been removed meanwhile, and the writes that it acknowledged would end up in quarantine. So it serves
+/// only once a peer has answered, or after this time: a node that is cut off must still start.
+const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// Members that are down are told this node's membership, and so where it is, this often: heartbeats alone never reach one
 /// that knows a former address.
@@ -442,6 +457,13 @@ impl Core {
         if self.peers.get(&from).is_some_and(|known| known.left == Some(incarnation)) {
             tracing::debug!(%from, "a frame of an earlier incarnation is refused");
             return;
+        }
+        // A peer that knows of this node's removal sends that refusal and its membership, and nothing else. The status is made after
+        // the membership was merged.
+        let is_refusal =
+            matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
+        if !is_refusal {
+            self.end_first_wait();
         }
         if let Frame::Membership(membership) = frame {
             return self.membership_came(from, &membership, env);

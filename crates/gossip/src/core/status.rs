@@ -21,6 +21,8 @@ use crate::stability::{Cause, Evidence, Pair, Waits};
 pub enum Serving {
     /// It does.
     Yes,
+    /// It has restarted, and waits briefly for a peer to confirm that it is still a member.
+    Starting,
     /// It has joined, and waits for its first completed session.
     Behind,
     /// It is leaving: it answers reads alone.
@@ -405,6 +407,8 @@ impl Core {
             Serving::Stopped(reason.clone())
         } else if self.is_leaving() {
             Serving::Leaving
+        } else if self.first_answer_by.is_some() {
+            Serving::Starting
         } else {
             Serving::Yes
         }

@@ -45,7 +45,7 @@ pub fn serves(status: &Status, intent: Intent, rules: Rules) -> Option<Basis> {
         Serving::Yes | Serving::Stopped(_) => true,
         Serving::Leaving => intent == Intent::Read,
         Serving::Behind => !rules.hold(Rule::H22),
-        Serving::Removed | Serving::Stopping => false,
+        Serving::Starting | Serving::Removed | Serving::Stopping => false,
     };
     serves.then_some(Basis { membership: status.membership, watermark: status.forgetting.watermark })
 }

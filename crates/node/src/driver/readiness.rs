@@ -38,6 +38,9 @@ impl NodeState {
         }
         match &status.serving {
             Serving::Yes => None,
+            Serving::Starting => {
+                Some("starting: waiting up to 2 s for the first answer of another member".into())
+            }
             Serving::Behind => {
                 let why = why_behind(&status, self.damage.unhealed());
                 Some(match self.unmet() {

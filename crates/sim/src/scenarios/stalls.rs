@@ -169,3 +169,29 @@ fn a_member_whose_disk_hangs_delays_no_other_and_catches_up_afterwards() {
     world.quiet().unwrap();
     assert_eq!(world.keys(h(3)), 10);
 }
+
+#[test]
+fn a_removed_member_that_restarts_acknowledges_nothing() {
+    let mut world = cluster(3, 4);
+    world.run_for(secs(30)).unwrap();
+    world.inject(&Fault::Restart { host: h(3), off: secs(20), moves: false });
+    world.run_for(secs(10)).unwrap();
+    world.inject(&Fault::Evict { host: h(1), target: h(3), force: false });
+    world.run_for(secs(10)).unwrap();
+    for _ in 0..30_000 {
+        assert!(matches!(world.put(h(3), &key(1), "v".into(), None), Answer::Refused(_)));
+        world.run_for(Duration::from_micros(100)).unwrap();
+    }
+    assert_eq!(world.status(h(3)).serving, Serving::Removed);
+}
+
+#[test]
+fn a_member_that_restarts_behind_a_cut_serves_after_two_seconds() {
+    let mut world = cluster(3, 4);
+    world.inject(&cut(&[3], FOR_GOOD));
+    world.inject(&Fault::Restart { host: h(3), off: secs(1), moves: false });
+    world.run_for(Duration::from_millis(2_900)).unwrap();
+    assert_eq!(world.status(h(3)).serving, Serving::Starting);
+    world.run_for(Duration::from_millis(200)).unwrap();
+    assert_eq!(world.status(h(3)).serving, Serving::Yes);
+}

@@ -66,7 +66,8 @@ fn a_restored_disk_writes_again(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(2))?;
     world.inject(&cut(&[1], secs(5)));
     world.inject(&Fault::Restore { host: h(1), off: Duration::from_millis(100) });
-    world.run_for(secs(1))?;
+    // It serves once it has waited in vain for an answer.
+    world.run_for(secs(3))?;
     world.put_surely(h(1), 1, "second", None)?;
     world.run_for(secs(10))?;
     let (siblings, _) = world.read(h(2), 1, true)?;
