@@ -346,6 +346,14 @@ pub struct Forgetting<Time = String> {
     pub waiting: WaitingTombstones,
 }
 
+impl<Time> Forgetting<Time> {
+    /// Whether the watermark lags only because nothing waits for it. An idle cluster moves it every few minutes.
+    pub fn is_idle(&self) -> bool {
+        let why = self.waits_for.as_ref().and_then(|waits| waits.why);
+        self.waiting.tombstones == 0 && matches!(why, Some(WaitsWhy::Apart | WaitsWhy::Slow))
+    }
+}
+
 /// Tombstones that wait, and the bytes of their keys and records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(utoipa::ToSchema), schema(as = WaitingView))]

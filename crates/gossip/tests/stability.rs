@@ -112,9 +112,9 @@ fn roots_differ_for_a_second_at_most_where_tombstones_leave_a_quiet_cluster() {
 #[test]
 fn one_member_down_stalls_the_watermark_and_nothing_else() {
     let mut cluster = Cluster::new(3, 33, CoreConfig::default());
-    cluster.run(secs(45));
+    cluster.run(secs(35));
     cluster.put(id(1), &key("k"), "old", None);
-    cluster.run(secs(1));
+    cluster.run(secs(11));
     let stood = watermark(&cluster, 1);
     cluster.kill(id(3));
     let died = cluster.now;
@@ -322,6 +322,7 @@ fn where_every_member_is_behind_they_go_on_together() {
     }
     cluster.assert_equal();
     let before = watermark(&cluster, 1);
+    cluster.put(id(1), &key("later"), "v", None);
     cluster.run(secs(60));
     assert!(watermark(&cluster, 1) > before, "and forgetting goes on");
 }

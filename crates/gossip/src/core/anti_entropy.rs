@@ -60,6 +60,7 @@ impl Core {
         let written = env.store.counted();
         if std::mem::replace(&mut self.noted, written) != written {
             self.sessions_needed(env);
+            self.store_changed(env);
         }
     }
 
@@ -305,7 +306,7 @@ impl Core {
     pub(super) fn durable(&mut self, op: u64, env: Env<'_>) {
         let (id, seq) = match self.ops.remove(&op) {
             Some(Op::Flush(id, seq)) => (id, seq),
-            Some(Op::Publish(at)) => return self.published(at),
+            Some(Op::Publish(at)) => return self.published(at, env),
             Some(Op::Kept { from, number }) => return self.answer_key(from, number, KeyAnswer::Kept),
             _ => return,
         };
@@ -489,8 +490,7 @@ impl Core {
     /// The two were identical as of the session's start.
     fn proven(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
-        self.meta.identical.insert(peer, session.started().wall_ms);
-        self.evidence_unsaved_since.get_or_insert(env.now.mono);
+        self.note_proof(peer, session.started().wall_ms, env.now.mono);
         self.merge_vector(session, env);
     }
 
@@ -521,12 +521,5 @@ impl Core {
             self.changed = true;
         }
         (known.root, known.behind) = (Some(root), Some(behind));
-    }
-
-    pub(super) fn save_evidence(&mut self, env: Env<'_>, after: Duration) {
-        if self.evidence_unsaved_since.is_some_and(|since| env.now.mono >= since + after) {
-            self.evidence_unsaved_since = None;
-            self.out.push_back(Action::Keep(Box::new(self.meta.clone())));
-        }
     }
 }

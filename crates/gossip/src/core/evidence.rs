@@ -5,16 +5,21 @@
 //! spoken again, from the disk that it has now. All times here are by this node's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use model::NodeId;
 
-use super::{Core, Env};
+use super::{Action, Core, Env};
 use crate::clock::SKEW_MS_MAX;
 use crate::membership::Membership;
 use crate::stability::{Agreed, Evidence, PAIRS_MEMBERS_MAX, Published, Word};
 
 /// What is published reaches everybody within this time, about. How far a clock is ahead is seen only as a word arrives.
 const TRAVELS_MS: u64 = 30_000;
+
+/// A proof that says something new is saved after this time, or sooner if the member record is written anyway. Other proofs wait for
+/// that write or for a stop, so that an idle node leaves its disk alone. A crash only makes the evidence look older.
+const SAVED_AFTER: Duration = Duration::from_secs(15);
 
 /// What the other members have said, as far as it stands.
 #[derive(Debug, Default)]
@@ -23,9 +28,55 @@ pub(super) struct SyncEvidence {
     said: BTreeMap<NodeId, Word>,
     /// When those were heard of who have joined or begun an incarnation since this node started.
     came: BTreeMap<NodeId, u64>,
+    /// The peers that were proven identical since the store last changed.
+    proven: BTreeSet<NodeId>,
+    has_unsaved: bool,
+    save_at: Option<Duration>,
+}
+
+impl SyncEvidence {
+    /// When the member record must be written for the sake of the evidence.
+    pub(super) fn save_at(&self) -> Option<Duration> {
+        self.save_at
+    }
+
+    pub(super) fn mark_saved(&mut self) {
+        (self.has_unsaved, self.save_at) = (false, None);
+    }
+
+    pub(super) fn store_changed(&mut self) {
+        self.proven.clear();
+    }
+
+    fn save_soon(&mut self, now: Duration) {
+        self.has_unsaved = true;
+        self.save_at.get_or_insert(now + SAVED_AFTER);
+    }
 }
 
 impl Core {
+    /// Records that a session has proven the peer identical as of `at_ms`.
+    pub(super) fn note_proof(&mut self, peer: NodeId, at_ms: u64, now: Duration) {
+        self.meta.identical.insert(peer, at_ms);
+        self.evidence.has_unsaved = true;
+        if self.evidence.proven.insert(peer) {
+            self.evidence.save_soon(now);
+        }
+    }
+
+    pub(super) fn save_evidence_due(&mut self, env: Env<'_>) {
+        if self.evidence.save_at.is_some_and(|at| at <= env.now.mono) {
+            self.save_evidence();
+        }
+    }
+
+    pub(super) fn save_evidence(&mut self) {
+        if self.evidence.has_unsaved {
+            self.evidence.mark_saved();
+            self.out.push_back(Action::Keep(Box::new(self.meta.clone())));
+        }
+    }
+
     /// This node's own row of the table, as it is published: none in a large cluster. A proof from before the other one's
     /// present incarnation says nothing of what it has now.
     pub(super) fn agreed(&self) -> Agreed {
@@ -61,7 +112,10 @@ impl Core {
         };
         let said: Vec<(NodeId, Word)> =
             self.forgetting.members.iter().map(|member| (*member, word(member))).collect();
-        let evidence = Evidence::gather(&said);
+        // An idle member publishes rarely, so its row ages. But two peers that both have this node's current root have the same data.
+        let has_own_root =
+            |peer| self.meta.identical.get(&peer).copied().filter(|_| self.repair.is_identical(peer));
+        let evidence = Evidence::gather(&said, has_own_root);
         self.meta.converged_ms = self.meta.converged_ms.max(evidence.converged_ms().unwrap_or(0));
         evidence
     }
@@ -87,6 +141,7 @@ impl Core {
         let come: BTreeSet<NodeId> = self.others().filter(has_come).collect();
         self.evidence.said.retain(|member, _| membership.contains(*member) && !come.contains(member));
         self.evidence.came.retain(|member, _| membership.contains(*member));
+        self.evidence.proven.clear();
         if come.is_empty() {
             return;
         }
@@ -104,7 +159,7 @@ impl Core {
         let proofs = self.meta.identical.len();
         self.meta.identical.retain(|_, at| *at <= now_ms);
         if self.meta.identical.len() != proofs || self.meta.converged_ms > now_ms {
-            self.evidence_unsaved_since.get_or_insert(env.now.mono);
+            self.evidence.save_soon(env.now.mono);
         }
         if self.meta.converged_ms > now_ms {
             self.meta.converged_ms = 0;

@@ -9,6 +9,7 @@ use rand::RngExt;
 use rand::seq::IndexedRandom;
 use storage::Marks;
 
+use super::publishing::PublishTimer;
 use super::{Action, Core, Env, Op};
 use crate::clock::SKEW_MS_MAX;
 use crate::liveness::LivenessState;
@@ -43,7 +44,7 @@ pub(super) struct Forgetting {
     pub(super) known: Publications,
     /// Of each peer: how many publications had been learned here when it was told all of them.
     pub(super) told: BTreeMap<NodeId, u64>,
-    pub(super) publish_at: Duration,
+    pub(super) timer: PublishTimer,
     /// Whether a publication is under way.
     pub(super) publishing: bool,
     /// When times that lie ahead of the clock were last made to go on.
@@ -111,7 +112,7 @@ impl Core {
             self.meta.stability.behind.get_or_insert(Cause::Joined);
         }
         self.alone_is_not_behind(founded_now);
-        self.forgetting.publish_at = env.now.mono;
+        self.forgetting.timer.request_for_adoption(env.now);
         if self.config.rules.hold(Rule::H30) {
             self.test_behind();
         }
@@ -135,7 +136,7 @@ impl Core {
             self.adopt(env);
         }
         if self.publish_at().is_some_and(|at| at <= env.now.mono) {
-            self.begin_publishing(env);
+            self.publish_if_useful(env);
             self.purge_late(env);
         }
         if std::mem::take(&mut self.forgetting.reckon) {
@@ -167,7 +168,7 @@ impl Core {
             said.is_some_and(|said| said.unproven == kept.unproven.is_some())
         };
         let once = || kept.watermark > Hlc::ZERO && !is_said();
-        (self.config.forgets_deletes || once()).then_some(self.forgetting.publish_at)
+        (self.config.forgets_deletes || once()).then_some(self.forgetting.timer.due())
     }
 
     /// The members are others than before: nothing counts that was reckoned under the former membership.
@@ -187,7 +188,7 @@ impl Core {
         self.forgetting.told.clear();
         self.alone_is_not_behind(self.meta.stability.alone.is_none());
         if !self.config.rules.hold(Rule::H13) {
-            self.forgetting.publish_at = env.now.mono;
+            self.forgetting.timer.request_for_adoption(env.now);
             self.forgetting.reckon = true;
             return;
         }
@@ -227,7 +228,7 @@ impl Core {
         if let Some(at) = env.time.tick(env.now.wall_ms) {
             self.meta.stability.adopted = at;
             self.forgetting.adoption_due = false;
-            self.forgetting.publish_at = env.now.mono;
+            self.forgetting.timer.request_for_adoption(env.now);
             self.forgetting.reckon = true;
             self.persist();
         }
@@ -369,7 +370,7 @@ impl Core {
 
     /// What left the tree by these marks still stands in the trees of those that have not heard of them: they are met
     /// soon, however quiet it is. Who learns of them so passes them on.
-    fn tell_of_marks(&mut self, env: Env<'_>) {
+    pub(super) fn tell_of_marks(&mut self, env: Env<'_>) {
         let live: Vec<NodeId> = self.live().to_vec();
         let told: Vec<NodeId> = live.sample(&mut self.rng, TOLD_OF_MARKS).copied().collect();
         for peer in told {
@@ -419,19 +420,19 @@ const AT_ONCE_MAX: usize = 64;
 
 impl Core {
     /// The own component rises to a new time once all that was written until then is durable.
-    fn begin_publishing(&mut self, env: Env<'_>) {
+    pub(super) fn begin_publishing(&mut self, env: Env<'_>) {
         let now = env.now.mono;
         if self.may_be_old(now) {
             return self.publish_what_was();
         }
         self.go_on_ahead(env);
         let Some(at) = env.time.tick(env.now.wall_ms) else {
-            self.forgetting.publish_at = now + TRIED_AGAIN;
+            self.forgetting.timer.postpone(now + TRIED_AGAIN);
             return;
         };
-        self.forgetting.publish_at = now + Duration::from_millis(STEP_MS - env.now.wall_ms % STEP_MS);
+        self.forgetting.timer.published(env.now);
         if !self.config.rules.hold(Rule::H10) {
-            return self.published(at);
+            return self.published(at, env);
         }
         // After the time was taken: a write with an earlier one is in the store, or holds up this answer.
         let seq = env.store.written();
@@ -454,7 +455,7 @@ impl Core {
     /// A disk that may be old says what it said last: so much its data surely has. Those that join must hear where it stands,
     /// and no watermark rises by it.
     fn publish_what_was(&mut self) {
-        self.forgetting.publish_at = self.old_until();
+        self.forgetting.timer.postpone(self.old_until());
         let (me, membership) = (self.meta.node, self.forgetting.version);
         let vector = self.vector_at(self.meta.stability.published);
         let own = Own { membership, adopted: Hlc::ZERO, unproven: true };
@@ -490,12 +491,12 @@ impl Core {
         let said = self.forgetting.known.get(self.meta.node);
         let is_news = |said: &Published| step(now.least) > step(said.least) || now.meets != said.meets;
         if said.is_none_or(is_news) {
-            self.forgetting.publish_at = self.forgetting.publish_at.min(env.now.mono);
+            self.forgetting.timer.request(env.now.mono);
         }
     }
 
     /// All that this node held at this time is durable.
-    pub(super) fn published(&mut self, at: Hlc) {
+    pub(super) fn published(&mut self, at: Hlc, env: Env<'_>) {
         self.forgetting.publishing = false;
         let (me, kept) = (self.meta.node, &mut self.meta.stability);
         // Of an adoption since then nothing was said: it publishes by itself.
@@ -507,6 +508,10 @@ impl Core {
         self.forgetting.known.take(me, said, me);
         self.forgetting.reckon = true;
         self.persist();
+        // Sessions become rare when a node goes idle. Those that carry its last publications need not wait for that interval.
+        if self.forgetting.members.len() <= AT_ONCE_MAX && self.forgetting.timer.is_settling() {
+            self.tell_of_marks(env);
+        }
     }
 
     fn places(&self) -> Places<'_> {

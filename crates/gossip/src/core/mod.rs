@@ -14,6 +14,7 @@
 //! | `leaving` | leaving the cluster, and what a removed member does with what only it may hold |
 //! | `anti_entropy` | the frames, steps and outcomes of sessions |
 //! | `forgetting` | summary vectors, the watermark and the horizon |
+//! | `publishing` | when this node publishes its summary vector |
 //! | `validation` | whether this node holds what the others count on |
 //! | `evidence` | since when members are proven to hold the same |
 //! | `rumors` | spreading and taking news |
@@ -28,6 +29,7 @@ mod forgetting;
 mod joining;
 mod leaving;
 mod membership;
+mod publishing;
 mod quorum;
 mod rumors;
 mod status;
@@ -169,7 +171,6 @@ pub struct Core {
     contacts: OnceLock<MembershipVersion>,
     names: OnceLock<status::Names>,
     repair: RepairScheduler,
-    evidence_unsaved_since: Option<Duration>,
     /// The store's last write when it was looked at last.
     noted: Seq,
     /// When the store is to write more of the names that a repair has left waiting.
@@ -237,7 +238,6 @@ impl Core {
             contacts: OnceLock::new(),
             names: OnceLock::new(),
             repair,
-            evidence_unsaved_since: None,
             noted: env.store.counted(),
             first_answer_by: has_restarted.then_some(env.now.mono + FIRST_ANSWER_WITHIN),
             progress: false,
@@ -327,7 +327,7 @@ impl Core {
         let sessions = if may_begin { self.repair.next_pick() } else { None };
         let timeouts = self.repair.next_wake();
         let rumors = if self.may_spread() { self.rumors.next_wake() } else { None };
-        let evidence = self.evidence_unsaved_since.map(|since| since + EVIDENCE_SAVED_AFTER);
+        let evidence = self.evidence.save_at();
         let progress = self.publishes_at();
         let first_answer = self.first_answer_by.filter(|_| !self.stopping);
         let retry = (!self.stopping).then_some(self.retry_down_at);
@@ -370,7 +370,7 @@ impl Core {
             if self.rumors.next_wake().is_some_and(|at| at <= env.now.mono) {
                 self.rumors_due(env);
             }
-            self.save_evidence(env, EVIDENCE_SAVED_AFTER);
+            self.save_evidence_due(env);
         }
         if self.publishes(env.now.mono) {
             (self.changed, self.progress, self.published) = (false, false, env.now.mono);
@@ -397,7 +397,7 @@ impl Core {
     }
 
     fn persist(&mut self) {
-        self.evidence_unsaved_since = None;
+        self.evidence.mark_saved();
         self.out.push_back(Action::Persist(Box::new(self.meta.clone())));
         self.changed = true;
     }
@@ -419,7 +419,7 @@ impl Core {
         // Else the last writes would be on this disk alone until the node returns.
         self.rumors.hurry(env.now.mono);
         self.rumors_due(env);
-        self.save_evidence(env, Duration::ZERO);
+        self.save_evidence();
         self.say_goodbye(env);
         self.give_up_requests();
         self.end_all_sessions(env);
@@ -524,6 +524,3 @@ impl Core {
         }
     }
 }
-
-/// Proofs of identity are saved this long after the first unsaved one, at a stop, and whenever the record is written anyway.
-const EVIDENCE_SAVED_AFTER: Duration = Duration::from_secs(15);

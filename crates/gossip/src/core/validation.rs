@@ -227,7 +227,7 @@ impl Core {
         }
         // What is known better, and changes nothing yet, is on disk with the next record.
         if stands(self) != was {
-            self.forgetting.publish_at = Duration::ZERO;
+            self.forgetting.timer.request(Duration::ZERO);
             self.persist();
         }
     }

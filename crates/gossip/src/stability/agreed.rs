@@ -109,7 +109,8 @@ pub struct Evidence {
 
 impl Evidence {
     /// Puts together what these members, ascending, have said.
-    pub fn gather(said: &[(NodeId, Word)]) -> Self {
+    /// `same_root_ms` says when a member was found to have the root that this node has now.
+    pub fn gather(said: &[(NodeId, Word)], same_root_ms: impl Fn(NodeId) -> Option<u64>) -> Self {
         let known = |at: u64| (at > 0).then_some(at);
         if said.len() > PAIRS_MEMBERS_MAX {
             let holds_ms = said.iter().map(|(member, word)| (*member, known(word.holds_ms))).collect();
@@ -117,7 +118,8 @@ impl Evidence {
         }
         // Both sides of a session record it, and either may have been heard of later.
         let identical = |(one, word): &(NodeId, Word), (other, theirs): &(NodeId, Word)| {
-            word.agreed.with(*other).max(theirs.agreed.with(*one))
+            let inferred = same_root_ms(*one).min(same_root_ms(*other));
+            word.agreed.with(*other).max(theirs.agreed.with(*one)).max(inferred)
         };
         let holds = |member: &(NodeId, Word)| {
             let others = said.iter().filter(|other| other.0 != member.0);
@@ -198,7 +200,7 @@ mod tests {
         let word = |(member, identical, holds_ms): &Said<'_>| {
             (NodeId(*member), Word { agreed: row(identical), holds_ms: *holds_ms })
         };
-        Evidence::gather(&said.iter().map(word).collect::<Vec<_>>())
+        Evidence::gather(&said.iter().map(word).collect::<Vec<_>>(), |_| None)
     }
 
     #[test]
@@ -221,7 +223,7 @@ mod tests {
     fn in_a_large_cluster_each_members_own_word_has_to_do() {
         let said: Vec<(NodeId, Word)> =
             (1..=51).map(|n| (NodeId(n), Word { agreed: Agreed::default(), holds_ms: 100 + n })).collect();
-        let evidence = Evidence::gather(&said);
+        let evidence = Evidence::gather(&said, |_| None);
         assert!(evidence.pairs.is_empty());
         assert_eq!(evidence.converged_ms(), Some(101));
     }

@@ -345,7 +345,7 @@ fn forgetting(view: &ClusterView, now: u64) -> Markup {
     let waits = forgetting
         .waits_for
         .as_ref()
-        .filter(|_| forgetting.watermark_lag_ms.is_none_or(|lag| lag > WAITS_MS));
+        .filter(|_| !forgetting.is_idle() && forgetting.watermark_lag_ms.is_none_or(|lag| lag > WAITS_MS));
     html! {
         section #deletes {
             h2 { "Deletes" }

@@ -155,7 +155,7 @@ table! {
         FORGETS Gauge "mangrove_forgets_deletes" []
             "1 if the node forgets deletes. While one member does not, no watermark passes the time when that member last started.";
         LAG Gauge "mangrove_watermark_lag_seconds" []
-            "The age of the watermark: deletes older than that are forgotten. Absent before there is one, and where the node does not forget deletes.";
+            "The age of the watermark: deletes older than that are forgotten. It reaches five minutes in an idle cluster. Absent before there is one, and where the node does not forget deletes.";
         WAITS Gauge "mangrove_watermark_waits_seconds" ["member"]
             "The member that holds the watermark back, and the age of what is known of it; the uptime of this process if nothing is known.";
         WAITING Gauge "mangrove_tombstones_waiting" ["for"]

@@ -279,7 +279,7 @@ const AHEAD_S: i64 = 5;
 fn waiting(members: &[Row], now: Timestamp) -> Option<String> {
     let forgetting = members.iter().find(|row| row.asked)?.forgetting.as_ref()?;
     let waits = forgetting.waits_for.as_ref()?;
-    if lag_ms(forgetting, waits, now).is_some_and(|lag| lag < LAG_SHOWN_MS) {
+    if forgetting.is_idle() || lag_ms(forgetting, waits, now).is_some_and(|lag| lag < LAG_SHOWN_MS) {
         return None;
     }
     let upto = match &forgetting.watermark {

@@ -371,10 +371,22 @@ impl World {
                 // Others wait for what it had published before, at a time that does not come again in time.
                 (true, true) => Hlc::ZERO,
             };
+            let upto = upto.min(self.step_after_last_change(member.cluster));
             let goal = goals.entry(member.cluster).or_insert(upto);
             *goal = upto.min(*goal);
         }
         Goals { of: self.who_serves(), watermarks: goals }
+    }
+
+    /// The first step of time above every write and every addition that a cluster holds. An idle cluster is in no hurry beyond that.
+    fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
+        let newest = |member: &Member| {
+            let written = member.seen.entries.values().map(|entry| entry.context().newest());
+            written.chain(member.core.meta().membership.member_adds().map(|(_, add)| add.at)).max()
+        };
+        let members = self.serving().filter(|(_, _, member)| member.cluster == cluster);
+        let newest = members.filter_map(|(_, _, member)| newest(member)).max().unwrap_or_default();
+        Hlc::new(step(newest).millis() + STEP_MS, 0)
     }
 
     /// Whether others serve than when these goals were set: a node that comes late into a cluster may have a slower clock
@@ -518,7 +530,8 @@ mod tests {
         let context = held(&world).unwrap().context().clone();
         let beside = Entry::from_parts(context, old.siblings().to_vec(), old.last_expiry()).unwrap();
         assert!(!world.has_seen(&beside, delete), "it shows what the delete has replaced");
-        world.run_for(Duration::from_secs(60)).unwrap();
+        // The horizon of an idle cluster moves every five minutes.
+        world.run_for(Duration::from_secs(360)).unwrap();
         assert!(world.has_seen(&beside, delete));
     }
 }

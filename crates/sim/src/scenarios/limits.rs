@@ -56,6 +56,7 @@ fn a_restored_node_whose_clock_is_behind_takes_writes_that_are_lost() {
     world.cluster(3).unwrap();
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(3) });
+    world.put_surely(h(1), 2, "moves the watermark", None).unwrap();
     world.run_for(secs(40)).unwrap();
     world.inject(&Fault::Cut { group: vec![h(3)], one_way: false, time: secs(20) });
     world.inject(&Fault::Jump { host: h(3), by_ms: -3_600_000 });

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use gossip::core::{Serving, Status};
 use gossip::liveness::LivenessState;
+use gossip::meta::Meta;
 
 use super::{cut, h, secs};
 use crate::client::{Answer, key};
@@ -53,6 +54,18 @@ impl World {
     /// For how long the host has completed no repair with a majority, if it warns of that.
     fn stalled_for(&self, host: HostId) -> Option<Duration> {
         self.status(host).majority_repair.stalled_for(self.now() - self.hosts[&host].member().unwrap().since)
+    }
+
+    /// Runs for so long, and counts the writes of the host's member record.
+    fn record_writes(&mut self, host: HostId, time: Duration) -> usize {
+        let record = |world: &World| world.hosts[&host].record().unwrap();
+        let (end, mut last, mut writes): (_, std::rc::Rc<Meta>, _) = (self.now() + time, record(self), 0);
+        while self.now() < end {
+            self.run_for(Duration::from_millis(5)).unwrap();
+            writes +=
+                usize::from(!std::rc::Rc::ptr_eq(&std::mem::replace(&mut last, record(self)), &record(self)));
+        }
+        writes
     }
 }
 
@@ -194,4 +207,50 @@ fn a_member_that_restarts_behind_a_cut_serves_after_two_seconds() {
     assert_eq!(world.status(h(3)).serving, Serving::Starting);
     world.run_for(Duration::from_millis(200)).unwrap();
     assert_eq!(world.status(h(3)).serving, Serving::Yes);
+}
+
+#[test]
+fn an_idle_member_leaves_its_disk_alone_and_its_proofs_stay_fresh() {
+    let mut world = cluster(3, 4);
+    world.put_surely(h(1), 1, "v", None).unwrap();
+    world.run_for(secs(20)).unwrap();
+    assert_eq!(world.record_writes(h(2), secs(240)), 0);
+    let now_ms = world.hosts[&h(2)].wall.ms(world.now());
+    assert!(world.status(h(2)).converged_ms.is_some_and(|at| now_ms - at < 30_000));
+    assert!(world.record_writes(h(2), secs(900)) <= 15);
+}
+
+#[test]
+fn tombstones_that_wait_for_a_member_that_is_down_cause_no_writes() {
+    let mut world = cluster(3, 4);
+    world.put_surely(h(1), 1, "v", None).unwrap();
+    world.inject(&Fault::Restart { host: h(3), off: secs(280), moves: false });
+    world.delete(h(1), &key(1), None);
+    world.run_for(secs(30)).unwrap();
+    assert_eq!(world.record_writes(h(2), secs(240)), 0);
+    let tombstones = |world: &World| world.hosts[&h(2)].member().unwrap().store.counts().tombstones;
+    assert!(world.until(secs(60), |world| tombstones(world) == 0).unwrap());
+}
+
+#[test]
+fn a_backup_of_an_idle_member_is_detected_after_a_delete_was_forgotten() {
+    let mut world = cluster(3, 4);
+    world.put_surely(h(1), 1, "v", None).unwrap();
+    world.run_for(secs(200)).unwrap();
+    world.inject(&Fault::BackUp { host: h(3) });
+    world.delete(h(1), &key(1), None);
+    world.run_for(secs(700)).unwrap();
+    assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
+    world.inject(&Fault::Restore { host: h(3), off: secs(1) });
+    world.run_for(secs(10)).unwrap();
+    assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
+    assert_eq!(world.status(h(3)).forgetting.quarantined, 1);
+}
+
+#[test]
+fn a_value_that_expires_in_an_idle_cluster_leaves_the_disks() {
+    let mut world = cluster(3, 4);
+    world.put_for(h(1), &key(1), "v".into(), Some(secs(100)), None);
+    world.run_for(secs(99)).unwrap();
+    assert!(world.until(secs(30), |world| (1..=3).all(|host| world.keys(h(host)) == 0)).unwrap());
 }

@@ -92,6 +92,14 @@ impl Store {
         self.lock().tally.waiting
     }
 
+    /// Whether a value expires at or under this time, and so waits for the horizon.
+    ///
+    /// # Errors
+    /// The index cannot be read, which stops the store.
+    pub fn has_expired(&self, now: Hlc) -> Result<bool, StoreError> {
+        Ok(!self.rows(Space::Expiry, Bound::Unbounded, now, 1)?.is_empty())
+    }
+
     /// A step of growth, or of shrinking after much was forgotten.
     fn grow_between(&self) -> Result<(), StoreError> {
         let mut state = self.lock_open()?;
