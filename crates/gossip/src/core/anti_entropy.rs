@@ -27,6 +27,7 @@ const LONG_REPAIR: Duration = Duration::from_secs(1);
 impl Core {
     pub(super) fn sessions_due(&mut self, env: Env<'_>) {
         let now = env.now.mono;
+        self.end_outdated_sessions(env);
         for (id, failure) in self.repair.overdue(now) {
             self.fail_session(id, failure, env);
         }

@@ -183,14 +183,14 @@ impl Core {
             // As if any session ended it.
             (self.meta.caught_up, self.meta.stability.behind) = (true, None);
         }
-        self.end_refills(env);
         self.publish_early(env);
     }
 
-    /// Once this node has caught up, the other sessions that refill it have nothing left to bring.
-    fn end_refills(&mut self, env: Env<'_>) {
-        let is_redundant = |session: &&Session| self.meta.caught_up && session.terms() == Terms::Behind;
-        for id in self.repair.sessions().filter(is_redundant).map(Session::id).collect::<Vec<_>>() {
+    /// Ends the sessions that began before this node fell behind or caught up. They judge entries by a state that no longer holds: one
+    /// that trusts a restored peer could deliver a deleted value after the refill that would have removed it.
+    pub(super) fn end_outdated_sessions(&mut self, env: Env<'_>) {
+        let is_outdated = |session: &&Session| session.behind() == self.meta.caught_up;
+        for id in self.repair.sessions().filter(is_outdated).map(Session::id).collect::<Vec<_>>() {
             self.abort_as_busy(id, env);
         }
     }

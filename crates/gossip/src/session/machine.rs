@@ -274,6 +274,11 @@ impl Session {
         (report.method, report.reason, report.estimate) = (Some(method), reason, estimate);
     }
 
+    /// Whether this side said that it is behind.
+    pub fn behind(&self) -> bool {
+        self.behind
+    }
+
     /// Whether the other side said that it is behind.
     pub fn peer_behind(&self) -> bool {
         self.peer_behind

@@ -145,6 +145,28 @@ fn a_node_that_is_refilled_over_a_thin_link_switches_to_a_fast_one() {
     assert_eq!(world.keys(h(3)), 300);
 }
 
+/// Hosts 2 and 3 are restored, and only host 3 has the deleted values. The two repair with each other before they hear of the watermark.
+#[test]
+fn a_slow_repair_with_a_restored_peer_brings_no_deleted_value_past_a_refill() {
+    let mut world = cluster(3, 4);
+    world.run_for(secs(20)).unwrap();
+    world.inject(&Fault::BackUp { host: h(2) });
+    world.fill(h(1), 300);
+    world.run_for(secs(20)).unwrap();
+    world.inject(&Fault::BackUp { host: h(3) });
+    (0..300).for_each(|number| drop(world.delete(h(1), &key(number), None)));
+    world.run_for(secs(700)).unwrap();
+    assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
+    world.thin(2, 3, SLOW);
+    world.inject(&cut(&[1], secs(15)));
+    for host in [2, 3] {
+        world.inject(&Fault::Restore { host: h(host), off: secs(1) });
+    }
+    assert!(world.until(secs(14), |world| world.keys(h(2)) > 0).unwrap(), "no repair has begun");
+    world.run_for(secs(200)).unwrap();
+    assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
+}
+
 #[test]
 fn sessions_that_keep_failing_are_reported_with_their_error_until_one_completes() {
     let mut world = cluster(2, 0);
