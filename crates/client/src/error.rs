@@ -58,12 +58,14 @@ pub enum Error {
 
 /// How the reason of [`Error::Unreachable`] begins if the endpoint had already answered.
 pub(crate) const INTERRUPTED: &str = "the transfer was interrupted";
+/// The same if the request could not be sent.
+pub(crate) const STOPPED_ANSWERING: &str = "it answered earlier";
 
 impl Error {
     /// Whether the connection failed after the endpoint had begun this response or had answered an earlier request. Its address,
     /// port and protocol are then known to be right.
     pub fn is_interruption(&self) -> bool {
-        matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED))
+        matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED) || reason.starts_with(STOPPED_ANSWERING))
     }
 }
 

@@ -1,5 +1,5 @@
 //! HTTP as this client speaks it, and as a node speaks it to servers of other kinds: version 1.1, over connections that are
-//! kept for the next request, with timeouts that a transfer extends by making progress. Redirects are answers like any other.
+//! kept for the next request, with a deadline or a timeout that progress extends. Redirects are answers like any other.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
 use tower::{BoxError, Service};
@@ -56,10 +56,18 @@ pub struct Response {
     /// Its headers.
     pub headers: HeaderMap,
     body: Incoming,
-    /// The longest pause within the body.
-    idle_max: Duration,
-    /// How long the next piece may take. Waiting uses it up, and received bytes restore it up to `idle_max`.
-    time_left: Duration,
+    limit: Limit,
+}
+
+/// How long the rest of a body may take.
+#[derive(Debug)]
+enum Limit {
+    Deadline(Instant),
+    /// Waiting uses up `time_left`, and received bytes restore it up to `idle_max`.
+    Progress {
+        idle_max: Duration,
+        time_left: Duration,
+    },
 }
 
 /// Why there is no answer, or not all of it.
@@ -123,37 +131,64 @@ impl Http {
         Self(client)
     }
 
-    /// Sends a request to the server that its URI names. `time` bounds the wait for the response, and then each pause within its
-    /// body.
+    /// Sends a request to the server that its URI names. `time` bounds the whole exchange, including the response's body.
+    ///
+    /// # Errors
+    /// There is no answer.
+    pub async fn send(&self, request: Request<Bytes>, time: Duration) -> Result<Response, HttpError> {
+        let time = time.min(TIME_MAX);
+        self.request(request, time, Limit::Deadline(Instant::now() + time)).await
+    }
+
+    /// Like [`Http::send`], but `time` bounds the wait for the response, and then each pause within its body.
     ///
     /// Buffers in the kernel and in proxies hide how far an upload has come. So the wait for the response is extended by the time
     /// that the request's body takes on the slowest supported link.
     ///
     /// # Errors
     /// There is no answer.
-    pub async fn send(&self, request: Request<Bytes>, time: Duration) -> Result<Response, HttpError> {
+    pub(crate) async fn send_while_progressing(
+        &self,
+        request: Request<Bytes>,
+        time: Duration,
+    ) -> Result<Response, HttpError> {
         let time = time.min(TIME_MAX);
-        let upload = transfer_time(request.body().len());
-        let answered = timeout(time + upload, self.0.request(request.map(Full::new)));
+        let wait = time + transfer_time(request.body().len());
+        self.request(request, wait, Limit::Progress { idle_max: time, time_left: time }).await
+    }
+
+    async fn request(
+        &self,
+        request: Request<Bytes>,
+        wait: Duration,
+        limit: Limit,
+    ) -> Result<Response, HttpError> {
+        let answered = timeout(wait, self.0.request(request.map(Full::new)));
         let (head, body) = answered.await.map_err(|_| HttpError::Late)??.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, body, idle_max: time, time_left: time })
+        Ok(Response { status: head.status, headers: head.headers, body, limit })
     }
 }
 
 impl Response {
-    /// The next piece of the body; `None` at its end. Time that the caller spends between two calls does not count.
+    /// The next piece of the body; `None` at its end.
     ///
     /// # Errors
     /// The rest will not come.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
-            let began = Instant::now();
-            let frame = timeout(self.time_left, self.body.frame()).await.map_err(|_| HttpError::Late)?;
-            self.time_left = self.time_left.saturating_sub(began.elapsed());
+            let deadline = match self.limit {
+                Limit::Deadline(deadline) => deadline,
+                // Time that the caller spends between two calls does not count.
+                Limit::Progress { time_left, .. } => Instant::now() + time_left,
+            };
+            let frame = timeout_at(deadline, self.body.frame()).await.map_err(|_| HttpError::Late)?;
             // What is no data are trailers.
             match frame.transpose()?.map(Frame::into_data) {
                 Some(Ok(piece)) => {
-                    self.time_left = (self.time_left + transfer_time(piece.len())).min(self.idle_max);
+                    if let Limit::Progress { idle_max, time_left } = &mut self.limit {
+                        let unused = deadline.saturating_duration_since(Instant::now());
+                        *time_left = (unused + transfer_time(piece.len())).min(*idle_max);
+                    }
                     return Ok(Some(piece));
                 }
                 Some(Err(_)) => {}

@@ -15,7 +15,7 @@ use hyper::{Method, Request, StatusCode};
 use tokio::time::timeout;
 
 use crate::endpoint::{self, Endpoint};
-use crate::error::{INTERRUPTED, with_causes};
+use crate::error::{INTERRUPTED, STOPPED_ANSWERING, with_causes};
 use crate::http::{Http, HttpError, Response};
 use crate::{Error, Problem};
 
@@ -35,8 +35,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct ClientOptions {
     /// Longest wait for a connection to one endpoint.
     pub connect_time_max: Duration,
-    /// Longest wait for an endpoint's response, and longest pause within it. Large bodies get the additional time that they need at
-    /// 32 kbit/s.
+    /// Longest time for a request to one endpoint, including its whole response. A slow transfer extends the default value, and any
+    /// other only after [`Client::allow_slow_transfers`].
     pub request_time_max: Duration,
     /// How long after its beginning a read that failed at every endpoint may still be tried again; zero for never.
     /// Writes never are: one that was not answered may be stored.
@@ -87,6 +87,7 @@ pub struct Client {
     last: Arc<Mutex<Last>>,
     next_after: Duration,
     request_time_max: Duration,
+    allows_slow_transfers: bool,
     retry_time_max: Duration,
     pub(crate) answer_bytes_max: usize,
 }
@@ -225,6 +226,7 @@ impl Client {
             last: Arc::default(),
             next_after: NEXT_AFTER,
             request_time_max: options.request_time_max,
+            allows_slow_transfers: options.request_time_max == ClientOptions::default().request_time_max,
             retry_time_max: options.retry_time_max,
             answer_bytes_max: options.answer_bytes_max,
         })
@@ -286,6 +288,13 @@ impl Client {
         Ok(Answer { endpoint: endpoint.as_str().to_owned(), status, headers, body })
     }
 
+    /// Makes `request_time_max` bound the wait for a response and each pause within it, in place of the whole request. A large body
+    /// gets the additional time that it needs at 32 kbit/s.
+    #[must_use]
+    pub fn allow_slow_transfers(self) -> Self {
+        Self { allows_slow_transfers: true, ..self }
+    }
+
     /// Sends a call to one endpoint, and gives its answer with the body still to come; a failure is read whole. `time`:
     /// the timeout, in place of the client's own.
     pub(crate) async fn open(
@@ -301,8 +310,13 @@ impl Client {
         if let Some(proof) = &self.proof {
             request.headers_mut().insert(AUTHORIZATION, proof.clone());
         }
+        let may_be_slow = self.allows_slow_transfers || time.is_some();
         let time = time.unwrap_or(self.request_time_max.saturating_add(call.waits));
-        let sent = self.http.send(request, time).await;
+        let sent = if may_be_slow {
+            self.http.send_while_progressing(request, time).await
+        } else {
+            self.http.send(request, time).await
+        };
         let answered =
             self.endpoints.iter().zip(&*self.answered).find(|(one, _)| std::ptr::eq(*one, endpoint));
         let answered = answered.map(|(_, answered)| answered);
@@ -360,7 +374,8 @@ fn unreachable(endpoint: &str, error: &HttpError) -> Error {
 
 /// See [`Error::is_interruption`].
 fn interrupted(endpoint: &str, error: &HttpError) -> Error {
-    let reason = format!("{INTERRUPTED}: {}", with_causes(error));
+    let what = if error.is_unsent() { STOPPED_ANSWERING } else { INTERRUPTED };
+    let reason = format!("{what}: {}", with_causes(error));
     Error::Unreachable { endpoint: endpoint.to_owned(), reason, sent: !error.is_unsent() }
 }
 

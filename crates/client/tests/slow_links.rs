@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PIECES: usize = 60;
 
 /// A client of a server that reads one request head and then does what `serve` does.
-async fn client_of<F: Future<Output = ()> + Send>(
+async fn strict_client_of<F: Future<Output = ()> + Send>(
     serve: impl FnOnce(TcpStream) -> F + Send + 'static,
 ) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -36,6 +36,12 @@ async fn client_of<F: Future<Output = ()> + Send>(
         ..ClientOptions::default()
     };
     Client::with([address.to_string()], options).unwrap()
+}
+
+async fn client_of<F: Future<Output = ()> + Send>(
+    serve: impl FnOnce(TcpStream) -> F + Send + 'static,
+) -> Client {
+    strict_client_of(serve).await.allow_slow_transfers()
 }
 
 async fn send_head(stream: &mut TcpStream, status: u16, length: usize) {
@@ -80,5 +86,18 @@ async fn a_response_that_only_trickles_times_out() {
     });
     let error = client.await.get(&key("k")).await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: true, .. }) && error.is_interruption(), "{error}");
+    assert!(error.to_string().ends_with("timed out"), "{error}");
+}
+
+#[tokio::test]
+async fn a_limit_that_the_program_has_set_bounds_the_whole_request() {
+    let client = strict_client_of(|mut stream| async move {
+        send_head(&mut stream, 200, PIECES * PIECE.len()).await;
+        for _ in 0..PIECES {
+            sleep(PAUSE).await;
+            let _ = stream.write_all(&PIECE).await;
+        }
+    });
+    let error = client.await.get(&key("k")).await.unwrap_err();
     assert!(error.to_string().ends_with("timed out"), "{error}");
 }
