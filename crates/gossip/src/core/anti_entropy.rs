@@ -358,12 +358,11 @@ impl Core {
         self.end_session(id, &Ending::Busy, env);
     }
 
-    /// Ends a session in favour of another one. The connection is closed, because megabytes may be queued for a slow link.
+    /// Ends a session in favour of another one.
     fn preempt_session(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
         tracing::info!(peer = %self.meta.membership.shown_name(peer), "a session yields to those that began before it");
         self.abort_as_busy(id, env);
-        self.out.push_back(Action::Disconnect { peer, forget: false });
     }
 
     pub(super) fn end_sessions_with(&mut self, peer: NodeId, env: Env<'_>) {
@@ -391,6 +390,7 @@ const MEMBERSHIP_PAUSE: Duration = Duration::from_secs(1);
 
 impl Core {
     pub(super) fn end_session(&mut self, id: SessionId, ending: &Ending, env: Env<'_>) {
+        let has_backlog = self.repair.is_slow_upload(id);
         let Some(session) = self.repair.remove(id, env.now.mono) else { return };
         session.release(env.store);
         self.changed = true;
@@ -419,7 +419,9 @@ impl Core {
         // If the heartbeats have stopped too, the connection was kept only for this session.
         let timed_out = matches!(ending, Ending::Failed(Failure::TimedOut | Failure::Overlong));
         let is_down = self.liveness.state(peer) == LivenessState::Down;
-        if timed_out && (is_down || self.liveness.unheard_since(peer).is_some()) {
+        let is_lost = timed_out && (is_down || self.liveness.unheard_since(peer).is_some());
+        // Megabytes of a session that has yielded may still be queued for a slow link. Only closing the connection drops them.
+        if is_lost || (busy && has_backlog) {
             self.out.push_back(Action::Disconnect { peer, forget: false });
         }
     }

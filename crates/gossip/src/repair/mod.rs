@@ -138,6 +138,11 @@ impl RepairScheduler {
         self.session_with(peer).is_some_and(|session| !session.is_check())
     }
 
+    /// Whether this session sends more data than its link takes.
+    pub fn is_slow_upload(&self, id: SessionId) -> bool {
+        self.slots.get(&id).is_some_and(|slot| slot.pace.is_upload() && !slot.pace.is_fast())
+    }
+
     fn repairs(&self) -> impl Iterator<Item = &Slot> + Clone {
         self.slots.values().filter(|slot| !slot.session.is_check())
     }
@@ -478,14 +483,19 @@ impl RepairScheduler {
             }
             Ending::Failed(failure) => {
                 self.record_failure(peer, failure.kind().to_owned(), failure.to_string(), now);
-                (RepairOutcome::Failed, Some(failure.to_string()))
+                // A caller who waits for this peer can follow the session that has replaced this one.
+                let is_replaced = matches!(failure, Failure::Replaced);
+                (
+                    if is_replaced { RepairOutcome::More } else { RepairOutcome::Failed },
+                    Some(failure.to_string()),
+                )
             }
             Ending::MembershipFirst(_) | Ending::MarksFirst => return,
         };
-        match outcome {
-            RepairOutcome::Identical => self.peers.completed(peer, now),
-            RepairOutcome::More => self.peers.exchanged(peer, now),
-            RepairOutcome::Busy => self.peers.answered_busy(peer, now),
+        match ending {
+            Ending::Identical => self.peers.completed(peer, now),
+            Ending::More | Ending::Withheld => self.peers.exchanged(peer, now),
+            Ending::Busy | Ending::Aborted(AbortReason::Busy) => self.peers.answered_busy(peer, now),
             _ => {}
         }
         let is_check = outcome == RepairOutcome::Identical && session.is_check();
@@ -518,7 +528,7 @@ impl RepairScheduler {
         self.peers.restart(now);
     }
 
-    /// When this node last exchanged something with any peer. A running session counts while it moves, unless the one before it
+    /// When this node last exchanged something with any peer. A running session counts while it moves, unless the two before it
     /// failed: sessions that fail one after another are no progress.
     pub fn last_exchange(&self) -> Duration {
         let counts = |session: &&Session| !session.is_opening() && !self.peers.is_failing(session.peer());

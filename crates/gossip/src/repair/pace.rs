@@ -97,10 +97,14 @@ impl Pace {
         self.data_received.saturating_add(self.partial) > self.data_sent.max(TRANSFER_BYTES_MIN)
     }
 
+    /// Whether most of the data flows to the peer.
+    pub fn is_upload(&self) -> bool {
+        self.data_sent > self.data_received.max(TRANSFER_BYTES_MIN)
+    }
+
     /// Whether a second session would probably fetch the same entries, and no faster.
     pub fn is_exclusive(&self) -> bool {
-        let is_upload = self.data_sent > self.data_received.max(TRANSFER_BYTES_MIN);
-        self.fast.is_none_or(|fast| fast && !is_upload)
+        self.fast.is_none_or(|fast| fast && !self.is_upload())
     }
 }
 

@@ -36,6 +36,8 @@ struct Peer {
     completed: Option<Duration>,
     /// Set while the last session with this peer is one that failed.
     error: Option<LastError>,
+    /// Whether the session before that one failed, too.
+    has_failed_again: bool,
 }
 
 /// The recent outcomes of sessions, by peer.
@@ -70,7 +72,8 @@ impl Peers {
     /// A session has exchanged all that it could.
     pub fn exchanged(&mut self, peer: NodeId, now: Duration) {
         self.reset_backoff(peer);
-        self.peers.entry(peer).or_default().error = None;
+        let peer = self.peers.entry(peer).or_default();
+        (peer.error, peer.has_failed_again) = (None, false);
         self.last_exchange = now;
     }
 
@@ -83,12 +86,13 @@ impl Peers {
 
     pub fn failed(&mut self, error: LastError) {
         let peer = self.peers.entry(error.peer).or_default();
-        peer.error = Some(error);
+        peer.has_failed_again = peer.error.replace(error).is_some();
     }
 
     pub fn reset_backoff(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            *peer = Peer { completed: peer.completed, error: peer.error.take(), ..Peer::default() };
+            (peer.failures, peer.busy) = (0, 0);
+            (peer.backoff_until, peer.preempted_until) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
@@ -111,9 +115,9 @@ impl Peers {
         self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preempted_until))
     }
 
-    /// Whether the last session with this peer failed.
+    /// Whether the last two sessions with this peer failed. One failure may be a restart or a broken connection.
     pub fn is_failing(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.error.is_some())
+        self.peers.get(&peer).is_some_and(|peer| peer.has_failed_again)
     }
 
     /// Counts an attempt that ended before the roots were compared. Returns how many did so in a row before it.

@@ -247,7 +247,7 @@ impl Follow {
             }
         }
         let newest = self.seen.values().max_by_key(|session| (session.outcome.is_none(), session.started_ms));
-        // A node repairs with one other at a time.
+        // A repair with another member may hold the permit that this one needs.
         let first = view.repairs.iter().find(|session| session.outcome.is_none());
         let waiting = || State::Waiting { first: first.map(|session| session.peer.clone()) };
         match newest {

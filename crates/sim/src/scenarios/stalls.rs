@@ -145,6 +145,31 @@ fn a_node_that_is_refilled_over_a_thin_link_switches_to_a_fast_one() {
     assert_eq!(world.keys(h(3)), 300);
 }
 
+#[test]
+fn a_long_repair_counts_as_progress_after_one_interruption() {
+    let mut world = cluster(2, 0);
+    world.thin(1, 2, SATELLITE);
+    world.put_surely(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
+    world.run_for(secs(20)).unwrap();
+    world.inject(&Fault::Restart { host: h(2), off: secs(1), moves: false });
+    world.run_for(secs(200)).unwrap();
+    let status = world.status(h(1));
+    assert!(status.majority_repair.last_error.is_some());
+    assert!(world.now() - world.hosts[&h(1)].member().unwrap().since - status.met.last < secs(30));
+}
+
+#[test]
+fn a_peer_whose_download_is_preempted_sees_no_failure() {
+    let mut world = cluster(3, 4);
+    world.inject(&cut(&[3], secs(3)));
+    world.fill(h(1), 300);
+    (1..=2).for_each(|host| world.thin(host, 3, SLOW));
+    assert!(world.until(secs(120), |world| world.keys(h(3)) == 300).unwrap());
+    for host in 1..=2 {
+        assert_eq!(world.status(h(host)).session_failures, Default::default());
+    }
+}
+
 /// Hosts 2 and 3 are restored, and only host 3 has the deleted values. The two repair with each other before they hear of the watermark.
 #[test]
 fn a_slow_repair_with_a_restored_peer_brings_no_deleted_value_past_a_refill() {
