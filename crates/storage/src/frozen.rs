@@ -22,6 +22,7 @@ use crate::{
 
 const KEY: DigestKey = DigestKey([9; 32]);
 const CLUSTER: ClusterId = ClusterId([7; 16]);
+const IDENTITY: &[u8] = b"identity";
 
 fn key(text: &str) -> Key {
     Key::new(text.as_bytes().to_vec()).unwrap()
@@ -110,12 +111,16 @@ fn a_stores_rows_keep_their_form() {
     let (promised, mut batch) = (Arc::new(MemoryEngine::new()), Batch::new());
     for space in Space::ALL {
         let name = ["entries", "names", "expiry", "notes", "tombstones"][space.index()];
-        for (at, (key, value)) in rows(&*engine, space).into_iter().enumerate() {
+        // The store must also open without the note of its identity, which earlier versions do not write.
+        for (at, (key, value)) in
+            rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY).enumerate()
+        {
             let key = golden.writes(&format!("{name}, row {at}: key"), &key);
             let value = golden.writes(&format!("{name}, row {at}: value"), &value);
             batch.put(space, key.unwrap_or_default(), value.unwrap_or_default());
         }
     }
+    golden.writes("the note of the identity", &engine.get(Space::Notes, IDENTITY).unwrap().unwrap());
     golden.end();
     promised.apply(&batch).unwrap();
     let now = open(promised.clone(), marks);
@@ -130,7 +135,9 @@ fn the_checksum_keeps_its_form() {
     let engine = Arc::new(MemoryEngine::with_gaps());
     let store = Store::open(engine.clone(), KEY, Marks::default(), &mut |_| {}).unwrap();
     store.merge(&entries()).unwrap();
-    let [(key, value)] = &rows(&*engine, Space::Notes)[..] else { panic!("not one note") };
+    let mut notes = rows(&*engine, Space::Notes);
+    notes.retain(|row| row.0 != IDENTITY);
+    let [(key, value)] = &notes[..] else { panic!("not one note") };
     golden.writes("key", key);
     golden.writes("value", value);
     golden.end();
