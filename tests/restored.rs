@@ -17,6 +17,9 @@ fn forgetting(api: Api) -> Result<Value, String> {
 /// Until every member knows every write up to now, and no tombstone is in any tree.
 fn wait_forgotten(cluster: &Cluster) {
     let now = jiff::Timestamp::now();
+    // The watermark of an idle cluster stops once it has passed the last write.
+    cluster.api(0).put("marker", "");
+    cluster.api(0).delete("marker");
     for api in cluster.apis() {
         until("the watermark has passed", 2 * SOON, || {
             let told = forgetting(api)?;

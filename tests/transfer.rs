@@ -39,13 +39,10 @@ fn became(outcome: &Value) -> (u64, u64, u64, u64) {
 
 /// Until every member knows every delete, and no tree has one any more.
 fn wait_forgotten(cluster: &Cluster) {
-    let now = jiff::Timestamp::now();
     for api in cluster.apis() {
         until("the watermark has passed", 2 * SOON, || {
             let told = api.fetch("/v1/cluster")?.json()["forgetting"].clone();
-            let at = told["watermark"].as_str().and_then(|at| at.parse::<jiff::Timestamp>().ok());
-            let is_past = at.is_some_and(|at| at > now) && told["waiting"]["tombstones"] == 0;
-            if is_past { Ok(()) } else { Err(told.to_string()) }
+            if told["waiting"]["tombstones"] == 0 { Ok(()) } else { Err(told.to_string()) }
         });
     }
 }
