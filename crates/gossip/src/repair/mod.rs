@@ -478,11 +478,11 @@ impl RepairScheduler {
             }
             Ending::Busy | Ending::Aborted(AbortReason::Busy) => (RepairOutcome::Busy, None),
             Ending::Aborted(reason) => {
-                self.record_failure(peer, format!("peer_{}", reason.kind()), reason.to_string(), now);
+                self.record_failure(session, format!("peer_{}", reason.kind()), reason.to_string(), now);
                 (RepairOutcome::Aborted, Some(reason.to_string()))
             }
             Ending::Failed(failure) => {
-                self.record_failure(peer, failure.kind().to_owned(), failure.to_string(), now);
+                self.record_failure(session, failure.kind().to_owned(), failure.to_string(), now);
                 // A caller who waits for this peer can follow the session that has replaced this one.
                 let is_replaced = matches!(failure, Failure::Replaced);
                 (
@@ -518,9 +518,9 @@ impl RepairScheduler {
         }
     }
 
-    fn record_failure(&mut self, peer: NodeId, kind: String, message: String, now: Duration) {
+    fn record_failure(&mut self, session: &Session, kind: String, message: String, now: Duration) {
         self.history.count_failure(kind.clone());
-        self.peers.failed(LastError { peer, kind, message, at: now });
+        self.peers.failed(LastError { peer: session.peer(), kind, message, at: now }, !session.is_opening());
     }
 
     /// Starts measuring progress from now, because this node has just got its first peer.

@@ -36,8 +36,8 @@ struct Peer {
     completed: Option<Duration>,
     /// Set while the last session with this peer is one that failed.
     error: Option<LastError>,
-    /// Whether the session before that one failed, too.
-    has_failed_again: bool,
+    /// Sessions in a row that failed after they were answered.
+    broken: u32,
 }
 
 /// The recent outcomes of sessions, by peer.
@@ -73,7 +73,7 @@ impl Peers {
     pub fn exchanged(&mut self, peer: NodeId, now: Duration) {
         self.reset_backoff(peer);
         let peer = self.peers.entry(peer).or_default();
-        (peer.error, peer.has_failed_again) = (None, false);
+        (peer.error, peer.broken) = (None, 0);
         self.last_exchange = now;
     }
 
@@ -84,9 +84,10 @@ impl Peers {
         }
     }
 
-    pub fn failed(&mut self, error: LastError) {
+    pub fn failed(&mut self, error: LastError, was_answered: bool) {
         let peer = self.peers.entry(error.peer).or_default();
-        peer.has_failed_again = peer.error.replace(error).is_some();
+        peer.broken = peer.broken.saturating_add(u32::from(was_answered));
+        peer.error = Some(error);
     }
 
     pub fn reset_backoff(&mut self, peer: NodeId) {
@@ -115,9 +116,9 @@ impl Peers {
         self.peers.get(&peer).is_some_and(|peer| now < peer.backoff_until.max(peer.preempted_until))
     }
 
-    /// Whether the last two sessions with this peer failed. One failure may be a restart or a broken connection.
+    /// Whether the last two sessions with this peer broke off. One failure may be a restart or a broken connection.
     pub fn is_failing(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.has_failed_again)
+        self.peers.get(&peer).is_some_and(|peer| peer.broken >= 2)
     }
 
     /// Counts an attempt that ended before the roots were compared. Returns how many did so in a row before it.

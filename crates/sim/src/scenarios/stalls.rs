@@ -161,13 +161,19 @@ fn a_long_repair_counts_as_progress_after_one_interruption() {
 #[test]
 fn a_peer_whose_download_is_preempted_sees_no_failure() {
     let mut world = cluster(3, 4);
-    world.inject(&cut(&[3], secs(3)));
+    world.inject(&cut(&[3], secs(10)));
     world.fill(h(1), 300);
     (1..=2).for_each(|host| world.thin(host, 3, SLOW));
-    assert!(world.until(secs(120), |world| world.keys(h(3)) == 300).unwrap());
-    for host in 1..=2 {
-        assert_eq!(world.status(h(host)).session_failures, Default::default());
-    }
+    assert!(world.until(secs(20), |world| world.keys(h(3)) > 0).unwrap());
+    let failures = |world: &World| [1, 2].map(|host| world.status(h(host)).session_failures.clone());
+    let (before, sources) = (failures(&world), |world: &World| {
+        world.status(h(3)).members.iter().flat_map(|member| member.session).count()
+    });
+    assert!(world.until(secs(20), |world| sources(world) == 2).unwrap());
+    assert!(world.until(secs(15), |world| sources(world) == 1).unwrap());
+    world.run_for(secs(5)).unwrap();
+    assert!(world.keys(h(3)) < 300, "the repair is over");
+    assert_eq!(failures(&world), before);
 }
 
 /// Hosts 2 and 3 are restored, and only host 3 has the deleted values. The two repair with each other before they hear of the watermark.
