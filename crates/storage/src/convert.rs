@@ -56,6 +56,7 @@ pub fn convert(
         let done = copy(&*old, &*new, progress)?;
         new.flush()?;
         compare(&*old, &*new)?;
+        drop::<Arc<dyn Engine>>(new);
         inherit(dir, &making).map_err(refused)?;
         Ok(done)
     })();

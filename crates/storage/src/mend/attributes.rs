@@ -1,19 +1,28 @@
 //! What an operator has set up on an engine's folder, and what must survive when another folder replaces it.
 
-use std::fs;
+use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 
 use crate::data_dir::shown;
 
-/// Gives `new` the group and the mode of `old`. The owner is the same already: see [`crate::DataDir::lock`].
+/// Gives `new` and all folders in it the group and the mode of `old`, and its files those of the file `mark` in `old`. The owner is the
+/// same already: see [`crate::DataDir::lock`].
 pub(crate) fn inherit(old: &Path, new: &Path) -> io::Result<()> {
-    let wanted = fs::metadata(old)?;
-    if fs::metadata(new)?.gid() != wanted.gid() {
-        chown(new, None, Some(wanted.gid()))?;
+    apply(new, &fs::metadata(old)?, fs::metadata(old.join("mark")).ok().filter(Metadata::is_file).as_ref())
+}
+
+fn apply(path: &Path, of_folders: &Metadata, of_files: Option<&Metadata>) -> io::Result<()> {
+    let found = fs::symlink_metadata(path)?;
+    if found.is_dir() {
+        fs::read_dir(path)?.try_for_each(|entry| apply(&entry?.path(), of_folders, of_files))?;
     }
-    fs::set_permissions(new, wanted.permissions())
+    let Some(wanted) = (if found.is_dir() { Some(of_folders) } else { of_files }) else { return Ok(()) };
+    if found.gid() != wanted.gid() {
+        chown(path, None, Some(wanted.gid()))?;
+    }
+    fs::set_permissions(path, wanted.permissions())
 }
 
 /// Names a symbolic link or a mount point at or below `path`, if there is one. Replacing such a folder would move the data to
