@@ -8,9 +8,9 @@
 //!   is opened: see `folder` and `check`.
 //! - In its batches a key may stand once, and no key is empty: see [`last_writes`] and [`key`].
 //! - It reads a value to give any of it. So a large one lies in a tree of its own, with a head in its place. Its snapshots may show
-//!   half of a batch, so one of the two without the other: see `FjallEngine::whole`.
+//!   half of a batch, so one of the two without the other: see `OpenDatabase::whole`.
 //! - It frees space and drops deletion marks only in response to writes: see `compaction`. A merge that fails stops it for good: see
-//!   `gate` and `salvage`.
+//!   `gate` and `salvage`. Only closing it cancels a merge or frees its journal: see `offline` and `reopening`.
 //! - It panics on some damaged bytes: every call is guarded.
 
 mod check;
@@ -18,28 +18,32 @@ mod compaction;
 mod folder;
 mod front;
 mod gate;
+mod offline;
 mod pace;
+mod reopening;
 mod salvage;
 
 use std::collections::HashSet;
+use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::{fmt, io};
 
 use bytes::Bytes;
 use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode, Readable, UserValue};
 
+use self::folder::Threads;
 use self::front::Front;
 use self::gate::{MergeGate, RESUME_BYTES};
 use self::pace::{Journal, Pace};
+pub use self::reopening::FjallEngine;
 use crate::engine::{
     Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, Writes, damaged,
     guarded, range_is_empty,
 };
 use crate::mark::{FailedWrite, Mark};
-use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
+use crate::opening::{EngineOptions, Unopened, rolled_back};
 use crate::parts::{
     INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline, read, small,
 };
@@ -48,8 +52,8 @@ use crate::reserve::free_bytes;
 /// Where each tree holds the number of the last flush. No key of a space begins so.
 const FLUSHES: [u8; 1] = [0];
 
-/// Another engine on disk: a folder of fjall's.
-pub struct FjallEngine {
+/// A folder of fjall's, from one opening until it is closed.
+struct OpenDatabase {
     // Dropped first: its thread uses all the rest.
     pace: Pace,
     trees: Trees,
@@ -97,23 +101,7 @@ impl Trees {
     }
 }
 
-impl fmt::Debug for FjallEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FjallEngine").finish_non_exhaustive()
-    }
-}
-
-impl FjallEngine {
-    /// Opens the engine in `dir`, which it has to itself, creating it if need be. A folder whose contents cannot be opened is
-    /// moved aside, never deleted, and an empty engine takes its place: see [`crate::EngineKind::replace`].
-    ///
-    /// # Errors
-    /// When the folder is in use elsewhere, cannot be written, or the disk fails or has no room; or when it cannot be read and
-    /// the options allow no empty one. Whatever is there stays as it is.
-    pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<FjallEngine>, EngineError> {
-        opening::open(dir, options)
-    }
-
+impl OpenDatabase {
     /// The whole value that `stored`, just read under this key, stands for; none if it is gone by now.
     fn whole(&self, tree: &Keyspace, key: &[u8], stored: UserValue) -> Result<Option<Bytes>, EngineError> {
         const DOING: &str = "read a value";
@@ -254,7 +242,7 @@ impl FjallEngine {
     }
 }
 
-impl Drop for FjallEngine {
+impl Drop for OpenDatabase {
     /// Its threads may let go of the journal after they have let go of the lock: nothing must be left for them to write.
     fn drop(&mut self) {
         if guarded("close", || self.db.persist(PersistMode::Buffer).map_err(|e| failed("close", e))).is_err()
@@ -265,30 +253,13 @@ impl Drop for FjallEngine {
     }
 }
 
-impl OnDisk for FjallEngine {
-    const KIND: EngineKind = EngineKind::Fjall;
-
-    /// Damaged journals can be repaired. A damaged table can only if no live row is affected.
-    fn bytes_to_mend(dir: &Path) -> Option<u64> {
-        check::trees(dir).is_ok_and(|trees| trees.is_ok()).then(|| folder::bytes(dir))
-    }
-
-    fn copy_to_mend(dir: &Path, to: &Path) -> io::Result<()> {
-        if salvage::copy_live_rows(dir, to)? { Ok(()) } else { folder::copy(dir, to) }
-    }
-
-    fn open_once(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), Unopened> {
-        let (engine, lost) = FjallEngine::open_unverified(dir, options)?;
-        salvage::verify_if_requested(&engine).map_err(Unopened::of)?;
-        Ok((engine, lost))
-    }
-}
-
-impl FjallEngine {
-    fn open_unverified(
+impl OpenDatabase {
+    /// Opens the folder, creating it if need be, and says in words what is known to be lost.
+    fn open(
         dir: &Path,
         options: &EngineOptions,
-    ) -> Result<(FjallEngine, Option<String>), Unopened> {
+        threads: Threads,
+    ) -> Result<(OpenDatabase, Option<String>), Unopened> {
         const DOING: &str = "open the engine";
         let refused = |error: io::Error| Unopened::Refused(EngineError::io(DOING, &error));
         // An empty folder is none.
@@ -302,7 +273,7 @@ impl FjallEngine {
         }
         let failed_write = folder::clear(dir).map_err(unopened)?.map_err(Unopened::Damaged)?;
         let gate = MergeGate::new(dir);
-        let opened = guarded(DOING, || Ok(folder::open(dir, options, &gate)));
+        let opened = guarded(DOING, || Ok(folder::open(dir, options, &gate, threads)));
         let (db, trees) = opened.map_err(Unopened::of)?.map_err(unopened)?;
         // Dropping the database waits for its merges, so each failure from here on closes the gate first.
         let held = guarded(DOING, || held(&trees).map_err(|e| failed(DOING, e)));
@@ -312,8 +283,8 @@ impl FjallEngine {
         let journal = Journal::new(&db, dir);
         // The numbers stay contiguous after a rollback, so that a gap among them proves a missing journal.
         let commit = Commit { mark, flushes: flushes_held };
-        let engine = FjallEngine {
-            pace: Pace::begin(journal.clone(), trees.clone(), options.cache_bytes)
+        let engine = OpenDatabase {
+            pace: Pace::begin(journal.clone(), trees.clone(), gate.clone(), options.cache_bytes)
                 .inspect_err(|_| gate.close())
                 .map_err(refused)?,
             removed_names: compaction::deletion_marks(&trees.rows).into(),
@@ -346,7 +317,7 @@ fn held(trees: &Trees) -> fjall::Result<(u64, bool)> {
     Ok((held, large.next().is_some()))
 }
 
-impl Engine for FjallEngine {
+impl Engine for OpenDatabase {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         const DOING: &str = "read a value";
         let (tree, key) = (self.trees.of(space), self::key(space, key));
@@ -443,16 +414,6 @@ impl Engine for FjallEngine {
 
     fn catch_up(&self) {
         self.pace.catch_up();
-    }
-
-    /// Recovery replays whichever journals it finds, and no checksum covers the sequence number of a batch.
-    fn may_leave_gaps(&self) -> bool {
-        true
-    }
-
-    /// It seeks in each of its tables.
-    fn rows_a_seek(&self) -> u64 {
-        32
     }
 
     fn disk_use(&self) -> DiskUse {

@@ -108,7 +108,10 @@ pub(crate) fn open<E: OnDisk>(dir: &Path, options: &EngineOptions) -> Result<Ope
     Ok(OpenedEngine { engine, losses: losses(dir).map_err(|e| not_noted(&e))?, created })
 }
 
-fn open_patiently<E: OnDisk>(dir: &Path, options: &EngineOptions) -> Result<(E, Option<String>), Unopened> {
+pub(crate) fn open_patiently<E: OnDisk>(
+    dir: &Path,
+    options: &EngineOptions,
+) -> Result<(E, Option<String>), Unopened> {
     for _ in 0..LOCK_TRIES_MAX {
         match E::open_once(dir, options) {
             Err(Unopened::Refused(EngineError::InUse { .. })) => std::thread::sleep(LOCK_PAUSE),

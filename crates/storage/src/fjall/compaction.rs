@@ -9,7 +9,7 @@ use std::{fs, thread};
 
 use fjall::{AbstractTree, Keyspace, PersistMode};
 
-use super::FjallEngine;
+use super::OpenDatabase;
 use super::gate::FLOOR_BYTES;
 use crate::engine::{DiskUse, Upkeep};
 use crate::parts::{Stored, read};
@@ -32,7 +32,7 @@ pub(super) fn deletion_marks(tree: &Keyspace) -> u64 {
     tree.tree.tombstone_count() + in_memory as u64
 }
 
-impl FjallEngine {
+impl OpenDatabase {
     /// The headroom covers a flush of all tables in memory, followed by a full merge.
     pub(super) fn measure(&self) -> DiskUse {
         let (tables, memory) = (self.table_bytes(), self.memory_bytes());
@@ -67,17 +67,20 @@ impl FjallEngine {
 
     /// Merges all trees, unless the live data does not fit on the disk or is too large for a disk that is not low.
     pub(super) fn compact_trees(&self, upkeep: &Upkeep<'_>) -> fjall::Result<bool> {
-        let memory = self.memory_bytes();
         let is_feasible = |live: u64| {
-            (upkeep.disk_is_low || live <= UNFORCED_BYTES_MAX)
-                && self.has_space_for(live + memory.min(2 * live))
+            (upkeep.disk_is_low || live <= UNFORCED_BYTES_MAX) && self.has_space_for(self.merge_bytes(live))
         };
-        if !is_feasible(self.table_bytes() + memory) && !is_feasible(self.live_bytes()?) {
+        if !is_feasible(self.table_bytes() + self.memory_bytes()) && !is_feasible(self.live_bytes()?) {
             return Ok(false);
         }
         let [entries, rows, large] = self.trees.each();
         self.merge_fully(&[large, entries, rows], upkeep)?;
         Ok(true)
+    }
+
+    /// The space that a flush and a full merge of this much live data take.
+    pub(super) fn merge_bytes(&self, live: u64) -> u64 {
+        live + self.memory_bytes().min(2 * live)
     }
 
     fn merge_fully(&self, trees: &[&Keyspace], upkeep: &Upkeep<'_>) -> fjall::Result<()> {
@@ -127,7 +130,7 @@ impl FjallEngine {
     }
 
     /// Deletes the tables that only superseded versions of a tree refer to, unless a read still uses them. It writes nothing.
-    fn release_old_versions(&self) -> fjall::Result<()> {
+    pub(super) fn release_old_versions(&self) -> fjall::Result<()> {
         let (sequence, snapshots) = (&self.db.supervisor.seqno, &self.db.supervisor.snapshot_tracker);
         // A version is released once the watermark is above its successor, and the watermark stays one below the visible number.
         snapshots.publish(sequence.next());
@@ -146,12 +149,12 @@ impl FjallEngine {
         !self.gate.has_paused_merge() && free_bytes(&self.dir) >= bytes + FLOOR_BYTES
     }
 
-    fn table_bytes(&self) -> u64 {
+    pub(super) fn table_bytes(&self) -> u64 {
         self.trees.each().iter().map(|tree| tree.disk_space()).sum()
     }
 
     /// Includes tables that are being written, and those that wait to be deleted.
-    fn table_file_bytes(&self) -> u64 {
+    pub(super) fn table_file_bytes(&self) -> u64 {
         let folders = self.trees.each().map(|tree| fs::read_dir(tree.path().join("tables")));
         let files = folders.into_iter().flatten().flatten().flatten();
         files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
@@ -162,7 +165,7 @@ impl FjallEngine {
     }
 
     /// Reads all rows, but not the large values: their heads hold their lengths.
-    fn live_bytes(&self) -> fjall::Result<u64> {
+    pub(super) fn live_bytes(&self) -> fjall::Result<u64> {
         let mut bytes = 0;
         for row in self.trees.entries.iter().chain(self.trees.rows.iter()) {
             let (key, stored) = row.into_inner()?;
@@ -179,15 +182,19 @@ impl FjallEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fjall::folder::Threads;
     use crate::{Batch, Engine, EngineOptions, Space};
 
     const SETTLED: Upkeep<'static> = Upkeep { disk_is_low: false, is_settled: true, proceed: &|| true };
 
+    fn open_in(home: &std::path::Path) -> OpenDatabase {
+        OpenDatabase::open(&home.join("engine"), &EngineOptions::default(), Threads::Running).ok().unwrap().0
+    }
+
     #[test]
     fn the_marks_of_removed_names_are_dropped_also_after_a_restart() {
         let home = tempfile::tempdir().unwrap();
-        let open =
-            || FjallEngine::open(&home.path().join("engine"), &EngineOptions::default()).unwrap().engine;
+        let open = || open_in(home.path());
         let mut engine = open();
         for restarts in [false, true] {
             let (mut puts, mut removals) = (Batch::new(), Batch::new());
@@ -211,8 +218,7 @@ mod tests {
     #[test]
     fn merged_tables_are_deleted_without_further_writes() {
         let home = tempfile::tempdir().unwrap();
-        let engine =
-            FjallEngine::open(&home.path().join("engine"), &EngineOptions::default()).unwrap().engine;
+        let engine = open_in(home.path());
         for _ in 0..2 {
             engine.apply(Batch::new().put(Space::Entries, &b"k"[..], vec![7; 100_000])).unwrap();
             engine.trees.large.rotate_memtable_and_wait().unwrap();

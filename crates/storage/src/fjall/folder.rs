@@ -181,10 +181,18 @@ fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
     sync_files_in(to)
 }
 
+/// Whether the engine flushes and merges on threads of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Threads {
+    Running,
+    None,
+}
+
 pub(super) fn open(
     dir: &Path,
     options: &EngineOptions,
     gate: &MergeGate,
+    threads: Threads,
 ) -> fjall::Result<(Database, Trees)> {
     let cache_bytes = options.cache_bytes.max(8 << 20);
     let db = Database::builder(dir)
@@ -192,7 +200,7 @@ pub(super) fn open(
         .max_cached_files(Some(OPEN_TABLES_MAX))
         .max_journaling_size(JOURNALS_BYTES)
         .manual_journal_persist(true)
-        .worker_threads(THREADS)
+        .worker_threads_unchecked(if threads == Threads::Running { THREADS } else { 0 })
         .with_compaction_filter_factories(gate.filters())
         .open()?;
     if !NAMES.into_iter().all(|name| db.keyspace_exists(name)) {

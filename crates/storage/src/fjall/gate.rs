@@ -60,7 +60,9 @@ impl MergeGate {
         if free_bytes(dir) >= FLOOR_BYTES + bytes {
             return Ok(());
         }
-        tracing::warn!("the disk is full: a merge of tables is paused until there is space");
+        if !closed.load(Ordering::Relaxed) {
+            tracing::warn!("the disk is full: a merge of tables is paused until there is space");
+        }
         paused.fetch_add(1, Ordering::Relaxed);
         while free_bytes(dir) < RESUME_BYTES + bytes {
             if closed.load(Ordering::Relaxed) {

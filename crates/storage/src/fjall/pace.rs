@@ -14,7 +14,7 @@ use std::time::Duration;
 use fjall::{AbstractTree, Database, Keyspace, PersistMode};
 
 use super::Trees;
-use super::gate::FLOOR_BYTES;
+use super::gate::{FLOOR_BYTES, MergeGate};
 use crate::behind::Behind;
 use crate::mark::FailedWrite;
 use crate::reserve::free_bytes;
@@ -41,12 +41,19 @@ pub(super) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn begin(journal: Journal, trees: Trees, cache_bytes: u64) -> io::Result<Pace> {
+    pub(super) fn begin(
+        journal: Journal,
+        trees: Trees,
+        gate: MergeGate,
+        cache_bytes: u64,
+    ) -> io::Result<Pace> {
         let (table_bytes, ending) = (table_bytes(cache_bytes), Arc::new(AtomicBool::new(false)));
         let ends = Arc::clone(&ending);
         let behind = Behind::start(STEP, 0, move |_| {
             journal.sync().map_err(as_io)?;
-            trees.each().into_iter().try_for_each(|tree| begin_table(&journal, tree, table_bytes, &ends))
+            // A paused merge may never finish, and deletes must not wait for it.
+            let gives_up = || ends.load(Ordering::Relaxed) || gate.has_paused_merge();
+            trees.each().into_iter().try_for_each(|tree| begin_table(&journal, tree, table_bytes, &gives_up))
         })?;
         Ok(Pace { behind, ending, written: AtomicI64::new(0) })
     }
@@ -82,7 +89,12 @@ pub(super) fn table_bytes(cache_bytes: u64) -> u64 {
 }
 
 /// Begins a new table where this one is full, once there is room for it.
-fn begin_table(journal: &Journal, tree: &Keyspace, table_bytes: u64, ends: &AtomicBool) -> io::Result<()> {
+fn begin_table(
+    journal: &Journal,
+    tree: &Keyspace,
+    table_bytes: u64,
+    gives_up: &dyn Fn() -> bool,
+) -> io::Result<()> {
     let bytes = tree.tree.active_memtable().size();
     // A table that does not fit on the disk stays in memory. It can grow only by what still fits into the journal.
     if bytes < table_bytes || free_bytes(&journal.dir) < bytes + FLOOR_BYTES {
@@ -91,7 +103,7 @@ fn begin_table(journal: &Journal, tree: &Keyspace, table_bytes: u64, ends: &Atom
     let waiting = || (tree.tree.sealed_memtable_count(), tree.tree.l0_run_count());
     let (mut before, mut pauses) = (waiting(), 0);
     while before.0 >= WAITING_MAX || before.1 >= UNMERGED_MAX {
-        if ends.load(Ordering::Relaxed) {
+        if gives_up() {
             return Ok(());
         }
         // Fails once the engine's threads have.

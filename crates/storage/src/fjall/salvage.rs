@@ -11,7 +11,8 @@ use std::path::Path;
 
 use fjall::AbstractTree;
 
-use super::{FjallEngine, Trees, failed};
+use super::folder::Threads;
+use super::{OpenDatabase, Trees, failed};
 use crate::engine::{Batch, Engine, EngineError, Part, Space, guarded};
 use crate::opening::{EngineOptions, Unopened};
 use crate::small_file::gone;
@@ -29,7 +30,7 @@ pub(super) fn request_verification(dir: &Path) {
 /// Reads every table as a merge would, if that was requested. The request stays until all tables are intact.
 ///
 /// Damage is an error only if all live rows can be read. Otherwise the store finds it, and can still serve the intact keys.
-pub(super) fn verify_if_requested(engine: &FjallEngine) -> Result<(), EngineError> {
+pub(super) fn verify_if_requested(engine: &OpenDatabase) -> Result<(), EngineError> {
     let marker = engine.dir.join(MARKER);
     if !marker.exists() {
         return Ok(());
@@ -63,8 +64,8 @@ pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
         return Ok(false);
     }
     let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
-    let copied = FjallEngine::open_unverified(dir, &options).and_then(|(source, _)| {
-        let (target, _) = FjallEngine::open_unverified(to, &options)?;
+    let copied = OpenDatabase::open(dir, &options, Threads::None).and_then(|(source, _)| {
+        let (target, _) = OpenDatabase::open(to, &options, Threads::Running)?;
         Space::ALL
             .into_iter()
             .try_for_each(|space| copy_space(&source, &target, space))
@@ -81,7 +82,7 @@ pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
     }
 }
 
-fn copy_space(source: &FjallEngine, target: &FjallEngine, space: Space) -> Result<(), EngineError> {
+fn copy_space(source: &OpenDatabase, target: &OpenDatabase, space: Space) -> Result<(), EngineError> {
     let (mut batch, mut bytes, mut written) = (Batch::new(), 0, Ok(()));
     source.range(space, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut |key, value| {
         batch.put(space, key, value.to_vec());

@@ -12,7 +12,6 @@ use crate::common::*;
 on_each_engine! {
     deleting_most_large_values_shrinks_the_files,
     a_low_disk_gets_the_space_of_small_values_back_while_others_write,
-    damage_in_a_replaced_value_does_not_stop_writes_for_good,
 }
 
 /// The bytes of the files that hold the data. fjall's journals have a bound of their own.
@@ -97,7 +96,7 @@ fn a_low_disk_gets_the_space_of_small_values_back_while_others_write(kind: Engin
     assert_holds(&open(engine(kind, &dir)), &map);
 }
 
-/// Writes enough for several merges of fjall's. Each value differs from the last, because sled does not log an equal one.
+/// Writes enough for several merges of fjall's.
 fn write_much(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result<(), storage::EngineError> {
     for number in keys {
         engine.catch_up();
@@ -106,13 +105,15 @@ fn write_much(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result<(), sto
     engine.flush()
 }
 
-fn damage_in_a_replaced_value_does_not_stop_writes_for_good(kind: EngineKind) {
+/// sled has no merge that reads replaced values. It meets them when it reads its log, like any other damage.
+#[test]
+fn damage_in_a_replaced_value_does_not_stop_fjall_for_good() {
     const OLD: &[u8] = b"the replaced value";
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("engine");
     // As on a single node, no empty engine may take the place of this one.
     let options = EngineOptions { cache_bytes: 8 << 20, may_begin_empty: false };
-    let reopen = || -> Arc<dyn Engine> { kind.open(&dir, &options).unwrap().engine };
+    let reopen = || -> Arc<dyn Engine> { EngineKind::Fjall.open(&dir, &options).unwrap().engine };
     let engine = reopen();
     // The marker lies behind the first bytes, of which the value's head has a copy.
     let old = [&[1; 50_000], OLD, &[1; 50_000]].concat();
@@ -131,7 +132,7 @@ fn damage_in_a_replaced_value_does_not_stop_writes_for_good(kind: EngineKind) {
             flipped += 1;
         }
     }
-    assert!(flipped > 0 || kind == EngineKind::Sled, "the value is in no table");
+    assert!(flipped > 0, "the value is in no table");
     // The first run may meet the damage. The second must not.
     let first = write_much(&*reopen(), 130..500);
     println!("{flipped} bits were flipped, and the first run ended with {first:?}");
