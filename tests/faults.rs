@@ -226,8 +226,9 @@ fn wait_for_accepted_write(cluster: &Cluster) {
 
 #[test]
 fn a_node_that_clients_have_filled_accepts_values_again_after_deletes() {
-    for engine in ["sled", "fjall"] {
-        let Some((mut cluster, _disk)) = node_on_small_disk(130, &["--engine", engine]) else { return };
+    // The smaller disk cannot hold a full journal of fjall's.
+    for (engine, mib) in [("sled", 130), ("fjall", 130), ("sled", 40), ("fjall", 40)] {
+        let Some((mut cluster, _disk)) = node_on_small_disk(mib, &["--engine", engine]) else { return };
         let (api, value) = (cluster.api(0), noise(1, 200_000));
         let mut stored = 0;
         until("the disk is nearly full", SOON * 4, || {
@@ -307,6 +308,30 @@ fn a_merge_that_does_not_fit_on_the_disk_waits_for_space() {
         api.delete("k/1");
         assert_eq!(api.keys("k/").len(), stored - 2);
     }
+}
+
+#[test]
+fn deletes_free_the_disk_although_a_merge_is_paused() {
+    let flags = ["--engine", "fjall", "--cache-memory", "8MiB", "--disk-kept-free", "0"];
+    let Some((mut cluster, _disk)) = node_on_small_disk(200, &flags) else { return };
+    let (api, value) = (cluster.api(0), noise(1, 50_000));
+    api.put("kept", "value");
+    let mut stored = 0;
+    while !cluster.nodes[0].log().contains("a merge of tables is paused") {
+        api.put(&format!("k/{stored}"), value.clone());
+        stored += 1;
+    }
+    // The node is now in the state of one that has filled up with the writes of other members.
+    cluster.nodes[0].stop();
+    let setting = cluster.nodes[0].flags.iter().position(|flag| flag == "--disk-kept-free").unwrap();
+    cluster.nodes[0].flags[setting + 1] = "100MiB".to_owned();
+    cluster.nodes[0].start_ready();
+    (0..stored).for_each(|number| drop(api.delete(&format!("k/{number}"))));
+    cluster.nodes[0].wait_log("compacting the store before it is opened", 1);
+    wait_for_accepted_write(&cluster);
+    cluster.nodes[0].kill9();
+    cluster.nodes[0].start_ready();
+    assert_eq!(api.keys(""), ["again", "kept"]);
 }
 
 #[test]

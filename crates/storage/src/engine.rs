@@ -271,7 +271,7 @@ pub trait Engine: Send + Sync {
     }
 
     /// Rewrites the live data, so that the space of removed values returns to the file system or becomes reusable. Reads and writes
-    /// continue meanwhile. Returns false if the engine declined, because the work does not fit on the disk or is not worth its cost.
+    /// continue meanwhile. Returns false if the engine did not finish, because the work does not fit on the disk or is not worth its cost.
     ///
     /// # Errors
     /// As [`Engine::tidy`].

@@ -24,7 +24,7 @@ use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
@@ -547,9 +547,9 @@ pub(crate) struct Log {
     writes: AtomicU64,
     /// Where it ended when it was looked at last.
     end: AtomicI64,
-    /// A compaction is running. sled truncates a segment as soon as it writes to the one after that which replaced it, so all earlier
-    /// segments are then synced before a new one is written.
-    may_truncate: AtomicBool,
+    /// Up to this position of the log, a compaction makes sled truncate its file. It truncates a segment as soon as it writes to the one
+    /// after that which replaced it, so all earlier segments are then synced before a new one is written.
+    truncates_until: AtomicI64,
 }
 
 impl Log {
@@ -561,7 +561,7 @@ impl Log {
             of_thread.context.pagecache.log.make_stable(to - 1)?;
             file.sync_data()
         })?;
-        Ok(Log { behind, db: db.clone(), writes: 0.into(), end: end.into(), may_truncate: false.into() })
+        Ok(Log { behind, db: db.clone(), writes: 0.into(), end: end.into(), truncates_until: 0.into() })
     }
 
     /// To be called after each write. Where a segment has begun it waits, should the disk be so slow, until all is synced that was
@@ -578,7 +578,7 @@ impl Log {
         let end = end(&self.db)?;
         self.end.fetch_max(end, Ordering::Relaxed);
         self.behind.comes_to(end)?;
-        if self.may_truncate.load(Ordering::Relaxed) {
+        if end < self.truncates_until.load(Ordering::Relaxed) {
             self.behind.wait(self.behind.begins(end))?;
         }
         Ok(())
@@ -599,7 +599,7 @@ impl Log {
     fn sync(&self, commit: &mut Commit) -> ::sled::Result<()> {
         let end = end(&self.db)?;
         let begins = self.behind.begins(end);
-        self.behind.wait(if self.may_truncate.load(Ordering::Relaxed) {
+        self.behind.wait(if end < self.truncates_until.load(Ordering::Relaxed) {
             begins
         } else {
             begins - SEGMENT

@@ -18,8 +18,12 @@ use crate::parts::{Stored, read};
 use crate::reserve::free_bytes;
 
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
-/// Deletes and compaction append to the log before they free any of it. This fraction of the file is kept free for them.
-const HEADROOM_FRACTION: u64 = 8;
+/// Deletes and compaction append to the log before they free any of it. This fraction of the file, and this many bytes, are kept
+/// free for them.
+const HEADROOM_FRACTION: u64 = 4;
+const HEADROOM_BYTES: u64 = 5 * SEGMENT;
+/// A compaction is worth its cost if it makes this fraction of the file reusable.
+const GAIN_FRACTION: u64 = 16;
 /// With at most this many live bytes, a compaction can shrink the file, and may take several passes for it.
 const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
@@ -34,8 +38,6 @@ const BYTES_PER_MOVE: u64 = 32 << 10;
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
 /// The approximate size of a row in a page, apart from its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
-/// A compaction needs this much free space, since sled buffers a segment before it writes it.
-const FREE_BYTES_MIN: u64 = 3 * SEGMENT;
 /// The free space is checked each time that the log has advanced by this many bytes.
 const CHECK_EVERY_BYTES: u64 = 256 << 10;
 /// An absent key of the tree `meta` whose removal takes much of the log.
@@ -51,7 +53,7 @@ pub(super) struct Census {
 
 /// Why a compaction ends early.
 enum Interrupted {
-    /// The store is closing, or the compaction has used its share of the free space.
+    /// The store is closing, or the compaction has run out of free space.
     Stopped,
     Failed(sled::Error),
 }
@@ -85,36 +87,52 @@ impl SledEngine {
         let grown = self.grown_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
         let reusable =
             census.map_or(0, |census| stored.saturating_sub(compact_bytes(census.live_bytes + grown)));
-        DiskUse { stored, headroom: stored / HEADROOM_FRACTION, reusable }
+        DiskUse { stored, headroom: stored / HEADROOM_FRACTION + HEADROOM_BYTES, reusable }
     }
 
-    /// Returns false if there is too little free space to begin, or if neither the node nor the file system would gain any.
+    /// Returns false if there is too little free space to finish, or if neither the node nor the file system would gain any.
     pub(super) fn compact_file(&self, upkeep: &Upkeep<'_>) -> sled::Result<bool> {
-        let (free, is_shrinkable) = (free_bytes(&self.dir), self.is_shrinkable()?);
-        if free < FREE_BYTES_MIN || !(is_shrinkable || upkeep.disk_is_low) {
+        // An unfinished compaction has extended the file for nothing, so none begins that is not expected to fit.
+        let (free, stored) = (free_bytes(&self.dir), self.file_bytes());
+        let is_feasible = |live: u64| {
+            free >= growth_bytes(live) + floor_bytes(live)
+                && compact_bytes(live) + stored / GAIN_FRACTION <= stored
+                && (upkeep.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
+        };
+        let Some(live) = self.count_live_bytes(&|live| is_feasible(live) && (upkeep.proceed)())? else {
             return Ok(false);
-        }
-        let growth_max = (free / 4).max((free / 2).min(4 * SEGMENT));
-        let mut compaction = Compaction { engine: self, upkeep, free_min: free - growth_max, checked_at: 0 };
-        self.log.may_truncate.store(true, Ordering::Relaxed);
+        };
+        let is_shrinkable = live <= SHRINKABLE_BYTES_MAX;
+        let mut compaction = Compaction { engine: self, upkeep, free_min: floor_bytes(live), checked_at: 0 };
+        self.log.truncates_until.store(i64::MAX, Ordering::Relaxed);
         let ended = compaction.run(if is_shrinkable { PASSES_MAX } else { 1 });
-        self.log.may_truncate.store(false, Ordering::Relaxed);
+        // Segments that it has emptied are truncated during the next writes.
+        let settled =
+            self.log.end.load(Ordering::Relaxed) + ((SETTLING_SEGMENTS + 1) * SEGMENT).cast_signed();
+        self.log.truncates_until.store(settled, Ordering::Relaxed);
         match ended {
-            Ok(()) | Err(Interrupted::Stopped) => Ok(true),
+            Ok(()) => Ok(true),
+            Err(Interrupted::Stopped) => Ok(false),
             Err(Interrupted::Failed(error)) => Err(error),
         }
     }
 
-    fn is_shrinkable(&self) -> sled::Result<bool> {
-        let mut live = 0;
-        for row in self.trees().flatten() {
-            let (key, value) = row?;
-            live += row_bytes(&key, value.len() as u64);
-            if live > SHRINKABLE_BYTES_MAX {
-                return Ok(false);
+    /// Returns the size of the live data, or none as soon as `accepts` rejects the sum so far.
+    fn count_live_bytes(&self, accepts: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
+        let (mut live, mut checked) = (0, 0);
+        for tree in self.trees() {
+            let mut uncounted = self.looks.begin();
+            for row in tree {
+                let (key, value) = row?;
+                uncounted.add(tree, &key, value.len())?;
+                live += row_bytes(&key, value.len() as u64);
+                if live - checked >= CHECK_EVERY_BYTES && !accepts(live) {
+                    return Ok(None);
+                }
+                checked = live - (live - checked) % CHECK_EVERY_BYTES;
             }
         }
-        Ok(true)
+        Ok(accepts(live).then_some(live))
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
@@ -130,6 +148,16 @@ impl SledEngine {
 /// The space that this much live data takes at most. A segment that is at most half live gets emptied.
 fn compact_bytes(live: u64) -> u64 {
     2 * live + (SETTLING_SEGMENTS + 1) * SEGMENT
+}
+
+/// How far a compaction may extend the file. Segments begin to drain once half of their pages have been rewritten.
+fn growth_bytes(live: u64) -> u64 {
+    live / 3 * 2 + SETTLING_SEGMENTS * SEGMENT
+}
+
+/// The free space that a compaction leaves for further deletes, and for a smaller compaction after them.
+fn floor_bytes(live: u64) -> u64 {
+    (SEGMENT / 2 + live).min(HEADROOM_BYTES)
 }
 
 struct Compaction<'a> {

@@ -18,6 +18,9 @@ const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 const EMPTY_BYTES_MAX: u64 = 4 << 20;
 /// Work waits for a pause in the deletes, so that it does not rewrite data that is about to go, but for at most this many steps.
 const POSTPONED_STEPS_MAX: u32 = 20;
+/// An unfinished compaction is retried on a low disk after this many steps. The pause doubles each time, up to the second number.
+const RETRY_STEPS_MIN: u32 = 8;
+const RETRY_STEPS_MAX: u32 = 2_400;
 
 /// The bytes of the records that were written, and of those that they replaced, since the store was opened.
 #[derive(Debug, Default)]
@@ -56,6 +59,9 @@ pub struct Reclaimer {
     postponed_steps: u32,
     /// The free bytes when the engine declined the last compaction.
     declined_at: Option<u64>,
+    /// The steps since the last compaction, and those after which an unfinished one is retried.
+    idle_steps: u32,
+    retry_steps: u32,
 }
 
 impl Reclaimer {
@@ -63,7 +69,14 @@ impl Reclaimer {
     #[must_use]
     pub fn new(store: &Store) -> Reclaimer {
         let replaced = store.disk_use().stored.saturating_sub(EMPTY_BYTES_MAX);
-        Reclaimer { replaced, shrunk: 0, postponed_steps: 0, declined_at: None }
+        Reclaimer {
+            replaced,
+            shrunk: 0,
+            postponed_steps: 0,
+            declined_at: None,
+            idle_steps: 0,
+            retry_steps: 0,
+        }
     }
 
     /// Does the work that is due, which can take minutes. Call it a few times a second on a thread of its own. Reads and writes
@@ -76,6 +89,7 @@ impl Reclaimer {
         let (written, replaced) = store.turnover.take();
         self.replaced = self.replaced.saturating_add(replaced);
         self.shrunk = self.shrunk.saturating_add(replaced).saturating_sub(written);
+        self.idle_steps = self.idle_steps.saturating_add(1);
         let is_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
         self.postponed_steps = if is_settled { 0 } else { self.postponed_steps + 1 };
 
@@ -89,7 +103,9 @@ impl Reclaimer {
         // The engine has to hold the deletes before it can drop what they replaced.
         store.flush()?;
         let compacted = store.engine.compact(&upkeep).map_err(failed)?;
-        self.replaced = 0;
+        (self.replaced, self.idle_steps) = (0, 0);
+        self.retry_steps =
+            if compacted { 0 } else { (2 * self.retry_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX) };
         // What was not worth its cost so far is due as soon as the disk is low.
         self.declined_at = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
@@ -102,7 +118,10 @@ impl Reclaimer {
         let is_worthwhile = self.replaced >= (stored / REPLACED_FRACTION).max(REPLACED_BYTES_MIN);
         if disk.is_low {
             let may_fit_now = |before: u64| disk.free > before.saturating_add((before / 4).max(1 << 20));
-            is_worthwhile || self.declined_at.is_some_and(may_fit_now)
+            is_worthwhile
+                || self
+                    .declined_at
+                    .is_some_and(|before| may_fit_now(before) || self.idle_steps >= self.retry_steps)
         } else {
             is_worthwhile && self.shrunk >= (stored / SHRUNK_FRACTION).max(SHRUNK_BYTES_MIN)
         }
