@@ -4,11 +4,11 @@ use sim::plan::{Plan, PlanOptions};
 use sim::run::run;
 use sim::{Rule, Rules};
 
-/// The rule, the first seed from 0 on that fails without it, and the check that finds it. Another seed, once plans are made
-/// otherwise: `mangrove simulate --seeds 0..2000 --jobs 1 --rule-off H1`.
+/// The rule, the first seed from 0 on that fails without it, and the check that finds it. If a change of the protocol or of the
+/// plans outdates a row, the test names the seed that replaces it.
 const FOUND_BY: &[(Rule, u64, &str)] = &[
     (Rule::H1, 1, "purged"),
-    (Rule::H2, 5, "vector"),
+    (Rule::H2, 6, "dots"),
     (Rule::H3, 0, "covered"),
     (Rule::H4, 0, "covered"),
     (Rule::H5, 34, "vector"),
@@ -27,7 +27,7 @@ const FOUND_BY: &[(Rule, u64, &str)] = &[
     (Rule::H30, 1, "watermark"),
     (Rule::H31, 1, "knowing"),
     (Rule::H34, 9, "roster"),
-    (Rule::H35, 94, "acknowledged"),
+    (Rule::H35, 17, "vector"),
     (Rule::H36, 29, "expired"),
     (Rule::H37, 25, "expired"),
 ];
@@ -43,13 +43,18 @@ fn random_runs_find_rules_that_are_switched_off() {
     let with_options =
         |options| move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, options);
     let plain = FOUND_BY.iter().map(with_options(false));
+    let mut outdated = Vec::new();
     for (rule, seed, check, options) in plain.chain(FOUND_BY_SEVERAL.iter().map(with_options(true))) {
-        let found = |rules| {
+        let found = |seed, rules| {
             let plan =
                 Plan::random(seed, PlanOptions { rules, request_options: options, ..PlanOptions::default() });
             run(&plan, false).violation.map(|violation| violation.check)
         };
-        assert_eq!(found(Rules::default()), None, "{rule:?}, seed {seed}, with the rule");
-        assert_eq!(found(Rules::default().without(rule)), Some(check), "{rule:?}, seed {seed}, without it");
+        assert_eq!(found(seed, Rules::default()), None, "{rule:?}, seed {seed}, with the rule");
+        let without = Rules::default().without(rule);
+        if found(seed, without) != Some(check) {
+            outdated.push((rule, (0..2_000).find_map(|seed| Some((seed, found(seed, without)?)))));
+        }
     }
+    assert!(outdated.is_empty(), "other seeds find these rules first: {outdated:?}");
 }

@@ -119,7 +119,7 @@ fn a_delete_of_a_member_that_was_removed(world: &mut World) -> Result<(), Violat
     world.inject(&Fault::Jump { host: h(3), by_ms: -60_000 });
     world.run_for(secs(10))?;
     world.put_surely(h(1), 2, "an idle member would not publish", None)?;
-    world.run_for(secs(15))?;
+    world.run_for(secs(30))?;
     world.inject(&cut(&[1], secs(20)));
     world.run_for(secs(8))?;
     let deleted = match world.delete(h(3), &key(1), None) {
