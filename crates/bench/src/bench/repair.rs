@@ -494,7 +494,7 @@ fn token(data: &Data, index: u64) -> u64 {
 
 // One repair between two nodes, from being asked for to equal roots.
 
-/// Longest time for one repair. A session takes 5 minutes at most, and several may be needed.
+/// Longest time for one repair. It may take several sessions.
 const REPAIR_WITHIN: Duration = Duration::from_secs(1800);
 
 /// Between two looks at a session: at first short, since it may take a millisecond, then longer, since looking costs

@@ -600,7 +600,7 @@ static TUNING: &[Setting] = &[
         brief: "How long a forgotten delete stays on disk after it has left the tree",
         more: "",
         // Longer than a session may last: what one has named must still be there when its data comes.
-        wants: "a duration from 6m, which is longer than any session, to 7d",
+        wants: "a duration from 6m to 7d",
         unsaid: None,
         read: |now, text| put(&mut now.forget_grace, within(duration(text), 6 * MINUTE..=7 * DAY)),
         show: |now| Some(humantime::format_duration(now.forget_grace).to_string()),
