@@ -71,6 +71,8 @@ pub struct SledEngine {
     census: Mutex<Option<Census>>,
     /// How much the live data has grown since the census.
     grown_bytes: AtomicI64,
+    /// The end of the log when background work last kept up with it.
+    tidied_until: AtomicI64,
 }
 
 impl SledEngine {
@@ -328,6 +330,7 @@ impl OnDisk for SledEngine {
             dir: dir.into(),
             census: Mutex::default(),
             grown_bytes: 0.into(),
+            tidied_until: 0.into(),
         };
         engine.remove_orphaned_parts().map_err(Unopened::of)?;
         Ok((engine, rolled_back(flushes_held, flushes_made)))
@@ -419,6 +422,11 @@ impl Engine for SledEngine {
 
     fn disk_use(&self) -> DiskUse {
         self.measure()
+    }
+
+    fn tidy(&self, upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
+        const DOING: &str = "empty sparse segments";
+        self.writes.guarded(DOING, || self.keep_up_with_writes(upkeep).map_err(|e| self.has_failed(DOING, e)))
     }
 
     fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {

@@ -36,6 +36,12 @@ const SETTLING_SEGMENTS: u64 = 3;
 /// A round moves one page for each this many bytes of the file, unless it has written [`ROUND_BYTES_MAX`] before.
 const BYTES_PER_MOVE: u64 = 32 << 10;
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
+/// On a low disk, one more page is moved for each this many bytes that other writes have added to the log.
+const LOGGED_BYTES_PER_MOVE: u64 = 2 << 10;
+/// If at most this fraction of the file is live, a compaction finds enough free segments inside it.
+const SPARSE_FRACTION: u64 = 8;
+/// No work continues with less free space, since sled buffers a segment before it writes it.
+const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_EVERY_BYTES;
 /// The approximate size of a row in a page, apart from its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The free space is checked each time that the log has advanced by this many bytes.
@@ -95,17 +101,45 @@ impl SledEngine {
         // An unfinished compaction has extended the file for nothing, so none begins that is not expected to fit.
         let (free, stored) = (free_bytes(&self.dir), self.file_bytes());
         let is_feasible = |live: u64| {
-            free >= growth_bytes(live) + floor_bytes(live)
+            (free >= growth_bytes(live) + floor_bytes(live) || live <= stored / SPARSE_FRACTION)
                 && compact_bytes(live) + stored / GAIN_FRACTION <= stored
                 && (upkeep.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
         };
         let Some(live) = self.count_live_bytes(&|live| is_feasible(live) && (upkeep.proceed)())? else {
             return Ok(false);
         };
-        let is_shrinkable = live <= SHRINKABLE_BYTES_MAX;
-        let mut compaction = Compaction { engine: self, upkeep, free_min: floor_bytes(live), checked_at: 0 };
+        let passes = if live <= SHRINKABLE_BYTES_MAX { PASSES_MAX } else { 1 };
+        self.run(upkeep, floor_bytes(live).min(free / 2), |compaction| compaction.run(passes))
+    }
+
+    /// On a low disk, empties sparse segments in step with other writes. sled alone lags behind small ones, such as deletes, and
+    /// extends its file meanwhile.
+    pub(super) fn keep_up_with_writes(&self, upkeep: &Upkeep<'_>) -> sled::Result<()> {
+        let logged = self.log.end.load(Ordering::Relaxed) - self.tidied_until.load(Ordering::Relaxed);
+        let logged = logged.max(0).cast_unsigned();
+        if upkeep.disk_is_low {
+            if logged < CHECK_EVERY_BYTES {
+                return Ok(());
+            }
+            return self
+                .run(upkeep, 0, |compaction| compaction.move_pages(logged / LOGGED_BYTES_PER_MOVE))
+                .map(drop);
+        }
+        self.tidied_until.store(self.log.end.load(Ordering::Relaxed), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns false if the work was stopped, as it is once less than `free_min` is free.
+    fn run(
+        &self,
+        upkeep: &Upkeep<'_>,
+        free_min: u64,
+        work: impl FnOnce(&mut Compaction<'_>) -> Result<(), Interrupted>,
+    ) -> sled::Result<bool> {
+        let free_min = free_min.max(FREE_BYTES_MIN);
         self.log.truncates_until.store(i64::MAX, Ordering::Relaxed);
-        let ended = compaction.run(if is_shrinkable { PASSES_MAX } else { 1 });
+        let ended = work(&mut Compaction { engine: self, upkeep, free_min, checked_at: 0 });
+        self.tidied_until.store(self.log.end.load(Ordering::Relaxed), Ordering::Relaxed);
         // Segments that it has emptied are truncated during the next writes.
         let settled =
             self.log.end.load(Ordering::Relaxed) + ((SETTLING_SEGMENTS + 1) * SEGMENT).cast_signed();
@@ -157,7 +191,7 @@ fn growth_bytes(live: u64) -> u64 {
 
 /// The free space that a compaction leaves for further deletes, and for a smaller compaction after them.
 fn floor_bytes(live: u64) -> u64 {
-    (SEGMENT / 2 + live).min(HEADROOM_BYTES)
+    (FREE_BYTES_MIN + live).min(HEADROOM_BYTES)
 }
 
 struct Compaction<'a> {
@@ -209,13 +243,8 @@ impl Compaction<'_> {
     fn drain_segments(&mut self) -> Result<(), Interrupted> {
         let meta = &self.engine.meta;
         loop {
-            let (before, began) = (self.engine.file_bytes(), self.advance()?);
-            for _ in 0..before / BYTES_PER_MOVE {
-                // This page is tiny, so nearly all that is written is the page that sled moves along with it.
-                if self.rewrite_page(meta, &[])? - began > ROUND_BYTES_MAX {
-                    break;
-                }
-            }
+            let before = self.engine.file_bytes();
+            self.move_pages(before / BYTES_PER_MOVE)?;
             for _ in 0..SETTLING_SEGMENTS * SEGMENT / PADDING.len() as u64 {
                 log_removal(meta, &PADDING)?;
                 self.advance()?;
@@ -224,6 +253,18 @@ impl Compaction<'_> {
                 return Ok(());
             }
         }
+    }
+
+    /// Makes sled move up to this many pages out of sparse segments.
+    fn move_pages(&mut self, pages: u64) -> Result<(), Interrupted> {
+        let (meta, began) = (&self.engine.meta, self.advance()?);
+        for _ in 0..pages {
+            // This page is tiny, so nearly all that is written is the page that sled moves along with it.
+            if self.rewrite_page(meta, &[])? - began > ROUND_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Rewrites the page that would hold an absent key. Returns the end of the log.
