@@ -531,11 +531,12 @@ impl RepairScheduler {
     /// When this node last exchanged something with any peer. A running session counts while it moves, unless the two before it
     /// failed: sessions that fail one after another are no progress.
     pub fn last_exchange(&self) -> Duration {
-        let counts = |session: &&Session| !session.is_opening() && !self.peers.is_failing(session.peer());
-        self.sessions()
-            .filter(counts)
-            .map(Session::progressed)
-            .fold(self.peers.last_exchange(), Duration::max)
+        let counts = |slot: &&Slot| !slot.session.is_opening() && !self.peers.is_failing(slot.session.peer());
+        // The sender of a large frame learns only from keepalives that it is arriving.
+        let moved = |slot: &Slot| {
+            if slot.pace.is_upload() { slot.session.heard() } else { slot.session.progressed() }
+        };
+        self.slots.values().filter(counts).map(moved).fold(self.peers.last_exchange(), Duration::max)
     }
 
     /// The time since which this node has completed a session with each of `count` different peers.

@@ -152,10 +152,12 @@ fn a_long_repair_counts_as_progress_after_one_interruption() {
     world.put_surely(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::Restart { host: h(2), off: secs(1), moves: false });
-    world.run_for(secs(200)).unwrap();
-    let status = world.status(h(1));
-    assert!(status.majority_repair.last_error.is_some());
-    assert!(world.now() - world.hosts[&h(1)].member().unwrap().since - status.met.last < secs(30));
+    world.run_for(secs(20)).unwrap();
+    assert!(world.status(h(1)).majority_repair.last_error.is_some());
+    let is_isolated = |world: &World| {
+        world.now() - world.hosts[&h(1)].member().unwrap().since - world.status(h(1)).met.last > secs(15)
+    };
+    assert!(!world.until(secs(200), is_isolated).unwrap());
 }
 
 #[test]
