@@ -1,16 +1,15 @@
 //! From one engine to another: all rows are copied to a folder beside the old one, compared there, and that takes its place.
 
+use std::io;
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
 use std::sync::Arc;
-use std::{fs, io};
 
 use bytes::Bytes;
 
 use crate::engine::{Batch, Engine, EngineError, Part, Space};
 use crate::mend::{inherit, link_or_mount, making, put_in_place, settle};
 use crate::opening::{EngineKind, EngineOptions};
-use crate::small_file::gone;
 
 const DOING: &str = "convert the engine's folder";
 /// So much is read before it is written, in bytes, and so many rows.
@@ -63,7 +62,7 @@ pub fn convert(
     drop::<Arc<dyn Engine>>(old);
     match copied {
         Ok(_) => put_in_place(dir, &making).map_err(refused)?,
-        Err(_) => gone(fs::remove_dir_all(&making)).map_err(refused)?,
+        Err(_) => settle(dir).map_err(refused)?,
     }
     copied
 }

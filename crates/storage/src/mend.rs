@@ -100,6 +100,8 @@ pub(crate) fn settle(dir: &Path) -> io::Result<()> {
         gone(fs::remove_dir_all(beside(dir, OLD)?))?;
     }
     gone(fs::remove_dir_all(&ready))?;
+    // fjall creates its folder under yet another name first.
+    gone(fs::remove_dir_all(beside(dir, &format!("{MAKING}.making"))?))?;
     gone(fs::remove_dir_all(beside(dir, MAKING)?))
 }
 

@@ -15,6 +15,8 @@ use super::error::CliError;
 use super::output::{self, Colour, Screen, counted};
 use crate::settings::Settings;
 
+const NO_SPACE: &str = "No space left on device";
+
 /// Convert the data of a stopped node to another storage engine, or compact it
 ///
 /// The data is copied beside the old store, which needs free space for the live data, and compared. Only then does the copy replace
@@ -84,7 +86,14 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
         )),
         error => {
             let keeps = EngineKind::of(&dir.engine()).unwrap_or(from).name();
-            CliError::Failed(format!("{shown} has all its data, kept by {keeps}: {error}"))
+            // sled passes some errors of the operating system on as text.
+            let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE);
+            let why = if is_full {
+                format!("{NO_SPACE} for a copy of the live data. Free space, delete keys, or move the directory to a larger disk")
+            } else {
+                error.to_string()
+            };
+            CliError::Failed(format!("{shown} has all its data, kept by {keeps}: {why}"))
         }
     })?;
     let state = match to.name() {
