@@ -45,7 +45,7 @@ pub struct ClusterView<Time = String> {
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub quarantine_bytes: u64,
-    /// Whether its disk has so little room that it refuses clients' values, and takes deletes and repair alone.
+    /// Whether its disk has so little room that it refuses clients' values, and accepts only deletes and repair.
     #[serde(default)]
     #[cfg_attr(feature = "schema", schema(required))]
     pub disk_nearly_full: bool,

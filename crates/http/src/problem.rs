@@ -229,7 +229,7 @@ fn about_limits(error: &ServiceError) -> Problem {
             Kind::DiskNearlyFull,
             format!(
                 "This node's disk has {} MiB left, and this write would reach into the {} MiB that are kept free for \
-                 deletes, repair and compaction (--disk-kept-free). Nothing was stored. Delete keys or free disk space, \
+                 deletes, repair and compaction (--disk-kept-free plus the engine's headroom). Nothing was stored. Delete keys or free disk space, \
                  and the node accepts values again by itself; or write to another node.",
                 free_bytes >> 20,
                 kept_bytes >> 20
@@ -560,7 +560,7 @@ kinds! {
     /// A write has `If-Unmodified-Since` without `If-Match`.
     UnsupportedCondition NOT_IMPLEMENTED "unsupported-condition" "Writes have no conditions by time" NO
         "Use `If-Match`: clocks differ.";
-    /// The disk has less free space than the node keeps (`disk_kept_free`). Deletes are still accepted.
+    /// The disk has less free space than the node keeps (`disk_kept_free` plus the engine's headroom). Deletes are still accepted.
     DiskNearlyFull INSUFFICIENT_STORAGE "disk-nearly-full" "This node's disk is nearly full" NO
         "Write to another node, and make room on this one.";
     /// The node has not joined yet, is behind, leaving, stopping, or was removed. Or it makes as many

@@ -124,7 +124,7 @@ fn node(view: &ClusterView, now: u64) -> Markup {
                 }
             }
             @if view.disk_nearly_full {
-                p.note.away { "Its disk is nearly full: it refuses values, and takes deletes and repair alone." }
+                p.note.away { "Its disk is nearly full: it refuses values, and accepts only deletes and repair." }
             }
             @if let Some(damage) = &view.damage {
                 p.note.(if damage.healed { "differs" } else { "away" }) {

@@ -104,7 +104,7 @@ table! {
     "Is the disk all right?" {
         DISK_FREE Gauge "mangrove_disk_free_bytes" [] "Space that is left to the node on the disk of its data directory.";
         DISK_NEARLY_FULL Gauge "mangrove_disk_nearly_full" []
-            "1 while free space is below disk_kept_free: clients can delete, but not write.";
+            "1 while free space is below disk_kept_free plus the engine's headroom: clients can delete, but not write.";
         DISK_SIZE Gauge "mangrove_disk_size_bytes" [] "How large that disk is.";
         DATA Gauge "mangrove_data_bytes" ["part"]
             "What the data directory takes: the engine's folder, and what was put aside (damaged folders and records, quarantine).";

@@ -96,7 +96,8 @@ async fn many(remote: &Remote, prefix: &OsStr, arguments: &Delete) -> Result<(),
         let some = remote.client.delete_range(&range, arguments.all).await;
         let some = some.map_err(|error| match explained_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
-                "{deleted} of {total} keys are deleted, then: {why}; the same command goes on"
+                "{deleted} of {total} keys are deleted, then: {}. Run the command again to continue",
+                why.trim_end_matches('.')
             )),
             other => other,
         })?;

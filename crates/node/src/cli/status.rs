@@ -672,7 +672,7 @@ impl Row {
         let name = harmless(&self.name);
         self.disk_nearly_full.then(|| {
             format!(
-                "the disk of {name} is nearly full: it refuses values, and takes deletes and repair alone"
+                "the disk of {name} is nearly full: it refuses values, and accepts only deletes and repair"
             )
         })
     }
@@ -1035,7 +1035,7 @@ pub(super) mod tests {
         let text = Report::new(Some("c".into()), vec![row("n1", ROOT), full]).text(Screen::PLAIN, now());
         assert!(
             text.ends_with(
-                "\nthe disk of n2 is nearly full: it refuses values, and takes deletes and repair alone\n"
+                "\nthe disk of n2 is nearly full: it refuses values, and accepts only deletes and repair\n"
             ),
             "{text}"
         );
