@@ -257,6 +257,32 @@ fn a_node_that_clients_have_filled_accepts_values_again_after_deletes() {
 }
 
 #[test]
+fn a_member_whose_peers_hold_more_than_fits_takes_their_deletes_and_catches_up() {
+    for engine in ["sled", "fjall"] {
+        let Some(disk) = SmallDisk::mounted(80) else {
+            return println!("SKIPPED: no small disk may be mounted here");
+        };
+        let mut cluster = Cluster::planned(2, &["--engine", engine]);
+        cluster.nodes[1].data_dir = disk.path().join("n2");
+        cluster.start_all();
+        let (api, value) = (cluster.api(0), noise(1, 100_000));
+        (0..900).for_each(|number| drop(api.put(&format!("k/{number}"), value.clone())));
+        cluster.nodes[1].wait_log("the disk has no space for values", 1);
+        cluster.nodes[1].kill9();
+        cluster.nodes[1].start_ready();
+        (20..900).for_each(|number| drop(api.delete(&format!("k/{number}"))));
+        until("the member accepts values again", 2 * SOON, || {
+            match cluster.api(1).try_put("again", "x")? {
+                answer if answer.is_success() => Ok(()),
+                answer => Err(answer.text()),
+            }
+        });
+        cluster.wait_equal_roots();
+        assert_eq!(cluster.api(1).keys("k/").len(), 20, "{engine}");
+    }
+}
+
+#[test]
 fn deletes_and_restarts_work_on_a_disk_that_another_process_has_filled() {
     for engine in ["sled", "fjall"] {
         let Some((mut cluster, disk)) = node_on_small_disk(256, &["--engine", engine]) else { return };

@@ -141,6 +141,13 @@ pub enum Fault {
         /// For how long.
         time: Duration,
     },
+    /// The disk is so full that the running process takes only deletes from other members.
+    NoSpaceForPeers {
+        /// Where.
+        host: HostId,
+        /// For how long.
+        time: Duration,
+    },
     /// Datagrams are lost and doubled, everywhere.
     Lossy {
         /// Lost, in thousandths.
@@ -303,9 +310,9 @@ impl World {
             }
             Fault::FlushFails { host, off } => self.disk_fault(*host, *off, fault),
             Fault::DiskFull { host, time } => self.disk_fault(*host, *time, fault),
-            Fault::SlowDisk { host, time, .. } | Fault::HungDisk { host, time } => {
-                self.delay_disk(*host, *time, fault)
-            }
+            Fault::SlowDisk { host, time, .. }
+            | Fault::HungDisk { host, time }
+            | Fault::NoSpaceForPeers { host, time } => self.degrade_disk(*host, *time, fault),
             Fault::Jump { host, by_ms } => {
                 if let Some(host) = self.hosts.get_mut(host) {
                     host.wall.jump(*by_ms);
@@ -430,6 +437,7 @@ impl World {
                 }
             }
             Fault::FlushFails { host, .. } | Fault::DiskFull { host, .. } => self.disk_is_well(*host),
+            Fault::NoSpaceForPeers { host, .. } => self.set_peer_budget(*host, u64::MAX),
             Fault::Rot { host, .. } => self.scrub(*host),
             _ => {}
         }
@@ -489,11 +497,18 @@ impl World {
         self.ends_after(time, fault);
     }
 
-    fn delay_disk(&mut self, id: HostId, time: Duration, fault: &Fault) {
+    fn set_peer_budget(&self, id: HostId, bytes: u64) {
+        if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
+            member.store.set_peer_budget(bytes);
+        }
+    }
+
+    fn degrade_disk(&mut self, id: HostId, time: Duration, fault: &Fault) {
         let until = self.now + time;
         let Some(disk) = self.hosts.get_mut(&id).map(|host| &mut host.disk) else { return };
         match fault {
             Fault::SlowDisk { times, .. } => disk.slow = *times,
+            Fault::NoSpaceForPeers { .. } => self.set_peer_budget(id, 0),
             _ => disk.hangs_until = disk.hangs_until.max(until),
         }
         self.ends_after(time, fault);

@@ -446,15 +446,16 @@ fn lost_datagrams(hosts: u16, end: Duration, rng: &mut StdRng) -> Option<(Durati
     Some((at, Fault::Mute { hosts, sent, received, time }))
 }
 
-/// In every fourth run, links are thin, lossy or stall, and disks hang.
+/// In every fourth run, links are thin, lossy or stall, and disks hang or have no space for values.
 fn stalls(hosts: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let count = if rng.random_ratio(1, 4) { rng.random_range(1..=4) } else { 0 };
     let mut draw = |_| {
         let at = end.mul_f64(rng.random_range(0.05..0.9));
         let time = (end - at).mul_f64(rng.random_range(0.1..1.0));
         let (one, other) = (HostId(rng.random_range(1..=hosts)), HostId(rng.random_range(1..=hosts)));
-        let fault = match rng.random_range(0..4) {
+        let fault = match rng.random_range(0..5) {
             0 => Fault::HungDisk { host: one, time },
+            4 => Fault::NoSpaceForPeers { host: one, time },
             1 => Fault::Stall { one, other, passes: *[0, 200, 1_400].choose(rng).unwrap_or(&0), time },
             _ => {
                 let link = ThinLink {

@@ -445,6 +445,10 @@ impl Core {
                 tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired in part, going on");
                 self.repair.schedule(peer, env.now.mono);
             }
+            Ending::Withheld if tally.declined > 0 => {
+                tracing::warn!(peer = %self.meta.membership.shown_name(peer), keys = tally.declined, "repaired in part: the disk has no space for values");
+                self.repair.pause_for_space(session, env.now.mono);
+            }
             Ending::Withheld => {
                 tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, received = tally.received, ms,
                     "repaired in part: of some entries neither side can say whether they were replaced");

@@ -222,6 +222,9 @@ impl Core {
         if !self.config.rules.hold(Rule::H42) {
             return self.has_answered(from, number, digest, env);
         }
+        if !env.store.admit_from_peer(&key, &entry) {
+            return;
+        }
         let (key, entry) = self.judge_rumor(key, entry, env);
         let op = Op::Shown { from, number, digest, key: key.clone() };
         self.merge(from, op, vec![(key, entry)], env);
@@ -375,6 +378,9 @@ impl Core {
             Ask::Keep { .. } if self.is_leaving() => return self.answer_key(from, number, KeyAnswer::NotNow),
             Ask::Keep { entry, told } => (entry, told),
         };
+        if !env.store.admit_from_peer(&key, &entry) {
+            return self.answer_key(from, number, KeyAnswer::NotNow);
+        }
         // The write itself is the newest that the entry has seen: one of its values, unless it was a delete.
         let newest = entry.context().newest();
         let written = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);

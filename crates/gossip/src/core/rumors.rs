@@ -94,7 +94,11 @@ impl Core {
         }
         let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
         let Rumor { batch, answer, told, items } = rumor;
-        let items = items.into_iter().map(|(key, entry)| self.judge_rumor(key, entry, env)).collect();
+        let judge = |(key, entry)| {
+            let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
+            self.judge_rumor(key, entry, env)
+        };
+        let items = items.into_iter().map(judge).collect();
         self.merge(from, Op::Rumor { from, batch, answer, told, keys }, items, env);
     }
 

@@ -61,6 +61,10 @@ const UNACKNOWLEDGED_BYTES_MAX: u64 = 1 << 20;
 /// How long a session runs before it can be preempted.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
+/// After a session whose values did not fit on the disk, its peer is avoided for this multiple of its length, and at least this long.
+const NO_SPACE_PAUSE_FACTOR: u32 = 4;
+const NO_SPACE_PAUSE_MIN: Duration = Duration::from_secs(10);
+
 /// The pause before the first retry with a busy peer. Most often two openings have crossed.
 const CROSSED_PAUSE: Duration = Duration::from_millis(10);
 /// The pause before the second retry. It doubles up to 16 times its length, except at a node that is behind.
@@ -224,6 +228,12 @@ impl RepairScheduler {
     /// Avoids the peer for a while after a failed session. The pause doubles each time if the peer is `at_fault`.
     pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
         self.peers.back_off(peer, now, at_fault);
+    }
+
+    /// Avoids the peer of a session whose values did not fit on the disk, because the next one would transfer them again.
+    pub fn pause_for_space(&mut self, session: &Session, now: Duration) {
+        let pause = now.saturating_sub(session.started().mono) * NO_SPACE_PAUSE_FACTOR;
+        self.peers.avoid(session.peer(), now + pause.max(NO_SPACE_PAUSE_MIN));
     }
 
     /// Forgets the failures of a peer that has restarted.
@@ -472,6 +482,12 @@ impl RepairScheduler {
         let (outcome, failure) = match ending {
             Ending::Identical => (RepairOutcome::Identical, None),
             Ending::More => (RepairOutcome::More, None),
+            Ending::Withheld if session.tally().declined > 0 => {
+                let why = "this node's disk has no space for the values";
+                self.peers.note_contact(now);
+                self.record_failure(session, "disk_full".to_owned(), why.to_owned(), now);
+                (RepairOutcome::Failed, Some(why.to_owned()))
+            }
             Ending::Withheld => {
                 let why = "both sides are behind: of some keys neither can say whether they were deleted";
                 (RepairOutcome::More, Some(why.to_owned()))
@@ -494,7 +510,9 @@ impl RepairScheduler {
         };
         match ending {
             Ending::Identical => self.peers.completed(peer, now),
-            Ending::More | Ending::Withheld => self.peers.exchanged(peer, now),
+            Ending::More | Ending::Withheld if outcome == RepairOutcome::More => {
+                self.peers.exchanged(peer, now)
+            }
             Ending::Busy | Ending::Aborted(AbortReason::Busy) => self.peers.answered_busy(peer, now),
             _ => {}
         }

@@ -104,6 +104,15 @@ impl Peers {
         peer.backoff_until = now + if at_fault { pause } else { BACKOFF_MIN };
     }
 
+    pub fn avoid(&mut self, peer: NodeId, until: Duration) {
+        self.peers.entry(peer).or_default().backoff_until = until;
+    }
+
+    /// A session has run to its end, although it has not completed.
+    pub fn note_contact(&mut self, now: Duration) {
+        self.last_exchange = now;
+    }
+
     pub fn preempt(&mut self, peer: NodeId, now: Duration) {
         self.peers.entry(peer).or_default().preempted_until = now + PREEMPTED_FOR;
     }

@@ -18,6 +18,8 @@ pub struct Incoming {
     pub left_out: u64,
     /// Keys of which nothing was taken, since nobody could say what of it was replaced (H28).
     pub withheld: u64,
+    /// Keys whose values were not taken for lack of disk space. They count as withheld, too.
+    pub declined: u64,
     /// Siblings that were not taken, since they were replaced long ago.
     pub refused: u64,
 }
@@ -50,7 +52,8 @@ impl Incoming {
             };
             match delta.resolve(&held.unwrap_or_default()) {
                 Ok(entry) if entry.is_blank() => {}
-                Ok(entry) => entries.push((key, entry)),
+                Ok(entry) if store.admit_from_peer(&key, &entry) => entries.push((key, entry)),
+                Ok(_) => (self.declined, self.withheld) = (self.declined + 1, self.withheld + 1),
                 Err(error) => {
                     tracing::warn!(%key, %error, "an entry is left out of the session");
                     self.left_out += 1;

@@ -707,7 +707,7 @@ impl Session {
         };
         let entries: Vec<(Key, Entry)> = self.incoming.entries(came, self.judge, env.store)?;
         self.tally.received += entries.len() as u64;
-        self.tally.refused = self.incoming.refused;
+        (self.tally.refused, self.tally.declined) = (self.incoming.refused, self.incoming.declined);
         let mut steps = self.quarantine(alone);
         self.merges.push_back(credit);
         steps.push(Step::Merge(entries));

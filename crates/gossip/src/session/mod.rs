@@ -206,4 +206,6 @@ pub struct Tally {
     pub searches: u8,
     /// Siblings that were not taken, since they were replaced long ago.
     pub refused: u64,
+    /// Keys whose values were not taken for lack of disk space.
+    pub declined: u64,
 }

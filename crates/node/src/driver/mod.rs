@@ -266,6 +266,7 @@ impl Node {
     ) -> Result<Ended, Fatal> {
         let Some(opened) = self.open_store(meta, engine, tokens.0).await? else { return Ok(Ended::Stopped) };
         let opening::Opened { store, meta, began_ms } = opened;
+        space::limit_peers(&store, &self.files.engine(), self.settings.disk_kept_free);
         let (clock, incarnation) = (IncarnationClock::begin(&self.clock), WriterId(rand::random()));
         let stamp = first_stamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable("the clock's reservation cannot be written"))?;

@@ -1,17 +1,17 @@
 //! Disk space. Below a threshold the node refuses values from clients, so that deletes, repair and the engine's compaction still fit.
 //! A store whose disk is completely full stops until the node restarts.
 //!
-//! What other members send is always accepted, because a node that refused it would differ from them for as long as its disk is full.
-//! A full disk here stops no writes elsewhere: the others can do without this member, and an alert warns of it long before.
+//! Values from other members are accepted for longer, because a node that refuses them differs from the others. Once half of the
+//! engine's headroom is used up, it takes only their deletes. That stops no writes elsewhere.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http_api::ServiceError;
-use storage::{DiskState, DiskUse, Reclaimer, Reserve};
+use storage::{DiskState, DiskUse, Reclaimer, Reserve, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -33,6 +33,9 @@ const HYSTERESIS_FRACTION: u64 = 10;
 const WRITE_AMPLIFICATION: u64 = 4;
 /// The approximate size of a record and its index rows, apart from key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 128;
+
+/// Values from other members leave this much free, in addition to half of the engine's headroom.
+const PEER_FLOOR_BYTES: u64 = 4 << 20;
 
 /// Admits or refuses clients' values, based on the last measurement of the disk.
 #[derive(Debug)]
@@ -68,6 +71,32 @@ struct Measurement {
     free: u64,
     size: u64,
     engine: DiskUse,
+}
+
+impl Measurement {
+    fn take(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
+        let engine = store.map(Store::disk_use).unwrap_or_default();
+        // The engine's folder may be on a disk of its own, and does not exist before the first opening.
+        let (free, size) = engine_dir.ancestors().take(2).find_map(measures::room)?;
+        Some(Self { free, size, engine })
+    }
+
+    /// The bytes that other members may store until the next measurement, given the setting `disk_kept_free`.
+    fn peer_budget(self, setting: Option<u64>) -> u64 {
+        if setting == Some(0) {
+            return u64::MAX;
+        }
+        let reusable = if self.free >= PEER_FLOOR_BYTES { self.engine.reusable } else { 0 };
+        let floor = PEER_FLOOR_BYTES + self.engine.headroom.min(HEADROOM_BYTES_MAX) / 2;
+        self.free.saturating_add(reusable).saturating_sub(floor).min(self.free) / WRITE_AMPLIFICATION
+    }
+}
+
+/// Limits what other members may write to a store that has just been opened. [`follow`] renews the limit.
+pub fn limit_peers(store: &Store, engine_dir: &Path, setting: Option<u64>) {
+    if let Some(measured) = Measurement::take(engine_dir, Some(store)) {
+        store.set_peer_budget(measured.peer_budget(setting));
+    }
 }
 
 impl Space {
@@ -132,7 +161,8 @@ pub fn follow(
     let setting = settings.disk_kept_free;
     let reserve = engine_dir.parent().filter(|_| setting != Some(0)).map(|dir| Arc::new(Reserve::open(dir)));
     let shown_dir = settings.data_dir.join("engine");
-    let monitor = Arc::new(Monitor { node_state: Arc::clone(node_state), engine_dir, shown_dir, reserve });
+    let monitor =
+        Arc::new(Monitor { node_state: Arc::clone(node_state), engine_dir, shown_dir, reserve, setting });
     let (report, reports) = sync_channel(1);
     let weak = Arc::downgrade(node_state);
     if let Err(error) =
@@ -167,6 +197,7 @@ struct Monitor {
     /// The same folder under the configured path, for messages.
     shown_dir: PathBuf,
     reserve: Option<Arc<Reserve>>,
+    setting: Option<u64>,
 }
 
 impl Monitor {
@@ -177,10 +208,11 @@ impl Monitor {
             store.use_reserve(Arc::clone(reserve));
             reserve.adjust();
         }
-        let engine = store.map(|store| store.disk_use()).unwrap_or_default();
-        // The engine's folder may be on a disk of its own, and does not exist before the first opening.
-        let (free, size) = self.engine_dir.ancestors().take(2).find_map(measures::room)?;
-        Some(Measurement { free, size, engine })
+        let measured = Measurement::take(&self.engine_dir, store.as_deref())?;
+        if let Some(store) = store {
+            store.set_peer_budget(measured.peer_budget(self.setting));
+        }
+        Some(measured)
     }
 }
 

@@ -239,6 +239,23 @@ fn a_member_whose_disk_hangs_delays_no_other_and_catches_up_afterwards() {
 }
 
 #[test]
+fn a_member_without_space_takes_deletes_claims_nothing_and_catches_up_afterwards() {
+    let mut world = cluster(3, 4);
+    world.fill(h(1), 2);
+    world.inject(&Fault::NoSpaceForPeers { host: h(3), time: secs(120) });
+    world.put_surely(h(1), 2, "does not fit", None).unwrap();
+    world.delete(h(1), &key(0), None);
+    world.run_for(secs(110)).unwrap();
+    assert_eq!(world.keys(h(3)), 1);
+    assert!(world.stalled_for(h(3)).is_some());
+    assert_eq!(world.status(h(3)).majority_repair.last_error.as_ref().unwrap().kind, "disk_full");
+    assert!(world.status(h(3)).session_failures["disk_full"] < 30);
+    assert!(
+        world.until(secs(40), |world| world.keys(h(3)) == 2 && world.stalled_for(h(3)).is_none()).unwrap()
+    );
+}
+
+#[test]
 fn a_removed_member_that_restarts_acknowledges_nothing() {
     let mut world = cluster(3, 4);
     world.run_for(secs(30)).unwrap();

@@ -12,8 +12,10 @@
 //! | `bulk`, `list` | many entries at once, and live keys in order |
 //! | `names` | names that wait in memory, and those that a crash has left wrong |
 //! | `purge` | forgetting deletes and expired values |
+//! | `budget` | how much other members may still store on a full disk |
 //! | `reclaim` | when the engine compacts its files |
 
+mod budget;
 mod bulk;
 mod change;
 mod damage;
@@ -109,6 +111,7 @@ pub struct Store {
     marks: SharedMarks,
     changes: SharedLog,
     turnover: Turnover,
+    peer_budget: budget::PeerBudget,
     expiring: Expiring,
     waiting_names: WaitingNames,
     report: OpenReport,

@@ -192,6 +192,7 @@ impl Store {
             expiring: Default::default(),
             changes: Default::default(),
             turnover: Default::default(),
+            peer_budget: Default::default(),
             report,
         };
         match damaged {
