@@ -79,7 +79,7 @@ impl OpenDatabase {
     }
 
     /// The space that a flush and a full merge of this much live data take.
-    pub(super) fn merge_bytes(&self, live: u64) -> u64 {
+    fn merge_bytes(&self, live: u64) -> u64 {
         live + self.memory_bytes().min(2 * live)
     }
 
@@ -160,7 +160,7 @@ impl OpenDatabase {
         files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
     }
 
-    fn memory_bytes(&self) -> u64 {
+    pub(super) fn memory_bytes(&self) -> u64 {
         self.db.write_buffer_size()
     }
 

@@ -50,19 +50,18 @@ impl MergeGate {
         self.0.paused.load(Ordering::Relaxed) > 0
     }
 
-    /// Aborts paused merges, because dropping the database waits for them.
+    /// Aborts paused merges and pauses no more, because dropping the database waits for them.
     pub(super) fn close(&self) {
         self.0.closed.store(true, Ordering::Relaxed);
     }
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
         let State { dir, paused, closed } = &*self.0;
-        if free_bytes(dir) >= FLOOR_BYTES + bytes {
+        // Once the gate is closed, no write needs the floor, and a merge may run until it fails.
+        if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FLOOR_BYTES + bytes {
             return Ok(());
         }
-        if !closed.load(Ordering::Relaxed) {
-            tracing::warn!("the disk is full: a merge of tables is paused until there is space");
-        }
+        tracing::warn!("the disk is full: a merge of tables is paused until there is space");
         paused.fetch_add(1, Ordering::Relaxed);
         while free_bytes(dir) < RESUME_BYTES + bytes {
             if closed.load(Ordering::Relaxed) {

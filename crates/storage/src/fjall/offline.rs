@@ -11,7 +11,7 @@ use std::path::Path;
 use fjall::AbstractTree;
 
 use super::folder::{self, Threads};
-use super::gate::{FLOOR_BYTES, RESUME_BYTES};
+use super::gate::RESUME_BYTES;
 use super::pace::{journal, journals};
 use super::{OpenDatabase, failed};
 use crate::engine::{EngineError, guarded};
@@ -27,6 +27,8 @@ const JOURNAL_FRACTION: u64 = 4;
 /// A compaction must free this fraction of the live data, and this many bytes.
 const GAIN_FRACTION: u64 = 8;
 const GAIN_BYTES_MIN: u64 = 1 << 20;
+/// The allowance for deletion marks and for the indexes of tables.
+const MARGIN_BYTES: u64 = 1 << 20;
 
 /// Compacts the folder if the disk is nearly full, the live data fits, and it is worth it. A failure changes no data.
 pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(), Unopened> {
@@ -34,23 +36,32 @@ pub(super) fn compact_if_needed(dir: &Path, options: &EngineOptions) -> Result<(
     if free >= AMPLE_BYTES || (free >= folder::bytes(dir) + RESUME_BYTES && !has_large_journals(dir)) {
         return Ok(());
     }
+    // The journals go before the merge, which may need their space.
+    let flushed = run_offline(dir, options, OpenDatabase::flush_offline)?;
+    if flushed
+        && warn_of(replace_journals(dir).map(|()| true).map_err(|error| EngineError::io(DOING, &error)))
+    {
+        run_offline(dir, options, OpenDatabase::merge_offline)?;
+    }
+    Ok(())
+}
+
+/// Runs one step on a database without threads, and returns whether it was done.
+fn run_offline(
+    dir: &Path,
+    options: &EngineOptions,
+    step: fn(&OpenDatabase) -> fjall::Result<bool>,
+) -> Result<bool, Unopened> {
     let (database, lost) = OpenDatabase::open(dir, options, Threads::None)?;
     // A merge that does not fit then fails instead of waiting.
     database.gate.close();
     // The regular opening reports a loss, and finds any damage again.
-    if lost.is_some() {
-        return Ok(());
-    }
-    let merged = guarded(DOING, || database.merge_offline().map_err(|error| failed(DOING, error)));
-    drop(database);
-    let done = match merged {
-        Ok(true) => replace_journals(dir).map_err(|error| EngineError::io(DOING, &error)),
-        other => other.map(drop),
-    };
-    if let Err(error) = done {
-        tracing::warn!(%error, "the store could not be compacted before it was opened");
-    }
-    Ok(())
+    Ok(lost.is_none() && warn_of(guarded(DOING, || step(&database).map_err(|error| failed(DOING, error)))))
+}
+
+fn warn_of(done: Result<bool, EngineError>) -> bool {
+    done.inspect_err(|error| tracing::warn!(%error, "the store could not be compacted before it was opened"))
+        .unwrap_or(false)
 }
 
 impl OpenDatabase {
@@ -63,20 +74,27 @@ impl OpenDatabase {
     fn can_shrink(&self) -> fjall::Result<bool> {
         let (tables, live) = (self.table_bytes(), self.live_bytes()?);
         let free = free_bytes(&self.dir).saturating_add(self.table_file_bytes().saturating_sub(tables));
-        let gain = (tables + journal_bytes(&self.dir)).saturating_sub(live);
-        Ok(free >= self.merge_bytes(live) + FLOOR_BYTES && gain >= (live / GAIN_FRACTION).max(GAIN_BYTES_MIN))
+        let (journals, flushed) = (journal_bytes(&self.dir), self.memory_bytes().min(live));
+        let fits = free >= flushed + MARGIN_BYTES && free + journals >= flushed + live + MARGIN_BYTES;
+        Ok(fits && (tables + journals).saturating_sub(live) >= (live / GAIN_FRACTION).max(GAIN_BYTES_MIN))
     }
 
     /// Returns true if the tables now hold all data, so that the journals are obsolete.
-    fn merge_offline(&self) -> fjall::Result<bool> {
+    fn flush_offline(&self) -> fjall::Result<bool> {
         if !self.can_shrink()? {
             return Ok(false);
         }
         tracing::info!("the disk is nearly full: compacting the store before it is opened");
+        self.release_old_versions()?;
+        for tree in self.trees.each() {
+            tree.tree.flush_active_memtable(self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc())?;
+        }
+        Ok(true)
+    }
+
+    fn merge_offline(&self) -> fjall::Result<bool> {
         let [entries, rows, large] = self.trees.each();
         for tree in [large, entries, rows] {
-            self.release_old_versions()?;
-            tree.tree.flush_active_memtable(self.db.supervisor.snapshot_tracker.get_seqno_safe_to_gc())?;
             self.release_old_versions()?;
             tree.major_compact()?;
         }

@@ -104,6 +104,11 @@ impl Reclaimer {
         store.flush()?;
         let compacted = store.engine.compact(&upkeep).map_err(failed)?;
         (self.replaced, self.idle_steps) = (0, 0);
+        if disk.is_low && !compacted && self.retry_steps == 0 {
+            tracing::warn!(
+                "a compaction would not fit on the disk or would free too little: delete more keys, or free disk space"
+            );
+        }
         self.retry_steps =
             if compacted { 0 } else { (2 * self.retry_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX) };
         // What was not worth its cost so far is due as soon as the disk is low.
