@@ -24,7 +24,10 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Asks the next opening to verify the tables. If the marker is lost, the failure repeats and asks again.
 pub(super) fn request_verification(dir: &Path) {
-    let _ = File::create(dir.join(MARKER));
+    // The path may lead into a volume that was mounted over the folder.
+    if dir.join("version").exists() {
+        let _ = File::create(dir.join(MARKER));
+    }
 }
 
 /// Reads every table as a merge would, if that was requested. The request stays until all tables are intact.
