@@ -20,7 +20,12 @@ fn apply(path: &Path, of_folders: &Metadata, of_files: Option<&Metadata>) -> io:
     }
     let Some(wanted) = (if found.is_dir() { Some(of_folders) } else { of_files }) else { return Ok(()) };
     if found.gid() != wanted.gid() {
-        chown(path, None, Some(wanted.gid()))?;
+        chown(path, None, Some(wanted.gid())).map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("the new files cannot be given the group {}: {error}", wanted.gid()),
+            )
+        })?;
     }
     fs::set_permissions(path, wanted.permissions())
 }
