@@ -84,6 +84,22 @@ fn a_hung_disk_is_reported_until_it_returns_with_fjall() {
     a_hung_disk_is_reported_until_it_returns("fjall");
 }
 
+#[cfg(target_os = "linux")]
+#[test]
+fn a_start_and_a_stop_name_the_disk_that_they_wait_for() {
+    let mut cluster = Cluster::planned(1, &[]);
+    let (flag, mut command) = (cluster.home().join("hang"), cluster.nodes[0].command());
+    command.env("LD_PRELOAD", hanging_library(cluster.home())).env("HANG", &flag);
+    fs::write(&flag, "").unwrap();
+    cluster.nodes[0].start_by(command);
+    cluster.nodes[0].wait_log("hangs: the opening of the data directory", 1);
+    fs::remove_file(&flag).unwrap();
+    cluster.nodes[0].wait_ready();
+    fs::write(&flag, "").unwrap();
+    cluster.nodes[0].terminate();
+    cluster.nodes[0].wait_log(" hangs: ", 2);
+}
+
 /// How a proxy treats the connections to a node. Zero means no limit.
 #[derive(Default)]
 struct Link {

@@ -15,6 +15,7 @@ use super::files::NodeFiles;
 use super::keys::Proofs;
 use super::member::NodeState;
 use super::patience::Patience;
+use super::watchdog::{Operation, Watchdog};
 use crate::exit::Fatal;
 use crate::settings::Settings;
 
@@ -37,11 +38,13 @@ impl Ground {
     /// Why there is no node.
     pub async fn take(settings: &Settings, gate: DurableGate) -> Result<Self, Fatal> {
         let mut patience = Patience::new(settings.start_wait);
+        let watchdog = Arc::<Watchdog>::default();
+        let _watching = watchdog.start(&settings.data_dir);
         let open = async || {
             if settings.require_data {
                 NodeFiles::require_data(&settings.data_dir)?;
             }
-            NodeFiles::open(&settings.data_dir)
+            watchdog.operation(Operation::Start).track(|| NodeFiles::open(&settings.data_dir))
         };
         let files = patience.have(open).await?;
         let meta = files.meta()?;

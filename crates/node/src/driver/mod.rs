@@ -197,6 +197,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let node = Node { settings, files, clock, transport, node_state, request };
     let data = crate::settings::values::whole(&node.settings.data_dir);
     tracing::info!(name = %node.request.name, id = %node_id, http = %http, gossip = %node.transport.local_address(), data = %data.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
+    // It also watches the last flush, which a stop waits for.
+    let _watching = node.node_state.watchdog.start(&node.settings.data_dir);
     let server = node.serve(listener, tls, &draining);
     readiness::told_again(meta.as_ref());
     let live = async |stop: &CancellationToken| node.live(meta, &mut inbox, stop, &draining).await;

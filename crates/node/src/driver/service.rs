@@ -245,6 +245,12 @@ impl Service for NodeService {
         let knows = |seen: &Seen| seen.is_known_to(held.as_ref(), watermark, horizon, now_ms);
         let is_known = seen.as_ref().is_none_or(knows);
         drop(timed);
+        // Asking other members takes the protocol's thread, which waits for the disk.
+        if let Some(reason) =
+            (!is_known || !quorum.is_one()).then(|| self.node_state.watchdog.hung()).flatten()
+        {
+            return Err(ServiceError::NotReady { reason });
+        }
         if !is_known {
             held = member.shown_by(quorum, key.clone(), seen).await?;
         } else if !quorum.is_one() {

@@ -24,7 +24,6 @@ impl Node {
         let (settings, limits) = (&self.settings, limits::of(&self.settings));
         history::History::begin(&self.node_state, draining.clone());
         space::follow(&self.node_state, settings, self.files.engine(), draining.clone());
-        self.node_state.watchdog.start(settings.data_dir.clone(), draining.clone());
         systemd::follow(&self.node_state, draining.clone());
         let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
         let options = RouterOptions {

@@ -2,13 +2,13 @@
 //!
 //! The node cannot cancel such an operation. It refuses writes and reports that it is not ready until the operation returns.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// An operation hangs once so many checks in a row have seen it. Counting checks ignores time in which the process was suspended.
@@ -20,16 +20,18 @@ pub enum Operation {
     Flush,
     Reservation,
     Protocol,
+    Start,
 }
 
 impl Operation {
-    const ALL: [Self; 3] = [Self::Flush, Self::Reservation, Self::Protocol];
+    const ALL: [Self; 4] = [Self::Flush, Self::Reservation, Self::Protocol, Self::Start];
 
     fn description(self) -> &'static str {
         match self {
             Self::Flush => "a sync of the store",
             Self::Reservation => "a write of the file clock",
             Self::Protocol => "a read or write for replication",
+            Self::Start => "the opening of the data directory",
         }
     }
 }
@@ -97,11 +99,11 @@ impl Watchdog {
         hung.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
-    /// Checks the operations on the disk of `data_dir` until `stop`.
-    pub fn start(self: &Arc<Self>, data_dir: PathBuf, stop: CancellationToken) {
-        let watchdog = Arc::clone(self);
-        let data_dir = crate::settings::values::whole(&data_dir);
-        tokio::spawn(stop.run_until_cancelled_owned(async move {
+    /// Checks the operations on the disk of `data_dir` until the result is dropped.
+    pub fn start(self: &Arc<Self>, data_dir: &Path) -> DropGuard {
+        let (watchdog, stop) = (Arc::clone(self), CancellationToken::new());
+        let data_dir = crate::settings::values::whole(data_dir);
+        tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
             let (mut sightings, mut last_healthy) = (Sightings::default(), Instant::now());
             loop {
                 tokio::time::sleep(CHECK_EVERY).await;
@@ -120,6 +122,7 @@ impl Watchdog {
                 watchdog.hung.send_if_modified(|hung| std::mem::replace(hung, reason.clone()) != reason);
             }
         }));
+        stop.drop_guard()
     }
 
     fn check(&self, sightings: &mut Sightings, data_dir: &Path) -> Option<String> {
