@@ -207,8 +207,9 @@ impl Core {
                 self.heard_said(from, stability, env);
                 self.take_marks(stability.marks(), env);
             }
-            Opened::MembershipFirst(_) | Opened::Busy => {}
+            Opened::MembershipFirst(_) | Opened::Busy => return,
         }
+        self.end_first_wait();
     }
 
     fn open_came(&mut self, from: NodeId, id: SessionId, open: &Open, env: Env<'_>) {
@@ -231,6 +232,7 @@ impl Core {
             return self.say(from, answer(SessionFrame::Opened(Opened::Busy)));
         }
         let vector = self.heard_said(from, &open.stability, env);
+        self.end_first_wait();
         let held = self.meta.stability.marks();
         if open.stability.marks() != held {
             self.take_marks(open.stability.marks(), env);

@@ -459,10 +459,10 @@ impl Core {
             return;
         }
         // A peer that knows of this node's removal sends that refusal and its membership, and nothing else. The status is made after
-        // the membership was merged.
+        // the membership was merged. Where sessions run, the wait lasts until one has shown whether this disk is a restored backup.
         let is_refusal =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
-        if !is_refusal {
+        if !is_refusal && !self.config.sessions.enabled {
             self.end_first_wait();
         }
         if let Frame::Membership(membership) = frame {

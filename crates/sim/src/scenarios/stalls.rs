@@ -314,7 +314,8 @@ fn a_backup_of_an_idle_member_is_detected_after_a_delete_was_forgotten() {
     world.run_for(secs(700)).unwrap();
     assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
     world.inject(&Fault::Restore { host: h(3), off: secs(1) });
-    world.run_for(secs(10)).unwrap();
+    let serves_deleted = |world: &World| world.keys(h(3)) > 0 && world.status(h(3)).serving == Serving::Yes;
+    assert!(!world.until(secs(10), serves_deleted).unwrap());
     assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
     assert_eq!(world.status(h(3)).forgetting.quarantined, 1);
 }
