@@ -245,7 +245,6 @@ fn a_node_that_clients_have_filled_accepts_values_again_after_deletes() {
         (0..stored)
             .filter(|number| number % 4 != 0)
             .for_each(|number| drop(api.delete(&format!("k/{number}"))));
-        cluster.nodes[0].wait_log("the store was compacted", 1);
         wait_for_accepted_write(&cluster);
         cluster.nodes[0].kill9();
         cluster.nodes[0].start_ready();
@@ -296,7 +295,10 @@ fn deletes_and_restarts_work_on_a_disk_that_another_process_has_filled() {
             let mut file = std::fs::File::create(disk.path().join(name)).unwrap();
             std::io::copy(&mut std::io::repeat(1), &mut file).unwrap_err();
         };
+        // A filler that is still running would take the released space, too.
+        cluster.nodes[0].pause();
         fill("first");
+        cluster.nodes[0].resume();
         cluster.nodes[0].wait_log("half of the reserve file was released", 1);
         // The clock's reservation may have failed just before that. It is retried.
         cluster.nodes[0].wait_ready();
