@@ -216,3 +216,31 @@ fn trees(db: &Database) -> fjall::Result<Trees> {
     let [entries, rows, large] = NAMES.map(|name| db.keyspace(name, options));
     Ok(Trees { entries: entries?, rows: rows?, large: large? })
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use fjall::AbstractTree;
+
+    use super::*;
+
+    #[test]
+    fn reading_many_tables_keeps_a_bounded_number_of_files_open() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().canonicalize().unwrap().join("engine");
+        make(&dir).unwrap();
+        let (_database, trees) =
+            open(&dir, &EngineOptions::default(), &MergeGate::new(&dir), Threads::None).unwrap();
+        let all = trees.each();
+        let keys = || (0..2 * OPEN_TABLES_MAX).map(usize::to_be_bytes).zip(all.into_iter().cycle());
+        for ((key, tree), sequence) in keys().zip(1_000..) {
+            tree.tree.insert(key, "value", sequence);
+            tree.tree.flush_active_memtable(0).unwrap();
+        }
+        assert!(keys().all(|(key, tree)| tree.tree.get(key, u64::MAX).unwrap().is_some()));
+        let files = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let open =
+            files.filter(|file| fs::read_link(file.path()).is_ok_and(|to| to.starts_with(&dir))).count();
+        // The lock and the journal are open, too.
+        assert!(open <= OPEN_TABLES_MAX + 16, "{open} files are open");
+    }
+}
