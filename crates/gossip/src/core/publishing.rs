@@ -10,7 +10,7 @@ use model::Hlc;
 
 use super::{Action, Core, Env};
 use crate::clock::{Now, SKEW_MS_MAX};
-use crate::stability::STEP_MS;
+use crate::stability::{PAIRS_MEMBERS_MAX, STEP_MS};
 
 /// An idle node publishes at this interval. A node that restarts distrusts a clock that is more than ten minutes ahead of the horizon.
 const IDLE_INTERVAL: Duration = Duration::from_secs(300);
@@ -88,7 +88,14 @@ impl Core {
         let timer = &self.forgetting.timer;
         // Half a step early, so that all members publish in the same step and the watermark rises once.
         let is_overdue = env.now.mono + Duration::from_millis(STEP_MS / 2) >= timer.last + IDLE_INTERVAL;
-        if timer.requested_at.is_some() || !timer.is_settling() || is_overdue || self.waits_for_marks(env) {
+        // In a large cluster, publications are the only evidence that the members agree.
+        let is_large = self.forgetting.members.len() > PAIRS_MEMBERS_MAX;
+        if timer.requested_at.is_some()
+            || !timer.is_settling()
+            || is_overdue
+            || is_large
+            || self.waits_for_marks(env)
+        {
             return self.begin_publishing(env);
         }
         let timer = &mut self.forgetting.timer;
