@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use storage::{Batch, DiskState, Engine, EngineKind, EngineOptions, Reclaimer, Space, Store};
+use storage::{Batch, DiskState, Engine, EngineKind, EngineOptions, Reclaimer, Space, Store, Upkeep};
 
 use crate::common::*;
 
@@ -133,9 +133,12 @@ fn damage_in_a_replaced_value_does_not_stop_fjall_for_good() {
         }
     }
     assert!(flipped > 0, "the value is in no table");
-    // The first run may meet the damage. The second must not.
-    let first = write_much(&*reopen(), 130..500);
-    println!("{flipped} bits were flipped, and the first run ended with {first:?}");
+    // Background merges may or may not reach the damaged table. A full merge always reads it.
+    let engine = reopen();
+    let upkeep = Upkeep { disk_is_low: false, is_settled: true, proceed: &|| true };
+    let first = write_much(&*engine, 130..500).and_then(|()| engine.compact(&upkeep));
+    assert!(first.is_err(), "no merge found the damage: {first:?}");
+    drop(engine);
     let engine = reopen();
     write_much(&*engine, 130..500).unwrap();
     assert_eq!(engine.get(Space::Entries, &[0, 200]).unwrap().unwrap(), &b"new"[..]);
