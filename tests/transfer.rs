@@ -10,7 +10,9 @@ use crate::support::{
 };
 use bytes::Bytes;
 use hyper::Method;
-use model::{ClusterId, Context, Dot, Entry, Expiry, ExportHead, ExportWriter, Hlc, Key, Sibling, WriterId};
+use model::{
+    ClusterId, Context, Dot, Entry, Expiry, ExportHeader, ExportWriter, Hlc, Key, Sibling, WriterId,
+};
 use serde_json::Value;
 
 const EXPORT: &[(&str, &str)] = &[("content-type", "application/vnd.mangrove.export")];
@@ -196,15 +198,15 @@ fn what_a_cluster_has_lost_comes_back_and_can_be_deleted_for_good() {
 /// An export of another cluster, with `count` values of `bytes` each.
 fn made_up(count: u64, bytes: usize) -> Vec<u8> {
     let mut out = Vec::new();
-    let head = ExportHead { cluster: ClusterId([5; 16]), begun_ms: 0, prefix: Vec::new() };
-    let mut writer = ExportWriter::begin(&head, &mut out);
+    let head = ExportHeader { cluster: ClusterId([5; 16]), started_ms: 0, prefix: Vec::new() };
+    let mut writer = ExportWriter::start(&head, &mut out);
     for number in 0..count {
         let (dot, mut entry) = (Dot { hlc: Hlc::new(number + 1, 0), writer: WriterId(1) }, Entry::default());
         let value = Bytes::from(format!("{number:0>bytes$}"));
         entry.write(&Context::default(), dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
-        writer.entry(&Key::new(format!("m/{number:06}")).unwrap(), &entry, &[0; 16], &mut out);
+        writer.write_entry(&Key::new(format!("m/{number:06}")).unwrap(), &entry, &[0; 16], &mut out);
     }
-    writer.end(&[0; 16], &[], &mut out);
+    writer.finish(&[0; 16], &[], &mut out);
     out
 }
 
@@ -271,10 +273,10 @@ fn an_entry_that_this_cluster_never_wrote_is_refused_in_its_name() {
     api.put("k", "v");
     let ours: ClusterId = api.view().unwrap().cluster.unwrap().parse().unwrap();
     let mut forged = Vec::new();
-    let head = ExportHead { cluster: ours, begun_ms: 0, prefix: Vec::new() };
-    let mut writer = ExportWriter::begin(&head, &mut forged);
-    writer.entry(&Key::new("k").unwrap(), &Entry::default(), &[0; 16], &mut forged);
-    writer.end(&[0; 16], &[], &mut forged);
+    let head = ExportHeader { cluster: ours, started_ms: 0, prefix: Vec::new() };
+    let mut writer = ExportWriter::start(&head, &mut forged);
+    writer.write_entry(&Key::new("k").unwrap(), &Entry::default(), &[0; 16], &mut forged);
+    writer.finish(&[0; 16], &[], &mut forged);
     let answer = api.send(Method::POST, "/v1/import", EXPORT, forged).unwrap();
     assert_eq!((answer.status, answer.json()["refused"].as_array().unwrap().len()), (200, 1));
     // What the node itself gave out is taken by plain HTTP, too.

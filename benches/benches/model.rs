@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use mangrove_benches::{DIGEST_KEY, dot, entry, key, overwritten, value, written};
-use model::{ClusterId, Context, Entry, Expiry, Seen, TokenKey, canonical, context_token, stored};
+use model::{
+    ClientContext, ClusterId, Context, ContextTokenKey, Entry, Expiry, canonical, context_token, stored,
+};
 
 const SIZES: [(&str, usize); 2] = [("128B", 128), ("1MiB", 1 << 20)];
 
@@ -57,18 +59,20 @@ fn stored_form(c: &mut Criterion) {
 }
 
 fn tokens(c: &mut Criterion) {
-    let (token_key, cluster, key) = (TokenKey::derive(&DIGEST_KEY), ClusterId([9; 16]), key(1));
+    let (token_key, cluster, key) = (ContextTokenKey::derive(&DIGEST_KEY), ClusterId([9; 16]), key(1));
     let mut entry = Entry::default();
     for writer in 1..=3 {
         entry = written(entry, &Context::default(), dot(writer, writer), value(16));
     }
-    let token = context_token::mint(&token_key, &cluster, &key, &Seen::of(&entry, 1));
+    let token = context_token::mint(&token_key, &cluster, &key, &ClientContext::from_entry(&entry, 1));
     let mut group = c.benchmark_group("model/context_token/3_writers");
     group.bench_function("mint", |b| {
-        b.iter(|| context_token::mint(&token_key, &cluster, &key, &Seen::of(black_box(&entry), 1)));
+        b.iter(|| {
+            context_token::mint(&token_key, &cluster, &key, &ClientContext::from_entry(black_box(&entry), 1))
+        });
     });
     group.bench_function("open", |b| {
-        b.iter(|| context_token::open(&token_key, &cluster, &key, black_box(&token)).unwrap());
+        b.iter(|| context_token::verify(&token_key, &cluster, &key, black_box(&token)).unwrap());
     });
     group.finish();
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hyper::Uri;
 use hyper::http::uri::InvalidUri;
 use model::Key;
-use model::text::in_utf8;
+use model::text::normalize_to_utf8;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
@@ -141,7 +141,8 @@ pub(crate) fn of_one_node(pem: &[u8]) -> Result<ClientConfig, Error> {
     let bad = |why: &dyn Display| Error::BadRequest {
         reason: format!("the node's certificate for HTTPS cannot be used: {why}"),
     };
-    let certificate = CertificateDer::from_pem_slice(&in_utf8(pem.to_vec())).map_err(|error| bad(&error))?;
+    let certificate =
+        CertificateDer::from_pem_slice(&normalize_to_utf8(pem.to_vec())).map_err(|error| bad(&error))?;
     let provider = Arc::new(provider());
     let verifier = OneNode { certificate, provider: Arc::clone(&provider) };
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -201,7 +202,7 @@ fn roots(pem: &[u8], wanted: bool) -> Result<RootCertStore, Error> {
         reason: format!("the authorities for HTTPS cannot be used: {why}"),
     };
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&in_utf8(pem.to_vec())) {
+    for certificate in CertificateDer::pem_slice_iter(&normalize_to_utf8(pem.to_vec())) {
         roots.add(certificate.map_err(|error| bad(&error))?).map_err(|error| bad(&error))?;
     }
     if wanted && roots.is_empty() { Err(bad(&"there is no certificate in PEM")) } else { Ok(roots) }

@@ -339,7 +339,7 @@ impl Client {
 
 /// What shows an access token.
 fn proof(token: &str) -> Result<HeaderValue, Error> {
-    let token = token.trim_start_matches(model::text::MARK).trim();
+    let token = token.trim_start_matches(model::text::BOM).trim();
     let mut bearer = HeaderValue::from_str(&format!("Bearer {token}")).map_err(|_| {
         let reason = "the access token is none: it holds more than one word".into();
         Error::BadRequest { reason }

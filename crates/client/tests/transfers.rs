@@ -27,12 +27,12 @@ async fn exports_are_streamed_and_imports_say_what_they_did() {
     assert!(matches!(client.export(b"").await.map(drop), Err(Error::Problem(_))));
     node.fake.state.lock().unwrap().fail = None;
 
-    let entry = model::Exported { key: key("a b"), entry: model::Entry::default(), hash: [0; 16] };
-    let head = model::ExportHead { cluster: model::ClusterId([9; 16]), begun_ms: 0, prefix: Vec::new() };
+    let entry = model::ExportEntry { key: key("a b"), entry: model::Entry::default(), hash: [0; 16] };
+    let head = model::ExportHeader { cluster: model::ClusterId([9; 16]), started_ms: 0, prefix: Vec::new() };
     let mut bytes = Vec::new();
-    let mut writer = model::ExportWriter::begin(&head, &mut bytes);
-    writer.entry(&entry.key, &entry.entry, &entry.hash, &mut bytes);
-    writer.end(&[0; 16], &[], &mut bytes);
+    let mut writer = model::ExportWriter::start(&head, &mut bytes);
+    writer.write_entry(&entry.key, &entry.entry, &entry.hash, &mut bytes);
+    writer.finish(&[0; 16], &[], &mut bytes);
     let options = client::ImportOptions { bring_back: true, dry_run: false };
     let imported = client.import(bytes.clone(), options).await.unwrap();
     assert_eq!((imported.brought, imported.there, imported.refused[0].key.as_str()), (1, 0, "a%20b"));

@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Context, Dot, Entry, Expiry, Hlc, Seen, Sibling, WriterId};
+use model::{ClientContext, Context, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
 use thiserror::Error;
 
 use crate::membership::MembershipVersion;
@@ -117,14 +117,23 @@ pub fn expiry(ttl: Option<Duration>, wall_ms: u64, horizon: Hlc, rules: Rules) -
 }
 
 /// What a write with a client's context replaces at a node with this membership and this watermark (H40).
-pub fn replaced(seen: &Seen, membership: MembershipVersion, watermark: Hlc, rules: Rules) -> Context {
-    if rules.hold(Rule::H40) { seen.within(membership.short(), watermark) } else { seen.context().clone() }
+pub fn replaced(
+    seen: &ClientContext,
+    membership: MembershipVersion,
+    watermark: Hlc,
+    rules: Rules,
+) -> Context {
+    if rules.hold(Rule::H40) {
+        seen.to_write_context(membership.short(), watermark)
+    } else {
+        seen.context().clone()
+    }
 }
 
 /// What a read shows of an entry at this time of the node's clock: ascending, as [`Entry::siblings`].
 pub fn shown(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
     let now = Hlc::new(now_wall_ms, u16::MAX);
-    entry.siblings().iter().filter(|sibling| !sibling.expiry().is_over(now)).collect()
+    entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect()
 }
 
 /// Folds a PUT into the entry held.
@@ -192,7 +201,7 @@ fn folded(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     }
     // Never in a node. As if it were enough to know the latest writers, and those of the siblings.
     let mut latest: Vec<(Hlc, WriterId)> =
-        entry.context().greatest().iter().map(|(writer, hlc)| (*hlc, *writer)).collect();
+        entry.context().versions().iter().map(|(writer, hlc)| (*hlc, *writer)).collect();
     latest.sort_unstable_by(|a, b| b.cmp(a));
     let mut context = Context::default();
     context.raise_floor(entry.context().floor());
@@ -220,7 +229,7 @@ fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), Refusal> {
 
 fn check(entry: &Entry, limits: &WriteLimits) -> Result<(), Refusal> {
     check_siblings(entry, limits)?;
-    let components = entry.context().components();
+    let components = entry.context().writer_count();
     if components > limits.components_max {
         return Err(Refusal::ContextTooLarge { components, max: limits.components_max });
     }
@@ -286,7 +295,7 @@ mod tests {
             assert_eq!(expiry(Some(ttl), now, horizon, all), Err(Refusal::Ttl { ttl }));
         }
         let longest = expiry(Some(TTL_MAX), crate::clock::WALL_MS_MAX, horizon, all).unwrap();
-        assert!(longest < Expiry::NEVER && !longest.is_over(Hlc::new(crate::clock::WALL_MS_MAX, 0)));
+        assert!(longest < Expiry::NEVER && !longest.is_expired_at(Hlc::new(crate::clock::WALL_MS_MAX, 0)));
         assert!(expiry(Some(TTL_MAX), u64::MAX, horizon, all).unwrap() < Expiry::NEVER);
     }
 
@@ -320,6 +329,6 @@ mod tests {
         let third = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
         assert_eq!(third, Err(Refusal::ContextTooLarge { components: 3, max: 2 }));
         let folded = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
-        assert_eq!(folded.context().components(), 1, "the watermark folds what lies under it");
+        assert_eq!(folded.context().writer_count(), 1, "the watermark folds what lies under it");
     }
 }

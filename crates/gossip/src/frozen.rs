@@ -9,8 +9,8 @@ use bytes::Bytes;
 use golden::{Golden, each};
 use merkle::{FindMessage, Opening, Prefix, RangeDigest, SizeHint};
 use model::{
-    ClusterId, Context, Delta, DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, SpanRef, Summary,
-    WriterId,
+    ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
+    SpanRef, WriterId,
 };
 
 use crate::bootstrap::{ClusterFacts, JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
@@ -113,8 +113,8 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
         Name { key: key("b"), summary: deleted().summary() },
     ];
     let wants =
-        [Want { skipped: 0, held: Summary::default() }, Want { skipped: 300, held: entry().summary() }];
-    let all = entry().into_delta_for(&Summary::default()).unwrap();
+        [Want { skipped: 0, held: EntrySummary::default() }, Want { skipped: 300, held: entry().summary() }];
+    let all = entry().into_delta_for(&EntrySummary::default()).unwrap();
     let (mut first, sibling) = (Entry::default(), entry().siblings()[0].clone());
     first.write(&Context::default(), sibling.dot(), Some(sibling));
     let part = entry().into_delta_for(&first.summary()).unwrap();
@@ -129,12 +129,12 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
     let mut frames = each!(SessionFrame {
         Open "open" = SessionFrame::Open(Box::new(open)),
         Find "find" = SessionFrame::Find(find),
-        Names "names" = SessionFrame::Names(Names { packed: pack_names(&names), last: true, cut: false }),
+        Names "names" = SessionFrame::Names(Names { packed: pack_names(&names), last: true, truncated: false }),
         Wants "wants" = SessionFrame::Wants(pack_wants(&wants)),
         Data "data" = SessionFrame::Data(pack_data(&data).0.into()),
-        Piece "a piece" = SessionFrame::Piece { left: 70_000, bytes: Bytes::from_static(b"piece") },
+        Piece "a piece" = SessionFrame::Piece { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
         Taken "taken" = SessionFrame::Taken { names: 3, data: 1 << 20 },
-        Close "close" = SessionFrame::Close(Close { remainder, cut: true }),
+        Close "close" = SessionFrame::Close(Close { remainder, truncated: true }),
         Done "done" = SessionFrame::Done { left_out: true, withheld: false },
         Opened "busy" = SessionFrame::Opened(Opened::Busy),
         Abort "abort" = SessionFrame::Abort(AbortReason::Protocol),
@@ -227,7 +227,7 @@ fn frames_keep_their_form() {
     for (name, frame) in frames {
         golden.holds(name, &frame, &wire::encode(&frame).unwrap(), wire::decode);
     }
-    golden.end();
+    golden.finish();
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn questions_keep_their_form() {
     for (name, is_held) in [("yes", true), ("no", false)] {
         golden.holds(name, &is_held, &Alike::answer(is_held), |bytes| Ok::<_, ()>(Alike::is_yes(bytes)));
     }
-    golden.end();
+    golden.finish();
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn joining_keeps_its_form() {
     for (name, answer) in answers.into_iter().chain(refusals) {
         golden.holds(name, &answer, &answer.encode(), JoinAnswer::decode);
     }
-    golden.end();
+    golden.finish();
 }
 
 #[test]
@@ -313,5 +313,5 @@ fn a_members_record_keeps_its_form() {
         let meta = meta(stability);
         golden.holds(name, &meta, &meta.encode(), Meta::decode);
     }
-    golden.end();
+    golden.finish();
 }

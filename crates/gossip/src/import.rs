@@ -52,7 +52,7 @@ pub fn fates(held: &Entry, exported: &Entry, at: Circumstances) -> Vec<Fate> {
     let fate = |sibling: &Sibling| {
         if held.siblings().iter().any(|other| stands_for(other, sibling)) {
             Fate::There
-        } else if sibling.expiry().is_over(now) {
+        } else if sibling.expiry().is_expired_at(now) {
             Fate::Expired
         } else if !is_over(held, sibling, at) {
             Fate::Missing
@@ -69,7 +69,7 @@ pub fn fates(held: &Entry, exported: &Entry, at: Circumstances) -> Vec<Fate> {
 /// value. What has expired since is not brought, and takes nothing away.
 pub fn restoring(held: &Entry, exported: &Entry, at: Circumstances) -> Vec<Fate> {
     let now = at.now();
-    let is_left = |sibling: &&Sibling| !sibling.expiry().is_over(now);
+    let is_left = |sibling: &&Sibling| !sibling.expiry().is_expired_at(now);
     let shows = shown(held, at.wall_ms);
     let is_there = |one: &Sibling| shows.iter().any(|other| stands_for(other, one));
     let belongs =
@@ -105,7 +105,7 @@ fn is_over(held: &Entry, exported: &Sibling, at: Circumstances) -> bool {
         // What lies at or under the watermark was known to every member: who lacks it has seen it replaced.
         held.context().covers(dot) || dot.hlc <= at.marks.watermark
     } else {
-        !held.is_blank() && held.context().newest() >= dot.hlc
+        !held.is_blank() && held.context().max_timestamp() >= dot.hlc
     }
 }
 

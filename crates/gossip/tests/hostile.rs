@@ -11,7 +11,7 @@ use gossip::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pa
 use gossip::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 use gossip::wire::{Frame, WIRE_VERSION};
 use merkle::{Opening, RangeDigest};
-use model::{Context, Delta, Dot, Entry, Expiry, Hlc, Key, Sibling, Summary, WriterId};
+use model::{Context, Delta, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId};
 
 use crate::support::{Cluster, id, key, sessions_only};
 
@@ -35,7 +35,7 @@ fn strange(n: usize) -> (Key, Entry) {
 }
 
 fn item(place: Place) -> Item {
-    let delta = strange(0).1.into_delta_for(&Summary::default()).unwrap();
+    let delta = strange(0).1.into_delta_for(&EntrySummary::default()).unwrap();
     Item { place, delta, sibling_bytes: 0 }
 }
 
@@ -55,7 +55,7 @@ fn names(rows: &[usize], last: bool) -> SessionFrame {
 }
 
 fn wants(skipped: u64) -> SessionFrame {
-    SessionFrame::Wants(pack_wants(&[Want { skipped, held: Summary::default() }]))
+    SessionFrame::Wants(pack_wants(&[Want { skipped, held: EntrySummary::default() }]))
 }
 
 fn close() -> SessionFrame {

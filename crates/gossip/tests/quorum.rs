@@ -11,7 +11,7 @@ use gossip::quorum::{Alike, Ask, KeyAnswer, KeyAsk, Unmet, held_digest};
 use gossip::session::{Open, SessionFrame, SessionId, Stability};
 use gossip::wire::Frame;
 use merkle::Opening;
-use model::{Entry, Hlc, HowMany, Key, NodeId, Seen, SpanRef};
+use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef};
 use storage::MemoryEngine;
 
 use crate::support::{Cluster, id, key};
@@ -50,7 +50,7 @@ fn store(cluster: &mut Cluster, at: NodeId, k: &Key, members: u16) {
     cluster.event(at, Event::StoreWanted(Box::new(wanted)));
 }
 
-fn read(cluster: &mut Cluster, at: NodeId, k: &Key, members: u16, seen: Option<Seen>) {
+fn read(cluster: &mut Cluster, at: NodeId, k: &Key, members: u16, seen: Option<ClientContext>) {
     let wanted = ReadWanted {
         reply: ReplyId(8),
         key: k.clone(),
@@ -147,7 +147,7 @@ fn a_read_of_several_shows_what_this_node_lacks_and_repairs_whoever_was_asked() 
 
     // Also the member whose answer comes after the client's: where something was seen all are asked.
     cluster.put(id(2), &k, "w", None);
-    read(&mut cluster, id(1), &k, 2, Some(Seen::default()));
+    read(&mut cluster, id(1), &k, 2, Some(ClientContext::default()));
     cluster.run(SECOND / 100);
     assert!(answer(&mut cluster, id(1)).is_some());
     cluster.assert_equal();
@@ -181,14 +181,14 @@ fn a_read_of_what_was_seen_elsewhere_waits_until_it_is_here() {
     let mut cluster = started(3);
     let k = key("k");
     cluster.put(id(2), &k, "v", None);
-    let seen = Some(Seen::of(&cluster.get(id(2), &k).unwrap(), 1));
+    let seen = Some(ClientContext::from_entry(&cluster.get(id(2), &k).unwrap(), 1));
     read(&mut cluster, id(1), &k, 1, seen.clone());
     cluster.run(SECOND / 100);
     assert_eq!(shown(answer(&mut cluster, id(1))), ["v"]);
 
     // Only the member that is cut off has it.
     cluster.put(id(2), &k, "w", None);
-    let seen = Some(Seen::of(&cluster.get(id(2), &k).unwrap(), 1));
+    let seen = Some(ClientContext::from_entry(&cluster.get(id(2), &k).unwrap(), 1));
     cluster.cut = [id(2)].into();
     read(&mut cluster, id(1), &k, 1, seen.clone());
     cluster.run(2 * SECOND);
@@ -273,7 +273,7 @@ fn who_has_fallen_behind_since_it_asked_takes_no_answer() {
     cluster.hijacked = Some(id(2));
     read(&mut cluster, id(1), &k, 2, None);
     let number = asked(&cluster);
-    let watermark = Hlc::new((newer.context().newest().millis() / 10_000 + 2) * 10_000, 0);
+    let watermark = Hlc::new((newer.context().max_timestamp().millis() / 10_000 + 2) * 10_000, 0);
     let membership = cluster.nodes[&id(1)].meta.membership.incarnations_version();
     let stability = Stability { watermark, ..Stability::default() };
     let open = Open { membership, behind: false, tree: Opening::default(), stability };

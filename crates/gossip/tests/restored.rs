@@ -33,7 +33,7 @@ fn tombstones(cluster: &Cluster) -> Vec<u64> {
 
 /// The time of the last write that a member holds under a key.
 fn newest(cluster: &Cluster, member: u64, k: &Key) -> Hlc {
-    cluster.get(id(member), k).unwrap().context().newest()
+    cluster.get(id(member), k).unwrap().context().max_timestamp()
 }
 
 /// What a backup of a member's disk holds.

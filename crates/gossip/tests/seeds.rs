@@ -20,7 +20,7 @@ use gossip::quorum::{Alike, Ask, KeyAsk};
 use gossip::ranges::{RangeAsk, RangeWanted};
 use gossip::wire::{self, Frame};
 use merkle::Prefix;
-use model::{ClusterId, Entry, ExportHead, ExportWriter, HowMany, Seen, SpanRef, stored};
+use model::{ClientContext, ClusterId, Entry, ExportHeader, ExportWriter, HowMany, SpanRef, stored};
 
 use crate::support::{Cluster, id, key};
 
@@ -41,10 +41,10 @@ fn seed(kind: &str, bytes: &[u8]) -> Vec<u8> {
 /// An export of one entry.
 fn export(cluster: ClusterId, entry: &Entry) -> Vec<u8> {
     let mut export = Vec::new();
-    let head = ExportHead { cluster, begun_ms: 1_700_000_000_000, prefix: b"k".to_vec() };
-    let mut writer = ExportWriter::begin(&head, &mut export);
-    writer.entry(&key("k"), entry, &[1; 16], &mut export);
-    writer.end(&[2; 16], &[], &mut export);
+    let head = ExportHeader { cluster, started_ms: 1_700_000_000_000, prefix: b"k".to_vec() };
+    let mut writer = ExportWriter::start(&head, &mut export);
+    writer.write_entry(&key("k"), entry, &[1; 16], &mut export);
+    writer.finish(&[2; 16], &[], &mut export);
     export
 }
 
@@ -100,7 +100,7 @@ fn seeds() -> BTreeMap<String, Vec<u8>> {
     seeds.insert("record".into(), seed("record", &node.meta.encode()));
     let entry = node.store.get(&key("k")).unwrap().unwrap();
     seeds.insert("entry".into(), seed("entry", &stored::encode(&entry)));
-    seeds.insert("token".into(), seed("token", token(&Seen::of(&entry, 5)).as_bytes()));
+    seeds.insert("token".into(), seed("token", token(&ClientContext::from_entry(&entry, 5)).as_bytes()));
     seeds.insert("export".into(), seed("export", &export(node.meta.cluster, &entry)));
     for (name, trace) in [("alike", None), ("alike-traced", trace)] {
         let alike = Alike { key: key("k"), digest: 7, trace };

@@ -96,7 +96,7 @@ fn what_expires_under_a_watermark_that_stands_still_leaves_the_disk() {
     cluster.run(Duration::from_secs(5));
     cluster.put(id(1), &key("k"), "lasting", None);
     cluster.put_to_expire(id(1), &key("k"), "for a minute", None, Some(Duration::from_secs(60)));
-    let newest = cluster.get(id(1), &key("k")).unwrap().context().newest();
+    let newest = cluster.get(id(1), &key("k")).unwrap().context().max_timestamp();
     cluster.run(Duration::from_secs(40));
     assert!(cluster.nodes[&id(1)].meta.stability.watermark >= newest);
     cluster.kill(id(3));

@@ -31,7 +31,7 @@ fn tombstones(cluster: &Cluster) -> Vec<u64> {
 
 /// The time of the last write that a member holds under a key.
 fn newest(cluster: &Cluster, member: u64, k: &Key) -> Hlc {
-    cluster.get(id(member), k).unwrap().context().newest()
+    cluster.get(id(member), k).unwrap().context().max_timestamp()
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn contexts_stay_at_a_component_or_two_however_many_incarnations_write() {
     for i in 0..1_000_u64 {
         let at = id(i % 3 + 1);
         cluster.put(at, &key("k"), &i.to_string(), None);
-        most = most.max(cluster.get(at, &key("k")).unwrap().context().components());
+        most = most.max(cluster.get(at, &key("k")).unwrap().context().writer_count());
         cluster.run(Duration::from_millis(400));
         if i % 50 == 49 {
             let restarts = id(i / 50 % 3 + 1);

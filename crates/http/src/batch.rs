@@ -11,8 +11,8 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use model::text::MARK;
-use model::{Conditions, Key};
+use model::text::BOM;
+use model::{Key, Preconditions};
 
 use crate::access::{Access, Permission};
 use crate::app::{App, json};
@@ -263,7 +263,7 @@ fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationForm>, Problem> {
     let mut operations = Vec::new();
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
         // Of files that were put behind one another each may have one.
-        let line = line.strip_prefix(MARK.as_bytes()).unwrap_or(line);
+        let line = line.strip_prefix(BOM.as_bytes()).unwrap_or(line);
         if line.iter().all(u8::is_ascii_whitespace) {
             continue;
         }
@@ -398,7 +398,7 @@ fn options(
         let tags = form.map(|form| form.tags().ok_or_else(|| wrong(not_tags(name))));
         tags.transpose()
     };
-    let conditions = Conditions {
+    let conditions = Preconditions {
         if_match: tags(if_match, "if_match")?,
         if_none_match: tags(if_none_match, "if_none_match")?,
     };

@@ -384,7 +384,7 @@ impl<'de> Deserialize<'de> for Fields {
 
 /// JSON as it may have been saved into a file: with a byte-order mark.
 pub(crate) fn unmarked(json: &[u8]) -> Result<&[u8], Problem> {
-    model::text::unmarked(json).map_err(|error| {
+    model::text::strip_bom(json).map_err(|error| {
         let detail = format!("The body is no JSON: {error}. Nothing was done.");
         Problem::new(ProblemKind::BadJson, detail)
     })

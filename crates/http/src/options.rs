@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use bytes::Bytes;
-use model::{Conditions, HowMany, SpanRef, Tags, TraceParent};
+use model::{HowMany, Preconditions, SpanRef, Tags, TraceParent};
 use thiserror::Error;
 
 use super::CONTENT_TYPE_BYTES_MAX;
@@ -30,7 +30,7 @@ pub struct WriteOptions {
     /// How long that may take, 1 ms to [`TIMEOUT_MAX`]; `None`: the service's default.
     pub timeout: Option<Duration>,
     /// What must hold of the values shown, in the instant of the write.
-    pub conditions: Conditions,
+    pub conditions: Preconditions,
     /// The request's span, where it is traced.
     pub trace: Option<SpanRef>,
 }
@@ -51,7 +51,7 @@ pub struct ReadOptions {
 impl WriteOptions {
     pub(crate) fn of(query: &mut Query, sent: &HeaderMap) -> Result<Self, Problem> {
         refuse_date(sent)?;
-        let conditions = Conditions {
+        let conditions = Preconditions {
             if_match: tags(sent, &header::IF_MATCH)?,
             if_none_match: tags(sent, &header::IF_NONE_MATCH)?,
         };

@@ -9,7 +9,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use model::{ExportHead, ExportItem, ExportReader, Exported};
+use model::{ExportEntry, ExportHeader, ExportItem, ExportReader};
 
 use crate::app::{App, json};
 use crate::body::{BodyLimits, Upload, unmeasured};
@@ -35,9 +35,9 @@ pub type ExportStream = BoxStream<'static, Result<Bytes, ServiceError>>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportRequest {
     /// What their export was of.
-    pub head: ExportHead,
+    pub head: ExportHeader,
     /// The entries.
-    pub entries: Vec<Exported>,
+    pub entries: Vec<ExportEntry>,
     /// Whether values come back whose keys were deleted since.
     pub bring_back: bool,
     /// Whether each key becomes what it was: its values take the place of newer ones, too.
@@ -102,7 +102,7 @@ fn of_an_import(problem: Problem) -> Problem {
 }
 
 /// The whole of an export: of one that is damaged nothing is used.
-fn read(bytes: &[u8]) -> Result<(ExportHead, Vec<Exported>), Problem> {
+fn read(bytes: &[u8]) -> Result<(ExportHeader, Vec<ExportEntry>), Problem> {
     let (mut reader, mut head, mut entries) = (ExportReader::default(), None, Vec::new());
     let mut read = || {
         // In pieces, since the reader keeps a copy of what it has not read yet.
@@ -110,9 +110,9 @@ fn read(bytes: &[u8]) -> Result<(ExportHead, Vec<Exported>), Problem> {
             reader.feed(piece);
             while let Some(item) = reader.read()? {
                 match item {
-                    ExportItem::Head(of) => head = Some(of),
+                    ExportItem::Header(of) => head = Some(of),
                     ExportItem::Entry(entry) => entries.push(entry),
-                    ExportItem::End(_) => {}
+                    ExportItem::Trailer(_) => {}
                 }
             }
         }

@@ -12,23 +12,23 @@ use crate::{Dot, Hlc, WriterId};
 /// Always in normal form: no component lies at or under the floor, so equal sets of dots have equal
 /// forms and equal digests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Form")]
+#[serde(from = "ContextRepr")]
 pub struct Context {
     floor: Hlc,
-    greatest: BTreeMap<WriterId, Hlc>,
+    versions: BTreeMap<WriterId, Hlc>,
 }
 
 /// What a context is read from: its fields, in their order. Brought to normal form, whoever made it.
 #[derive(Deserialize)]
-struct Form {
+struct ContextRepr {
     floor: Hlc,
-    greatest: BTreeMap<WriterId, Hlc>,
+    versions: BTreeMap<WriterId, Hlc>,
 }
 
-impl From<Form> for Context {
-    fn from(form: Form) -> Self {
-        let mut context = Self { floor: form.floor, greatest: form.greatest };
-        context.drop_covered();
+impl From<ContextRepr> for Context {
+    fn from(repr: ContextRepr) -> Self {
+        let mut context = Self { floor: repr.floor, versions: repr.versions };
+        context.normalize();
         context
     }
 }
@@ -40,28 +40,28 @@ impl Context {
     }
 
     /// The greatest timestamp seen of each writer, all above the floor.
-    pub fn greatest(&self) -> &BTreeMap<WriterId, Hlc> {
-        &self.greatest
+    pub fn versions(&self) -> &BTreeMap<WriterId, Hlc> {
+        &self.versions
     }
 
     /// The greatest timestamp it covers a dot of; [`Hlc::ZERO`] when it covers none.
-    pub fn newest(&self) -> Hlc {
-        self.greatest.values().copied().max().unwrap_or_default().max(self.floor)
+    pub fn max_timestamp(&self) -> Hlc {
+        self.versions.values().copied().max().unwrap_or_default().max(self.floor)
     }
 
     /// How many writers are named: what the limit on components counts.
-    pub fn components(&self) -> usize {
-        self.greatest.len()
+    pub fn writer_count(&self) -> usize {
+        self.versions.len()
     }
 
     /// Whether no dot is covered.
     pub fn is_empty(&self) -> bool {
-        self.floor == Hlc::ZERO && self.greatest.is_empty()
+        self.floor == Hlc::ZERO && self.versions.is_empty()
     }
 
     /// Whether this dot has been seen.
     pub fn covers(&self, dot: Dot) -> bool {
-        dot.hlc <= self.floor || self.greatest.get(&dot.writer).is_some_and(|seen| dot.hlc <= *seen)
+        dot.hlc <= self.floor || self.versions.get(&dot.writer).is_some_and(|latest| dot.hlc <= *latest)
     }
 
     /// Whether every dot that `other` covers is covered here.
@@ -69,14 +69,14 @@ impl Context {
     /// Judged on the forms: a floor counts as covered only by a floor, since it speaks of all writers.
     pub fn includes(&self, other: &Self) -> bool {
         other.floor <= self.floor
-            && other.greatest.iter().all(|(writer, hlc)| self.covers(Dot { hlc: *hlc, writer: *writer }))
+            && other.versions.iter().all(|(writer, hlc)| self.covers(Dot { hlc: *hlc, writer: *writer }))
     }
 
     /// Covers this dot, and with it the writer's earlier ones.
     pub fn insert(&mut self, dot: Dot) {
         if dot.hlc > self.floor {
-            let seen = self.greatest.entry(dot.writer).or_insert(dot.hlc);
-            *seen = dot.hlc.max(*seen);
+            let latest = self.versions.entry(dot.writer).or_insert(dot.hlc);
+            *latest = dot.hlc.max(*latest);
         }
     }
 
@@ -84,7 +84,7 @@ impl Context {
     pub fn raise_floor(&mut self, floor: Hlc) {
         if floor > self.floor {
             self.floor = floor;
-            self.drop_covered();
+            self.normalize();
         }
     }
 
@@ -94,14 +94,14 @@ impl Context {
             return false;
         }
         self.raise_floor(other.floor);
-        for (writer, hlc) in &other.greatest {
+        for (writer, hlc) in &other.versions {
             self.insert(Dot { hlc: *hlc, writer: *writer });
         }
         true
     }
 
-    fn drop_covered(&mut self) {
+    fn normalize(&mut self) {
         let floor = self.floor;
-        self.greatest.retain(|_, hlc| *hlc > floor);
+        self.versions.retain(|_, hlc| *hlc > floor);
     }
 }

@@ -78,12 +78,12 @@ impl FromStr for ClusterId {
     type Err = IdError;
 
     fn from_str(text: &str) -> Result<Self, IdError> {
-        let wrong = IdError { expected: 32 };
+        let error = IdError { expected: 32 };
         if text.len() != 32 || text.starts_with('+') {
-            return Err(wrong);
+            return Err(error);
         }
-        let n = u128::from_str_radix(text, 16).map_err(|_| wrong)?;
-        Ok(Self(n.to_be_bytes()))
+        let value = u128::from_str_radix(text, 16).map_err(|_| error)?;
+        Ok(Self(value.to_be_bytes()))
     }
 }
 
@@ -104,18 +104,18 @@ pub struct Hash(pub [u8; 32]);
 
 impl Hash {
     /// The first 8 bytes, big endian: enough to notice by accident-free chance that two values differ.
-    pub fn short(&self) -> u64 {
-        self.0.iter().take(8).fold(0, |n, byte| (n << 8) | u64::from(*byte))
+    pub fn prefix_u64(&self) -> u64 {
+        self.0.iter().take(8).fold(0, |acc, byte| (acc << 8) | u64::from(*byte))
     }
 
     /// The first 4 bytes, big endian.
-    pub fn brief(&self) -> u32 {
-        (self.short() >> 32) as u32
+    pub fn prefix_u32(&self) -> u32 {
+        (self.prefix_u64() >> 32) as u32
     }
 
     /// The first 16 bytes in hexadecimal, 32 digits.
-    pub fn head(&self) -> String {
-        hex(self.0.first_chunk::<16>().map_or(&[], |head| head))
+    pub fn prefix_hex(&self) -> String {
+        hex(self.0.first_chunk::<16>().map_or(&[], |prefix| prefix))
     }
 }
 
@@ -136,26 +136,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_read_back_from_their_text() {
+    fn ids_round_trip_through_text() {
         let node = NodeId(0x00ab);
         assert_eq!(node.to_string(), "00000000000000ab");
         assert_eq!(node.to_string().parse(), Ok(node));
         let cluster = ClusterId([7; 16]);
         assert_eq!(cluster.to_string().parse(), Ok(cluster));
-        for wrong in ["", "ab", "+0000000000000ab", "zz000000000000ab"] {
-            assert_eq!(wrong.parse::<NodeId>(), Err(IdError { expected: 16 }), "{wrong}");
+        for invalid in ["", "ab", "+0000000000000ab", "zz000000000000ab"] {
+            assert_eq!(invalid.parse::<NodeId>(), Err(IdError { expected: 16 }), "{invalid}");
         }
     }
 
     #[test]
-    fn a_hash_prints_itself_in_hexadecimal() {
-        let hash = Hash(std::array::from_fn(|at| at as u8 * 8 + 3));
+    fn hash_displays_as_hex() {
+        let hash = Hash(std::array::from_fn(|index| index as u8 * 8 + 3));
         assert_eq!(hash.to_string(), "030b131b232b333b434b535b636b737b838b939ba3abb3bbc3cbd3dbe3ebf3fb");
-        assert_eq!(hash.head(), &hash.to_string()[..32]);
+        assert_eq!(hash.prefix_hex(), &hash.to_string()[..32]);
     }
 
     #[test]
-    fn a_digest_key_does_not_print_itself() {
+    fn digest_key_debug_is_redacted() {
         assert_eq!(format!("{:?}", DigestKey([1; 32])), "DigestKey(hidden)");
     }
 }

@@ -38,7 +38,8 @@ pub struct Key(Bytes);
 pub struct Token(pub u64);
 
 /// RFC 3986 "unreserved", and the slash, stand for themselves.
-const KEPT: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
+const PERCENT_ENCODE_SET: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
 impl Key {
     /// A key of these bytes.
@@ -46,7 +47,7 @@ impl Key {
         let bytes = bytes.into();
         match bytes.len() {
             0 => Err(KeyError::Empty),
-            n if n > KEY_BYTES_MAX => Err(KeyError::TooLong(n)),
+            len if len > KEY_BYTES_MAX => Err(KeyError::TooLong(len)),
             _ => Ok(Self(bytes)),
         }
     }
@@ -63,7 +64,7 @@ impl Key {
 
     /// The key's place in token order.
     pub fn token(&self) -> Token {
-        Token(crate::Hash(*blake3::hash(&self.0).as_bytes()).short())
+        Token(crate::Hash(*blake3::hash(&self.0).as_bytes()).prefix_u64())
     }
 
     /// The key as text: RFC 3986 unreserved characters and slashes as they are, every other byte `%XX`.
@@ -74,16 +75,17 @@ impl Key {
     /// The key that this text stands for. Strict: a `%` without two hexadecimal digits is an error.
     pub fn from_percent(text: &str) -> Result<Self, KeyError> {
         let mut bytes = Vec::with_capacity(text.len().min(KEY_BYTES_MAX * 3));
-        let mut rest = text.bytes().enumerate();
-        while let Some((at, byte)) = rest.next() {
+        let mut remaining = text.bytes().enumerate();
+        while let Some((offset, byte)) = remaining.next() {
             if byte != b'%' {
                 bytes.push(byte);
                 continue;
             }
-            let digit = |next: Option<(usize, u8)>| next.and_then(|(_, b)| char::from(b).to_digit(16));
-            match (digit(rest.next()), digit(rest.next())) {
+            let hex_digit =
+                |next: Option<(usize, u8)>| next.and_then(|(_, byte)| char::from(byte).to_digit(16));
+            match (hex_digit(remaining.next()), hex_digit(remaining.next())) {
                 (Some(high), Some(low)) => bytes.push((high * 16 + low) as u8),
-                _ => return Err(KeyError::BadPercent(at)),
+                _ => return Err(KeyError::BadPercent(offset)),
             }
         }
         Self::new(bytes)
@@ -92,7 +94,7 @@ impl Key {
 
 /// How keys begin, as text like [`Key::to_percent`]; an empty one is for all keys.
 pub fn prefix_to_percent(prefix: &[u8]) -> String {
-    percent_encode(prefix, KEPT).to_string()
+    percent_encode(prefix, PERCENT_ENCODE_SET).to_string()
 }
 
 /// The beginning of keys that this text stands for.
@@ -143,23 +145,23 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_percent_sign_is_named_by_its_place() {
-        for (text, at) in [("a%", 1), ("%4", 0), ("ab%zz", 2), ("%%41", 0), ("%é", 0)] {
-            assert_eq!(Key::from_percent(text), Err(KeyError::BadPercent(at)), "{text}");
+    fn reports_offset_of_invalid_percent_escape() {
+        for (text, offset) in [("a%", 1), ("%4", 0), ("ab%zz", 2), ("%%41", 0), ("%é", 0)] {
+            assert_eq!(Key::from_percent(text), Err(KeyError::BadPercent(offset)), "{text}");
         }
         assert_eq!(Key::from_percent("a%2Fb%00").unwrap().as_bytes(), b"a/b\0");
     }
 
     #[test]
-    fn tokens_are_the_head_of_blake3() {
+    fn token_is_first_8_bytes_of_blake3() {
         let key = Key::new(&b"etc/hosts"[..]).unwrap();
-        let head: [u8; 8] = blake3::hash(b"etc/hosts").as_bytes()[..8].try_into().unwrap();
-        assert_eq!(key.token(), Token(u64::from_be_bytes(head)));
+        let hash_prefix: [u8; 8] = blake3::hash(b"etc/hosts").as_bytes()[..8].try_into().unwrap();
+        assert_eq!(key.token(), Token(u64::from_be_bytes(hash_prefix)));
     }
 
     proptest! {
         #[test]
-        fn any_key_reads_back_from_its_text(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
+        fn percent_encoding_round_trips(bytes in proptest::collection::vec(any::<u8>(), 1..64)) {
             let key = Key::new(bytes).unwrap();
             prop_assert_eq!(Key::from_percent(&key.to_percent()), Ok(key));
         }

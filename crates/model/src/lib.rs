@@ -41,14 +41,17 @@ mod time;
 mod trace;
 
 pub use context::Context;
-pub use context_token::{Seen, TokenError, TokenKey};
-pub use entry::{Delta, DeltaSibling, Entry, EntryError, Merged, MissingSibling, Sibling, Summary};
+pub use context_token::{ClientContext, ContextTokenError, ContextTokenKey};
+pub use entry::{
+    Delta, DeltaSibling, Entry, EntryError, EntrySummary, MergeOutcome, MissingSiblingError, Sibling,
+};
 pub use export::{
-    ExportDamage, ExportEnd, ExportHead, ExportItem, ExportReader, ExportWriter, Exported, RANGES, ShownHash,
+    EXPORT_RANGE_COUNT, ExportEntry, ExportFormatError, ExportHeader, ExportItem, ExportReader,
+    ExportTrailer, ExportWriter, ShownHash,
 };
 pub use ids::{ClusterId, DigestKey, Hash, IdError, NodeId, WriterId};
 pub use key::{KEY_BYTES_MAX, Key, KeyError, RESERVED_PREFIX, Token, prefix_from_percent, prefix_to_percent};
-pub use options::{Conditions, HowMany, HowManyError, Tags, TagsError};
-pub use stored::FormError;
+pub use options::{HowMany, HowManyError, Preconditions, Tags, TagsError};
+pub use stored::EntryDecodeError;
 pub use time::{Dot, Expiry, Hlc};
-pub use trace::{NoTraceParent, SpanRef, TraceParent};
+pub use trace::{SpanRef, TraceParent, TraceParentError};

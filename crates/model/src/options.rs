@@ -35,7 +35,7 @@ impl HowMany {
     /// How many that are in a membership of so many members. It may be more than there are.
     pub fn of(self, members: usize) -> usize {
         match self {
-            Self::Members(number) => usize::from(number.get()),
+            Self::Members(count) => usize::from(count.get()),
             Self::Quorum => members / 2 + 1,
             Self::All => members.max(1),
         }
@@ -45,7 +45,7 @@ impl HowMany {
 impl fmt::Display for HowMany {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Members(number) => write!(f, "{number}"),
+            Self::Members(count) => write!(f, "{count}"),
             Self::Quorum => f.write_str("quorum"),
             Self::All => f.write_str("all"),
         }
@@ -87,9 +87,9 @@ impl Tags {
     }
 
     /// Whether they name the version that has this tag of its own; weakly, also by a weak one.
-    pub fn names(&self, own: &str, weakly: bool) -> bool {
+    pub fn names(&self, etag: &str, allow_weak: bool) -> bool {
         let Self::These(tags) = self else { return true };
-        tags.iter().any(|tag| tag == own || (weakly && tag.strip_prefix("W/") == Some(own)))
+        tags.iter().any(|tag| tag == etag || (allow_weak && tag.strip_prefix("W/") == Some(etag)))
     }
 }
 
@@ -97,8 +97,8 @@ impl fmt::Display for Tags {
     /// As `If-Match` carries them.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::These(tags) = self else { return f.write_str("*") };
-        for (place, tag) in tags.iter().enumerate() {
-            write!(f, "{}\"{tag}\"", if place == 0 { "" } else { ", " })?;
+        for (index, tag) in tags.iter().enumerate() {
+            write!(f, "{}\"{tag}\"", if index == 0 { "" } else { ", " })?;
         }
         Ok(())
     }
@@ -110,45 +110,48 @@ impl FromStr for Tags {
     /// From the form that `If-Match` and `If-None-Match` have (RFC 9110, 13.1). A weak tag keeps its `W/`. Elements of the list that
     /// are empty do not count (5.6.1.2).
     fn from_str(text: &str) -> Result<Self, TagsError> {
-        let between = [' ', '\t', ','];
-        let mut rest = text.trim_matches(between);
+        let separators = [' ', '\t', ','];
+        let mut rest = text.trim_matches(separators);
         if rest == "*" {
             return Ok(Self::Any);
         }
         let mut tags = Vec::new();
         loop {
-            let (weak, quoted) = rest.strip_prefix("W/").map_or(("", rest), |strong| ("W/", strong));
-            let (tag, behind) =
+            let (weak_prefix, quoted) = rest.strip_prefix("W/").map_or(("", rest), |strong| ("W/", strong));
+            let (tag, after_tag) =
                 quoted.strip_prefix('"').and_then(|tag| tag.split_once('"')).ok_or(TagsError)?;
             if tag.bytes().any(|byte| byte <= b' ' || byte == 0x7f) {
                 return Err(TagsError);
             }
-            tags.push(format!("{weak}{tag}"));
-            let behind = behind.trim_start_matches([' ', '\t']);
-            if behind.is_empty() {
+            tags.push(format!("{weak_prefix}{tag}"));
+            let after_tag = after_tag.trim_start_matches([' ', '\t']);
+            if after_tag.is_empty() {
                 return Ok(Self::These(tags));
             }
-            rest = behind.strip_prefix(',').ok_or(TagsError)?.trim_start_matches(between);
+            rest = after_tag.strip_prefix(',').ok_or(TagsError)?.trim_start_matches(separators);
         }
     }
 }
 
 /// What must hold of the values that a key shows, for a write to be done.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Conditions {
+pub struct Preconditions {
     /// `If-Match`: there is a value, and every sibling is named. So nobody replaces one that was not seen.
     pub if_match: Option<Tags>,
     /// `If-None-Match`: no sibling is named.
     pub if_none_match: Option<Tags>,
 }
 
-impl Conditions {
+impl Preconditions {
     /// Whether they hold of these siblings.
-    pub fn hold(&self, shown: &[&Sibling]) -> bool {
-        let matches =
-            |tags: &Tags| !shown.is_empty() && shown.iter().all(|sibling| tags.names(&sibling.tag(), false));
-        let matches_none = |tags: &Tags| !shown.iter().any(|sibling| tags.names(&sibling.tag(), true));
-        self.if_match.as_ref().is_none_or(matches) && self.if_none_match.as_ref().is_none_or(matches_none)
+    pub fn are_met_by(&self, visible_siblings: &[&Sibling]) -> bool {
+        let matches_all = |tags: &Tags| {
+            !visible_siblings.is_empty()
+                && visible_siblings.iter().all(|sibling| tags.names(&sibling.etag(), false))
+        };
+        let matches_none =
+            |tags: &Tags| !visible_siblings.iter().any(|sibling| tags.names(&sibling.etag(), true));
+        self.if_match.as_ref().is_none_or(matches_all) && self.if_none_match.as_ref().is_none_or(matches_none)
     }
 }
 
@@ -160,12 +163,14 @@ mod tests {
     use crate::{Dot, Expiry, Hlc, WriterId};
 
     #[test]
-    fn how_many_is_a_number_or_a_word() {
-        for (text, of_three, of_four) in [("1", 1, 1), ("quorum", 2, 3), ("all", 3, 4), ("7", 7, 7)] {
+    fn how_many_parses_number_or_keyword() {
+        for (text, expected_for_three, expected_for_four) in
+            [("1", 1, 1), ("quorum", 2, 3), ("all", 3, 4), ("7", 7, 7)]
+        {
             let how_many: HowMany = text.parse().unwrap();
             assert_eq!(
                 (how_many.of(3), how_many.of(4), how_many.to_string()),
-                (of_three, of_four, text.into())
+                (expected_for_three, expected_for_four, text.into())
             );
         }
         for text in
@@ -177,15 +182,15 @@ mod tests {
     }
 
     #[test]
-    fn tags_are_read_as_they_are_written() {
-        let these = |tags: &[&str]| Ok(Tags::These(tags.iter().map(|tag| (*tag).to_owned()).collect()));
+    fn tags_parse_and_round_trip() {
+        let tag_list = |tags: &[&str]| Ok(Tags::These(tags.iter().map(|tag| (*tag).to_owned()).collect()));
         for (text, tags) in [
             ("*", Ok(Tags::Any)),
-            (" \"a\" ", these(&["a"])),
-            ("\"a\",\"b,c\" ,\tW/\"d\"", these(&["a", "b,c", "W/d"])),
-            ("\"\"", these(&[""])),
-            ("\"a\",", these(&["a"])),
-            (", ,\"a\",\t, \"b\" , ", these(&["a", "b"])),
+            (" \"a\" ", tag_list(&["a"])),
+            ("\"a\",\"b,c\" ,\tW/\"d\"", tag_list(&["a", "b,c", "W/d"])),
+            ("\"\"", tag_list(&[""])),
+            ("\"a\",", tag_list(&["a"])),
+            (", ,\"a\",\t, \"b\" , ", tag_list(&["a", "b"])),
         ] {
             assert_eq!(text.parse(), tags, "{text}");
         }
@@ -193,31 +198,44 @@ mod tests {
         {
             assert_eq!(text.parse::<Tags>(), Err(TagsError), "{text}");
         }
-        let two = Tags::These(vec!["a".into(), "b".into()]);
-        assert_eq!(two.to_string().parse(), Ok(two));
+        let two_tags = Tags::These(vec!["a".into(), "b".into()]);
+        assert_eq!(two_tags.to_string().parse(), Ok(two_tags));
     }
 
     #[test]
-    fn a_condition_is_judged_by_all_that_is_shown() {
-        let sibling = |t| {
-            let dot = Dot { hlc: Hlc::new(t, 0), writer: WriterId(1) };
+    fn preconditions_apply_to_all_visible_siblings() {
+        let sibling = |millis| {
+            let dot = Dot { hlc: Hlc::new(millis, 0), writer: WriterId(1) };
             Sibling::new(dot, Bytes::from_static(b"v"), None, Expiry::NEVER)
         };
-        let (one, other) = (sibling(1), sibling(2));
-        let (both, alone, none) = ([&one, &other], [&one], []);
-        let tags =
-            |named: &[&Sibling]| Some(Tags::These(named.iter().map(|sibling| sibling.tag()).collect()));
-        let matching = |if_match| Conditions { if_match, if_none_match: None };
-        assert!(matching(Some(Tags::Any)).hold(&both) && !matching(Some(Tags::Any)).hold(&none));
-        assert!(matching(tags(&[&one])).hold(&alone) && !matching(tags(&[&other])).hold(&alone));
-        assert!(!matching(tags(&[&other])).hold(&both), "one of them was not seen");
-        assert!(matching(tags(&[&other, &one])).hold(&both));
-        let new = |if_none_match| Conditions { if_match: None, if_none_match };
-        assert!(new(Some(Tags::Any)).hold(&none) && !new(Some(Tags::Any)).hold(&alone));
-        assert!(new(tags(&[&other])).hold(&alone) && !new(tags(&[&other])).hold(&both));
-        assert!(Conditions::default().hold(&none) && Conditions::default().hold(&both));
-        let weak = Some(Tags::These(vec![format!("W/{}", one.tag())]));
-        assert!(!matching(weak.clone()).hold(&alone), "a weak tag proves no version");
-        assert!(!new(weak).hold(&alone));
+        let (first, second) = (sibling(1), sibling(2));
+        let (both, only_first, none) = ([&first, &second], [&first], []);
+        let tags_of = |siblings: &[&Sibling]| {
+            Some(Tags::These(siblings.iter().map(|sibling| sibling.etag()).collect()))
+        };
+        let with_if_match = |if_match| Preconditions { if_match, if_none_match: None };
+        assert!(
+            with_if_match(Some(Tags::Any)).are_met_by(&both)
+                && !with_if_match(Some(Tags::Any)).are_met_by(&none)
+        );
+        assert!(
+            with_if_match(tags_of(&[&first])).are_met_by(&only_first)
+                && !with_if_match(tags_of(&[&second])).are_met_by(&only_first)
+        );
+        assert!(!with_if_match(tags_of(&[&second])).are_met_by(&both), "one of them was not seen");
+        assert!(with_if_match(tags_of(&[&second, &first])).are_met_by(&both));
+        let with_if_none_match = |if_none_match| Preconditions { if_match: None, if_none_match };
+        assert!(
+            with_if_none_match(Some(Tags::Any)).are_met_by(&none)
+                && !with_if_none_match(Some(Tags::Any)).are_met_by(&only_first)
+        );
+        assert!(
+            with_if_none_match(tags_of(&[&second])).are_met_by(&only_first)
+                && !with_if_none_match(tags_of(&[&second])).are_met_by(&both)
+        );
+        assert!(Preconditions::default().are_met_by(&none) && Preconditions::default().are_met_by(&both));
+        let weak = Some(Tags::These(vec![format!("W/{}", first.etag())]));
+        assert!(!with_if_match(weak.clone()).are_met_by(&only_first), "a weak tag proves no version");
+        assert!(!with_if_none_match(weak).are_met_by(&only_first));
     }
 }

@@ -95,7 +95,7 @@ impl Expiry {
     /// Never.
     pub const NEVER: Self = Self(Hlc::MAX);
     /// The least expiry: of an entry that has had no dot yet.
-    pub const NONE_YET: Self = Self(Hlc::ZERO);
+    pub const UNSET: Self = Self(Hlc::ZERO);
 
     /// At this time.
     pub const fn at(time: Hlc) -> Self {
@@ -108,18 +108,18 @@ impl Expiry {
     }
 
     /// Whether it has come at this time. [`Expiry::NEVER`] never does.
-    pub fn is_over(self, at: Hlc) -> bool {
-        self != Self::NEVER && self.0 <= at
+    pub fn is_expired_at(self, time: Hlc) -> bool {
+        self != Self::NEVER && self.0 <= time
     }
 
-    pub(crate) const fn bits(self) -> u64 {
+    pub(crate) const fn as_u64(self) -> u64 {
         self.0.as_u64()
     }
 }
 
 impl Default for Expiry {
     fn default() -> Self {
-        Self::NONE_YET
+        Self::UNSET
     }
 }
 
@@ -137,9 +137,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_timestamp_is_48_bits_of_time_and_16_of_counter() {
-        let t = Hlc::new(1_700_000_000_000, 7);
-        assert_eq!((t.millis(), t.counter()), (1_700_000_000_000, 7));
+    fn timestamp_has_48_bits_of_millis_and_16_of_counter() {
+        let timestamp = Hlc::new(1_700_000_000_000, 7);
+        assert_eq!((timestamp.millis(), timestamp.counter()), (1_700_000_000_000, 7));
         assert_eq!(Hlc::new(u64::MAX, u16::MAX), Hlc::MAX);
         assert_eq!(Hlc::new(5, u16::MAX).next(), Some(Hlc::new(6, 0)));
         assert_eq!(Hlc::MAX.next(), None);
@@ -148,9 +148,9 @@ mod tests {
     #[test]
     fn never_is_the_greatest_expiry() {
         assert!(Expiry::NEVER > Expiry::at(Hlc::new(Hlc::MILLIS_MAX, 0)));
-        assert!(Expiry::NONE_YET < Expiry::at(Hlc::new(1, 0)));
-        assert!(!Expiry::NEVER.is_over(Hlc::MAX));
+        assert!(Expiry::UNSET < Expiry::at(Hlc::new(1, 0)));
+        assert!(!Expiry::NEVER.is_expired_at(Hlc::MAX));
         let expiry = Expiry::at(Hlc::new(5, 1));
-        assert!(!expiry.is_over(Hlc::new(5, 0)) && expiry.is_over(Hlc::new(5, 1)));
+        assert!(!expiry.is_expired_at(Hlc::new(5, 0)) && expiry.is_expired_at(Hlc::new(5, 1)));
     }
 }

@@ -28,7 +28,7 @@ pub struct TraceParent {
 /// The text is no `traceparent`.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 #[error("not a traceparent")]
-pub struct NoTraceParent;
+pub struct TraceParentError;
 
 /// The bytes of version 00; later versions may append to it.
 const TEXT_BYTES: usize = 55;
@@ -43,22 +43,24 @@ impl fmt::Display for SpanRef {
 }
 
 impl FromStr for TraceParent {
-    type Err = NoTraceParent;
+    type Err = TraceParentError;
 
-    fn from_str(text: &str) -> Result<Self, NoTraceParent> {
-        let (known, more) = text.split_at_checked(TEXT_BYTES).ok_or(NoTraceParent)?;
-        let mut parts = known.split('-');
+    fn from_str(text: &str) -> Result<Self, TraceParentError> {
+        let (base, suffix) = text.split_at_checked(TEXT_BYTES).ok_or(TraceParentError)?;
+        let mut parts = base.split('-');
         let mut part = |length| parts.next().filter(|part| part.len() == length && is_hex(part));
-        let all = (part(2), part(32), part(16), part(2));
-        let (Some(version), Some(trace), Some(span), Some(flags)) = all else { return Err(NoTraceParent) };
-        let goes_on = more.starts_with('-') && version != VERSION;
-        if version == "ff" || !(more.is_empty() || goes_on) {
-            return Err(NoTraceParent);
+        let fields = (part(2), part(32), part(16), part(2));
+        let (Some(version), Some(trace), Some(span), Some(flags)) = fields else {
+            return Err(TraceParentError);
+        };
+        let has_extension = suffix.starts_with('-') && version != VERSION;
+        if version == "ff" || !(suffix.is_empty() || has_extension) {
+            return Err(TraceParentError);
         }
         let trace = u128::from_str_radix(trace, 16).ok().and_then(NonZeroU128::new);
         let span = u64::from_str_radix(span, 16).ok().and_then(NonZeroU64::new);
-        let flags = u8::from_str_radix(flags, 16).map_err(|_| NoTraceParent)?;
-        let span = trace.zip(span).map(|(trace, span)| SpanRef { trace, span }).ok_or(NoTraceParent)?;
+        let flags = u8::from_str_radix(flags, 16).map_err(|_| TraceParentError)?;
+        let span = trace.zip(span).map(|(trace, span)| SpanRef { trace, span }).ok_or(TraceParentError)?;
         Ok(Self { span, sampled: flags & 1 == 1 })
     }
 }
@@ -74,7 +76,7 @@ mod tests {
     const TEXT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn traceparent_round_trips() {
         let parent: TraceParent = TEXT.parse().unwrap();
         assert!(parent.sampled);
         assert_eq!(parent.span.trace.get(), 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c);
@@ -85,13 +87,13 @@ mod tests {
     }
 
     #[test]
-    fn later_versions_may_say_more_and_nothing_else_is_taken() {
-        let later = format!("{}-anything", TEXT.replacen("00", "01", 1));
-        assert!(later.parse::<TraceParent>().is_ok());
-        let cut = TEXT.get(..54).unwrap();
+    fn accepts_future_version_suffix_and_rejects_malformed_headers() {
+        let future_version = format!("{}-anything", TEXT.replacen("00", "01", 1));
+        assert!(future_version.parse::<TraceParent>().is_ok());
+        let truncated = TEXT.get(..54).unwrap();
         for bad in [
             "",
-            cut,
+            truncated,
             &format!("{TEXT}0"),
             &format!("{TEXT}-more"),
             &TEXT.replacen("00", "ff", 1),

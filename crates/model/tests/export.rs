@@ -2,123 +2,125 @@
 
 use bytes::Bytes;
 use model::{
-    ClusterId, Context, Dot, Entry, Expiry, ExportDamage, ExportEnd, ExportHead, ExportItem, ExportReader,
-    ExportWriter, Exported, Hlc, Key, Sibling, WriterId,
+    ClusterId, Context, Dot, Entry, Expiry, ExportEntry, ExportFormatError, ExportHeader, ExportItem,
+    ExportReader, ExportTrailer, ExportWriter, Hlc, Key, Sibling, WriterId,
 };
 use proptest::prelude::*;
 
-fn exported(number: u64, values: &[Vec<u8>]) -> Exported {
+fn export_entry(number: u64, values: &[Vec<u8>]) -> ExportEntry {
     let mut entry = Entry::default();
-    for (at, value) in values.iter().enumerate() {
-        let dot = Dot { hlc: Hlc::new(1 + number, at as u16), writer: WriterId(number) };
-        let kind = (at % 2 == 0).then(|| "text/plain".to_owned());
-        let expiry = if at % 3 == 0 { Expiry::NEVER } else { Expiry::at(Hlc::new(9_999, 0)) };
-        let sibling = Sibling::new(dot, Bytes::from(value.clone()), kind, expiry);
+    for (index, value) in values.iter().enumerate() {
+        let dot = Dot { hlc: Hlc::new(1 + number, index as u16), writer: WriterId(number) };
+        let content_type = (index % 2 == 0).then(|| "text/plain".to_owned());
+        let expiry = if index % 3 == 0 { Expiry::NEVER } else { Expiry::at(Hlc::new(9_999, 0)) };
+        let sibling = Sibling::new(dot, Bytes::from(value.clone()), content_type, expiry);
         entry.write(&Context::default(), dot, Some(sibling));
     }
-    Exported { key: Key::new(format!("key/{number}")).unwrap(), entry, hash: [number as u8; 16] }
+    ExportEntry { key: Key::new(format!("key/{number}")).unwrap(), entry, hash: [number as u8; 16] }
 }
 
-fn written(rows: &[Exported], ranges: usize) -> (Vec<u8>, Vec<ExportItem>) {
-    let head = ExportHead { cluster: ClusterId([7; 16]), begun_ms: 5, prefix: b"key/".to_vec() };
+fn write_export(export_entries: &[ExportEntry], range_count: usize) -> (Vec<u8>, Vec<ExportItem>) {
+    let header = ExportHeader { cluster: ClusterId([7; 16]), started_ms: 5, prefix: b"key/".to_vec() };
     let mut bytes = Vec::new();
-    let mut writer = ExportWriter::begin(&head, &mut bytes);
-    rows.iter().for_each(|row| writer.entry(&row.key, &row.entry, &row.hash, &mut bytes));
-    let ranges = vec![[3; 16]; ranges];
-    writer.end(&[9; 16], &ranges, &mut bytes);
-    let end = ExportEnd { entries: rows.len() as u64, hash: [9; 16], ranges };
-    let entries = rows.iter().cloned().map(ExportItem::Entry);
-    let items = std::iter::once(ExportItem::Head(head)).chain(entries).chain([ExportItem::End(end)]);
+    let mut writer = ExportWriter::start(&header, &mut bytes);
+    export_entries.iter().for_each(|item| writer.write_entry(&item.key, &item.entry, &item.hash, &mut bytes));
+    let range_hashes = vec![[3; 16]; range_count];
+    writer.finish(&[9; 16], &range_hashes, &mut bytes);
+    let trailer = ExportTrailer { entry_count: export_entries.len() as u64, hash: [9; 16], range_hashes };
+    let entry_items = export_entries.iter().cloned().map(ExportItem::Entry);
+    let items =
+        std::iter::once(ExportItem::Header(header)).chain(entry_items).chain([ExportItem::Trailer(trailer)]);
     (bytes, items.collect())
 }
 
 /// All that can be read when the bytes come in pieces of this length, and how it ended.
-fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportDamage>) {
+fn read_export(bytes: &[u8], chunk_len: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
     let (mut reader, mut items) = (ExportReader::default(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        reader.feed(piece);
+    for chunk in bytes.chunks(chunk_len) {
+        reader.feed(chunk);
         loop {
             match reader.read() {
                 Ok(Some(item)) => items.push(item),
                 Ok(None) => break,
-                Err(damage) => return (items, Err(damage)),
+                Err(error) => return (items, Err(error)),
             }
         }
     }
-    let end = reader.finish();
-    (items, end)
+    let result = reader.finish();
+    (items, result)
 }
 
-fn rows() -> impl Strategy<Value = Vec<Exported>> {
+fn any_entries() -> impl Strategy<Value = Vec<ExportEntry>> {
     let values = proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..80), 1..4);
-    proptest::collection::vec(values, 0..6)
-        .prop_map(|all| all.iter().enumerate().map(|(at, values)| exported(at as u64, values)).collect())
+    proptest::collection::vec(values, 0..6).prop_map(|value_lists| {
+        value_lists.iter().enumerate().map(|(index, values)| export_entry(index as u64, values)).collect()
+    })
 }
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_whatever_pieces_it_comes_in(rows in rows(), piece in 1_usize..200) {
-        let (bytes, items) = written(&rows, 256);
-        prop_assert_eq!(read(&bytes, piece), (items, Ok(())));
+    fn round_trips_at_any_chunk_size(entries in any_entries(), chunk_len in 1_usize..200) {
+        let (bytes, items) = write_export(&entries, 256);
+        prop_assert_eq!(read_export(&bytes, chunk_len), (items, Ok(())));
     }
 
     /// What lies before the damage is read, nothing else is, and the place is named.
     #[test]
-    fn one_altered_bit_anywhere_is_found(rows in rows(), at in any::<prop::sample::Index>(), bit in 0_u32..8) {
-        let (mut bytes, items) = written(&rows, 0);
-        let at = at.index(bytes.len());
-        bytes[at] ^= 1_u8 << bit;
-        let (told, end) = read(&bytes, 50);
-        let damage = end.unwrap_err();
-        prop_assert!(items.starts_with(&told) && told.len() < items.len());
-        prop_assert!(damage.offset <= at as u64, "{damage} of {at}");
+    fn detects_any_single_bit_flip(entries in any_entries(), position in any::<prop::sample::Index>(), bit in 0_u32..8) {
+        let (mut bytes, items) = write_export(&entries, 0);
+        let offset = position.index(bytes.len());
+        bytes[offset] ^= 1_u8 << bit;
+        let (items_read, result) = read_export(&bytes, 50);
+        let error = result.unwrap_err();
+        prop_assert!(items.starts_with(&items_read) && items_read.len() < items.len());
+        prop_assert!(error.offset <= offset as u64, "{error} of {offset}");
     }
 
     #[test]
-    fn a_cut_anywhere_is_found(rows in rows(), at in any::<prop::sample::Index>()) {
-        let (bytes, items) = written(&rows, 0);
-        let (told, end) = read(&bytes[..at.index(bytes.len())], 64);
-        prop_assert!(items.starts_with(&told) && told.len() < items.len());
-        prop_assert_eq!(end.unwrap_err().why, "it is cut short");
+    fn detects_truncation_at_any_offset(entries in any_entries(), position in any::<prop::sample::Index>()) {
+        let (bytes, items) = write_export(&entries, 0);
+        let (items_read, result) = read_export(&bytes[..position.index(bytes.len())], 64);
+        prop_assert!(items.starts_with(&items_read) && items_read.len() < items.len());
+        prop_assert_eq!(result.unwrap_err().reason, "it is cut short");
     }
 
     #[test]
-    fn any_bytes_are_read_without_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-        let magic = [&b"MGVEXPT1"[..], &bytes].concat();
-        prop_assert!(read(&bytes, 7).1.is_err() && read(&magic, 7).1.is_err());
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        let with_magic = [&b"MGVEXPT1"[..], &bytes].concat();
+        prop_assert!(read_export(&bytes, 7).1.is_err() && read_export(&with_magic, 7).1.is_err());
     }
 }
 
 #[test]
-fn frames_cannot_be_left_out_or_put_in_from_another_export() {
-    let rows: Vec<_> = (0..3).map(|number| exported(number, &[vec![1; 20]])).collect();
-    let (bytes, items) = written(&rows, 0);
-    let (fewer, _) = written(&rows[1..], 0);
+fn rejects_missing_frames_and_trailing_bytes() {
+    let entries: Vec<_> = (0..3).map(|number| export_entry(number, &[vec![1; 20]])).collect();
+    let (bytes, items) = write_export(&entries, 0);
+    let (shorter_export, _) = write_export(&entries[1..], 0);
     // Behind the head, whose prefix has four bytes.
-    let (head, frame) = (8 + 16 + 8 + 2 + 4 + 16, bytes.len() - fewer.len());
-    let without = [&bytes[..head], &bytes[head + frame..]].concat();
-    assert!(read(&without, 64).1.is_err());
-    let (told, end) = read(&[&bytes[..], b"x"].concat(), 64);
-    assert_eq!((told, end.unwrap_err().why), (items, "something follows its end"));
+    let (header_len, frame_len) = (8 + 16 + 8 + 2 + 4 + 16, bytes.len() - shorter_export.len());
+    let without_first_frame = [&bytes[..header_len], &bytes[header_len + frame_len..]].concat();
+    assert!(read_export(&without_first_frame, 64).1.is_err());
+    let (items_read, result) = read_export(&[&bytes[..], b"x"].concat(), 64);
+    assert_eq!((items_read, result.unwrap_err().reason), (items, "something follows its end"));
 }
 
 #[test]
-fn reading_goes_on_behind_a_damaged_entry() {
-    let rows: Vec<_> = (0..3).map(|number| exported(number, &[vec![1; 20]])).collect();
-    let (mut bytes, items) = written(&rows, 0);
-    let (first, _) = written(&rows[..1], 0);
+fn resumes_after_corrupt_entry() {
+    let entries: Vec<_> = (0..3).map(|number| export_entry(number, &[vec![1; 20]])).collect();
+    let (mut bytes, items) = write_export(&entries, 0);
+    let (one_entry_export, _) = write_export(&entries[..1], 0);
     // In the value of the second entry: the first export has a head, one entry and an end of 49 bytes.
-    let at = first.len() - 49 + 60;
-    bytes[at] ^= 1;
+    let offset = one_entry_export.len() - 49 + 60;
+    bytes[offset] ^= 1;
     let mut reader = ExportReader::default();
     reader.feed(&bytes);
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[0]));
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[1]));
-    let damage = reader.read().unwrap_err();
-    assert_eq!(damage.offset, first.len() as u64 - 49);
-    let next = damage.next.unwrap();
-    reader.go_on_at(next);
-    reader.feed(&bytes[next as usize..]);
+    let error = reader.read().unwrap_err();
+    assert_eq!(error.offset, one_entry_export.len() as u64 - 49);
+    let next_offset = error.next_frame_offset.unwrap();
+    reader.resume_at(next_offset);
+    reader.feed(&bytes[next_offset as usize..]);
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[3]));
     assert_eq!(reader.read().unwrap().as_ref(), Some(&items[4]));
     reader.finish().unwrap();

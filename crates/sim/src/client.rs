@@ -11,7 +11,9 @@ use gossip::driver::requests::{
     Change, Intent, Made, Taker, TooFewMembers, Unwritten, members_wanted, serves,
 };
 use gossip::quorum::Unmet;
-use model::{ClusterId, Conditions, Dot, Entry, Expiry, HowMany, Key, Seen, Sibling, Tags, context_token};
+use model::{
+    ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
+};
 use storage::{UpdateError, Updated};
 
 use crate::checks::Kept;
@@ -227,7 +229,7 @@ impl World {
         };
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return gone() };
         let cluster = member.cluster;
-        let open = |token: &Token| context_token::open(&member.token_key, &cluster, key, &token.text);
+        let open = |token: &Token| context_token::verify(&member.token_key, &cluster, key, &token.text);
         let seen = match token.map(open).transpose() {
             Ok(seen) => seen,
             Err(error) => return Answer::Refused(error.to_string()),
@@ -277,8 +279,8 @@ impl World {
         &mut self,
         (host, key): (HostId, &Key),
         change: &Change,
-        seen: Option<&Seen>,
-        conditions: &Conditions,
+        seen: Option<&ClientContext>,
+        conditions: &Preconditions,
     ) -> Result<(Made, BTreeSet<Dot>), Box<Answer>> {
         let (limits, refused) = (self.limits, |why: String| Err(Box::new(Answer::Refused(why))));
         let Some(h) = self.hosts.get(&host) else { return Err(Box::new(gone())) };
@@ -315,7 +317,7 @@ impl World {
     }
 
     /// Deletes, and values that have expired, of which a client knows that is shown nothing of them.
-    fn seen_to_be_empty(&self, cluster: ClusterId, key: &Key, seen: Option<&Seen>) -> Vec<Dot> {
+    fn seen_to_be_empty(&self, cluster: ClusterId, key: &Key, seen: Option<&ClientContext>) -> Vec<Dot> {
         let is_empty =
             |of: &Written| (of.acknowledged || !of.lost) && (of.hash.is_none() || self.ledger.is_expired(of));
         let covers = |dot| seen.is_some_and(|seen| seen.context().covers(dot));
@@ -455,14 +457,14 @@ pub(crate) fn timeout(options: Option<Options>) -> Duration {
 }
 
 /// What must hold for a write to be done.
-pub(crate) fn conditions(request: Request<'_>) -> Conditions {
+pub(crate) fn conditions(request: Request<'_>) -> Preconditions {
     match request.options.and_then(|options| options.condition) {
-        None => Conditions::default(),
-        Some(Condition::New) => Conditions { if_match: None, if_none_match: Some(Tags::Any) },
+        None => Preconditions::default(),
+        Some(Condition::New) => Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
         Some(Condition::Same { .. }) => {
             // Who was shown nothing has no tag to send.
             let tags = request.token.map(|token| token.tags.clone()).filter(|tags| !tags.is_empty());
-            Conditions { if_match: Some(tags.map_or(Tags::Any, Tags::These)), if_none_match: None }
+            Preconditions { if_match: Some(tags.map_or(Tags::Any, Tags::These)), if_none_match: None }
         }
     }
 }

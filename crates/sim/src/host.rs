@@ -12,7 +12,7 @@ use gossip::core::{Core, ReplyId, Status};
 use gossip::driver::news::News;
 use gossip::driver::outgoing::{Backoff, Queue};
 use gossip::meta::Meta;
-use model::{ClusterId, Context, DigestKey, Dot, Entry, Key, NodeId, TokenKey, WriterId};
+use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
 use storage::{MemoryEngine, Seq, Store, Waiters};
 
@@ -109,7 +109,7 @@ pub(crate) struct Member {
     pub(crate) incarnation: WriterId,
     pub(crate) cluster: ClusterId,
     pub(crate) digest_key: DigestKey,
-    pub(crate) token_key: TokenKey,
+    pub(crate) token_key: ContextTokenKey,
     pub(crate) status: Option<Status>,
     /// The zero of its own time.
     pub(crate) since: Duration,

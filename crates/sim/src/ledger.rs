@@ -141,7 +141,7 @@ impl Ledger {
 
     /// Whether a value has expired for everybody.
     pub(crate) fn is_expired(&self, written: &Written) -> bool {
-        self.agreed.get(&written.cluster).is_some_and(|agreed| written.expiry.is_over(agreed.horizon))
+        self.agreed.get(&written.cluster).is_some_and(|agreed| written.expiry.is_expired_at(agreed.horizon))
     }
 
     /// Whether a write was replaced by one of these, or by one that was replaced so in its turn.

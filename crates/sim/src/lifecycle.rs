@@ -16,7 +16,7 @@ use gossip::driver::opening::{first_stamp, note_lost, open_store};
 use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
 use gossip::meta::Meta;
 use gossip::rules::Rule;
-use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
+use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
 use rand::RngExt;
 use storage::{Loss, MemoryEngine, Store};
 
@@ -90,7 +90,7 @@ impl World {
             node: facts.0,
             incarnation,
             cluster: facts.1,
-            token_key: TokenKey::derive(&facts.2),
+            token_key: ContextTokenKey::derive(&facts.2),
             digest_key: facts.2,
             status: None,
             since: now,

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gossip::coordinator;
 use gossip::core::{Event, ReadWanted, Time};
 use gossip::rules::Rule;
-use model::{Dot, Entry, Key, Seen, context_token};
+use model::{ClientContext, Dot, Entry, Key, context_token};
 
 use crate::client::{Answer, Question, Request, Token, gone, timeout};
 use crate::host::{HostId, Member};
@@ -17,7 +17,7 @@ pub(crate) struct Asked {
     pub(crate) key: Key,
     all: bool,
     /// What the client has seen.
-    pub(crate) seen: Option<Seen>,
+    pub(crate) seen: Option<ClientContext>,
     /// What the answer has to know of.
     pub(crate) must: crate::checks::Must,
 }
@@ -49,7 +49,8 @@ impl World {
             Err(too_few) => return Answer::Unmet(too_few.to_string()),
         };
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return gone() };
-        let open = |token: &Token| context_token::open(&member.token_key, &member.cluster, key, &token.text);
+        let open =
+            |token: &Token| context_token::verify(&member.token_key, &member.cluster, key, &token.text);
         let seen = match token.map(open).transpose() {
             Ok(seen) => seen,
             Err(error) => return Answer::Refused(error.to_string()),
@@ -60,7 +61,7 @@ impl World {
         };
         let watermark = member.status.as_ref().map(|status| status.forgetting.watermark).unwrap_or_default();
         let (horizon, now_ms) = (member.store.marks().horizon, self.expiry_ms(host));
-        let knows = |seen: &Seen| seen.is_known_to(held.as_ref(), watermark, horizon, now_ms);
+        let knows = |seen: &ClientContext| seen.is_satisfied_by(held.as_ref(), watermark, horizon, now_ms);
         let waits = self.config.rules.hold(Rule::H43);
         if members == 1 && (!waits || seen.as_ref().is_none_or(knows)) {
             return self.show_after(host, key, seen.as_ref(), held.as_ref(), all);
@@ -93,7 +94,7 @@ impl World {
         &mut self,
         host: HostId,
         key: &Key,
-        seen: Option<&Seen>,
+        seen: Option<&ClientContext>,
         held: Option<&Entry>,
         all: bool,
     ) -> Answer {
@@ -131,9 +132,9 @@ impl World {
 /// A token of who was shown these siblings of this entry.
 pub(crate) fn minted(member: &Member, key: &Key, entry: &Entry, shown: BTreeSet<Dot>) -> Token {
     let membership = member.status.as_ref().map(|status| status.membership.short()).unwrap_or_default();
-    let seen = Seen::of(entry, membership);
+    let seen = ClientContext::from_entry(entry, membership);
     let text = context_token::mint(&member.token_key, &member.cluster, key, &seen);
     let tags = entry.siblings().iter().filter(|sibling| shown.contains(&sibling.dot()));
-    let tags = tags.map(|sibling| sibling.tag()).collect();
+    let tags = tags.map(|sibling| sibling.etag()).collect();
     Token { key: key.clone(), text, cluster: member.cluster, shown, tags }
 }

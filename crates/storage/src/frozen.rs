@@ -90,7 +90,7 @@ fn small_files_keep_their_form() {
     golden.writes("the head of a large value", &parts::head(id, &value));
     golden.writes("whose the parts are", &parts::owner(Space::Names, b"a"));
     golden.writes("the key of a part", &parts::part_key(300, 2));
-    golden.end();
+    golden.finish();
 }
 
 /// All that a store has put into an engine, row by row; a store that is opened on the rows that were promised holds the same,
@@ -121,7 +121,7 @@ fn a_stores_rows_keep_their_form() {
         }
     }
     golden.writes("the note of the identity", &engine.get(Space::Notes, IDENTITY).unwrap().unwrap());
-    golden.end();
+    golden.finish();
     promised.apply(&batch).unwrap();
     let now = open(promised.clone(), marks);
     assert!(!now.opened().verified, "the note of a clean stop is not believed any more");
@@ -140,7 +140,7 @@ fn the_checksum_keeps_its_form() {
     let [(key, value)] = &notes[..] else { panic!("not one note") };
     golden.writes("key", key);
     golden.writes("value", value);
-    golden.end();
+    golden.finish();
     store.note_clean_stop().unwrap();
     assert_eq!(engine.get(Space::Notes, key).unwrap(), None, "an older program would let it go stale");
 }

@@ -106,7 +106,9 @@ fn many_keys_are_answered_in_their_order_until_the_bytes_are_used_up() {
             let some = get_many(bytes_max);
             assert!(some.len() < keys.len() && some == expected[..some.len()]);
             let all_but_last = some.split_last().unwrap().1;
-            assert!(all_but_last.iter().flatten().map(Entry::weight).sum::<usize>() < bytes_max.max(1));
+            assert!(
+                all_but_last.iter().flatten().map(Entry::estimated_size).sum::<usize>() < bytes_max.max(1)
+            );
         }
         assert_eq!(store.get_many(&[], 0).unwrap(), vec![]);
     }

@@ -112,7 +112,7 @@ fn random_writes_survive_reopening_and_no_space_is_lost() {
         }
     }
     assert_no_blobs(&dir);
-    let held: u64 = map.values().map(|entry| entry.weight() as u64).sum();
+    let held: u64 = map.values().map(|entry| entry.estimated_size() as u64).sum();
     let on_disk = std::fs::metadata(dir.join("db")).unwrap().len();
     assert!(on_disk < 8 * held + (64 << 20), "{on_disk} bytes on disk for {held}");
 }

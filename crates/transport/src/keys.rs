@@ -342,6 +342,6 @@ mod frozen {
         let parse = |text: &[u8]| AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("no token");
         golden.holds("the operator's access token", &token, token.text().as_bytes(), parse);
         golden.writes("what is kept of an access token", token.hash().as_bytes());
-        golden.end();
+        golden.finish();
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use model::text::MARK;
+use model::text::BOM;
 use thiserror::Error;
 
 /// How many secrets may hold at one time: the present one, and the one before or after it.
@@ -129,7 +129,7 @@ impl Secrets {
             // `cat` puts two into one word where the first file has no newline at its end.
             let line = line.replace(PREFIX, &format!(" {PREFIX}"));
             let words =
-                line.split(|letter: char| letter.is_whitespace() || letter == ',' || MARK.contains(letter));
+                line.split(|letter: char| letter.is_whitespace() || letter == ',' || BOM.contains(letter));
             for word in words.filter(|word| !word.is_empty()) {
                 let secret = Secret::parse(word).ok_or(SecretError::Line(index + 1))?;
                 if !found.contains(&secret) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Entry, Hlc, HowMany, Key, NodeId, Seen, SpanRef, WriterId};
+use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
 use storage::{Marks, Seq};
 
 use crate::governor::Foreground;
@@ -194,7 +194,7 @@ pub struct ReadWanted {
     /// The key.
     pub key: Key,
     /// What the client has seen of it and must be shown again, or what came after that.
-    pub seen: Option<Seen>,
+    pub seen: Option<ClientContext>,
     /// How many members are to answer, this one counted in; as in [`StoreWanted`].
     pub members: HowMany,
     /// How long to wait for them.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use merkle::Prefix;
-use model::{Context, Entry, Hlc, HowMany, Key, NodeId, Seen, Sibling, SpanRef};
+use model::{ClientContext, Context, Entry, Hlc, HowMany, Key, NodeId, Sibling, SpanRef};
 use rand::seq::IndexedRandom;
 use storage::Store;
 
@@ -118,7 +118,7 @@ impl Core {
         running.pause = (running.pause * 2).min(ASKED_AGAIN_MAX);
         let (key, trace) = (running.key.clone(), running.trace);
         let ask = match &running.wants {
-            Wants::Kept(entry) if entry.weight() <= ENTRY_BYTES_MAX => {
+            Wants::Kept(entry) if entry.estimated_size() <= ENTRY_BYTES_MAX => {
                 let told = to.iter().copied().chain([self.meta.node]).collect();
                 Some(Ask::Keep { entry: entry.clone(), told })
             }
@@ -288,7 +288,9 @@ impl Core {
         let marks = self.meta.stability.marks();
         let seen = seen.as_ref().filter(|_| self.config.rules.hold(Rule::H43));
         let now_ms = env.time.expiry(marks.horizon, env.now, self.config.rules).now_ms;
-        let knows = |seen: &Seen| seen.is_known_to(held.as_ref(), marks.watermark, marks.horizon, now_ms);
+        let knows = |seen: &ClientContext| {
+            seen.is_satisfied_by(held.as_ref(), marks.watermark, marks.horizon, now_ms)
+        };
         if !seen.is_none_or(knows) {
             return;
         }
@@ -309,7 +311,7 @@ impl Core {
         if entry.digest(key, &self.meta.digest_key) == digest {
             return;
         }
-        if entry.weight() > ENTRY_BYTES_MAX {
+        if entry.estimated_size() > ENTRY_BYTES_MAX {
             return self.repair_wanted(to, env);
         }
         let ask = Ask::Keep { entry, told: vec![self.meta.node] };
@@ -382,7 +384,7 @@ impl Core {
             return self.answer_key(from, number, KeyAnswer::NotNow);
         }
         // The write itself is the newest that the entry has seen: one of its values, unless it was a delete.
-        let newest = entry.context().newest();
+        let newest = entry.context().max_timestamp();
         let written = entry.winner().map(Sibling::dot).filter(|dot| dot.hlc == newest);
         let (key, entry) = self.judge_rumor(key, entry, env);
         let taken = written.is_none_or(|dot| entry.siblings().iter().any(|sibling| sibling.dot() == dot));
@@ -395,7 +397,7 @@ impl Core {
         let Ok(held) = env.store.get(key) else { return self.answer_key(to, number, KeyAnswer::NotNow) };
         let digest = held_digest(key, held.as_ref(), &self.meta.digest_key);
         let answer = match held.filter(|_| digest != unless) {
-            Some(entry) if entry.weight() > ENTRY_BYTES_MAX => {
+            Some(entry) if entry.estimated_size() > ENTRY_BYTES_MAX => {
                 KeyAnswer::Heavy { digest, context: entry.context().clone() }
             }
             entry => KeyAnswer::Holds { digest, entry },
@@ -549,7 +551,7 @@ enum Wants {
     /// This to be stored.
     Kept(Entry),
     /// To be shown what they hold, and all that this client has seen.
-    Shown(Option<Seen>),
+    Shown(Option<ClientContext>),
 }
 
 /// How a request stands.

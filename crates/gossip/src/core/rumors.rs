@@ -31,7 +31,9 @@ enum News {
 impl News {
     fn read(key: &Key, store: &Store) -> News {
         match store.get(key) {
-            Ok(Some(entry)) if entry.weight() + key.as_bytes().len() > ENTRY_BYTES_MAX => News::TooHeavy,
+            Ok(Some(entry)) if entry.estimated_size() + key.as_bytes().len() > ENTRY_BYTES_MAX => {
+                News::TooHeavy
+            }
             Ok(Some(entry)) => News::Entry(entry),
             Ok(None) | Err(_) => News::Gone,
         }
@@ -69,7 +71,7 @@ impl Core {
                 }
                 continue;
             };
-            let weight = entry.weight() + key.as_bytes().len();
+            let weight = entry.estimated_size() + key.as_bytes().len();
             if bytes + weight > RUMOR_BYTES && !items.is_empty() {
                 whole = false;
                 let items = std::mem::take(&mut items);
@@ -171,12 +173,12 @@ impl Core {
     /// The clock learns of an entry's dots. One that is far ahead does not move it, and is noted under its writer: the peer may
     /// only have passed it on. Says whether it was far ahead.
     fn observe(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
-        let newest = entry.context().newest();
+        let newest = entry.context().max_timestamp();
         let Skew { ahead_ms, too_far } = env.time.observe(newest, env.now.wall_ms);
         if !too_far {
             return false;
         }
-        let writer = entry.context().greatest().iter().find(|(_, at)| **at == newest).map(|(id, _)| *id);
+        let writer = entry.context().versions().iter().find(|(_, at)| **at == newest).map(|(id, _)| *id);
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
         }

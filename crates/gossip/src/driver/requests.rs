@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Conditions, Context, Dot, Entry, Hlc, HowMany, Key, Seen, WriterId};
+use model::{ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Preconditions, WriterId};
 use storage::{Store, UpdateError, Updated};
 use thiserror::Error;
 
@@ -142,22 +142,22 @@ impl Taker<'_> {
         &self,
         key: &Key,
         change: &Change,
-        seen: Option<&Seen>,
-        conditions: &Conditions,
+        seen: Option<&ClientContext>,
+        conditions: &Preconditions,
     ) -> Result<Made, UpdateError<Unwritten>> {
         let Basis { membership, watermark } = self.basis;
         let replaced = seen.map(|seen| coordinator::replaced(seen, membership, watermark, self.limits.rules));
-        let newest_seen = seen.map_or(Hlc::ZERO, |seen| seen.context().newest());
+        let newest_seen = seen.map_or(Hlc::ZERO, |seen| seen.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.store.update(key, |held| {
             let (now, horizon) = ((self.now)(), self.store.marks().horizon);
             let now_ms = self.time.expiry(horizon, now, self.limits.rules).now_ms;
             let shown = coordinator::shown(&held, now_ms);
             created = shown.is_empty();
-            if !conditions.hold(&shown) {
+            if !conditions.are_met_by(&shown) {
                 return Err(Unwritten::Condition(held));
             }
-            let newest = held.context().newest().max(newest_seen);
+            let newest = held.context().max_timestamp().max(newest_seen);
             dot.hlc = self.time.stamp(newest, now.wall_ms).map_err(Unwritten::Clock)?;
             self.changed(held, change, replaced.as_ref(), dot, (now_ms, horizon)).map_err(Unwritten::Refused)
         })?;

@@ -34,7 +34,7 @@ impl Incoming {
     ) -> Result<Vec<(Key, Entry)>, Failure> {
         let mut entries = Vec::with_capacity(came.len());
         for Came { key, delta, .. } in came {
-            let wants_held = delta.rests_on_held() || judge.needs_held(&delta);
+            let wants_held = delta.has_sibling_references() || judge.needs_held(&delta);
             let held = if wants_held { store.get(&key).map_err(Failure::Store)? } else { None };
             let delta = match judge.rule(delta, held.as_ref()) {
                 Ruling::Take(delta, refused) => {

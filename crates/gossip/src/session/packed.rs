@@ -25,7 +25,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
-use model::{Context, Delta, DeltaSibling, Dot, Expiry, Hash, Hlc, Key, Sibling, Summary, WriterId};
+use model::{Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Hash, Hlc, Key, Sibling, WriterId};
 use thiserror::Error;
 
 /// The most names or wants that are read from a frame.
@@ -101,13 +101,13 @@ fn pack_item(item: &Item, out: &mut Packer) -> usize {
     let delta = &item.delta;
     let dots: Vec<Dot> = delta.siblings.iter().map(DeltaSibling::dot).collect();
     let head = Head { context: &delta.context, last_expiry: delta.last_expiry };
-    let full = || delta.siblings.iter().filter_map(DeltaSibling::full);
+    let full = || delta.siblings.iter().filter_map(DeltaSibling::as_full);
     let mut flags = head.flags(&dots);
     if !head.is_blank(&dots) {
         let expires = full().any(|s| s.expiry() != Expiry::NEVER);
         flags |= u8::from(expires) * EXPIRES;
         flags |= u8::from(full().any(|s| s.content_type().is_some())) * TYPED;
-        flags |= u8::from(delta.rests_on_held()) * KNOWN;
+        flags |= u8::from(delta.has_sibling_references()) * KNOWN;
     }
     let place = match &item.place {
         Place::Key(_) => 0,
@@ -129,11 +129,11 @@ fn pack_item(item: &Item, out: &mut Packer) -> usize {
 
 fn pack_sibling(sibling: &DeltaSibling, flags: u8, out: &mut Packer) -> usize {
     if flags & KNOWN != 0 {
-        out.body.push(u8::from(sibling.full().is_some()));
+        out.body.push(u8::from(sibling.as_full().is_some()));
     }
     let before = out.body.len();
     out.dot(sibling.dot());
-    let Some(full) = sibling.full() else { return 0 };
+    let Some(full) = sibling.as_full() else { return 0 };
     if flags & EXPIRES != 0 {
         pack_expiry(full.expiry(), out);
     }
@@ -176,7 +176,7 @@ fn unpack_sibling(shape: Shape, from: &mut Unpacker) -> Result<(DeltaSibling, us
     let before = from.left();
     let dot = from.dot()?;
     if !full {
-        return Ok((DeltaSibling::Known(dot), 0));
+        return Ok((DeltaSibling::Reference(dot), 0));
     }
     let expiry = if shape.has(EXPIRES) { unpack_expiry(from)? } else { Expiry::NEVER };
     let content_type = match if shape.has(TYPED) { from.varint()? } else { 0 } {
@@ -189,7 +189,8 @@ fn unpack_sibling(shape: Shape, from: &mut Unpacker) -> Result<(DeltaSibling, us
     let length = from.varint()?;
     let value = from.bytes(length)?;
     let hash = Hash(from.array()?);
-    let sibling = Sibling::checked(dot, value, content_type, expiry, hash).map_err(|_| Malformed::Hash)?;
+    let sibling =
+        Sibling::new_checked(dot, value, content_type, expiry, hash).map_err(|_| Malformed::Hash)?;
     Ok((DeltaSibling::Full(sibling), before - from.left()))
 }
 
@@ -201,7 +202,7 @@ pub struct Name {
     /// The key.
     pub key: Key,
     /// What is held.
-    pub summary: Summary,
+    pub summary: EntrySummary,
 }
 
 /// A name of which the joiner lacks something.
@@ -210,7 +211,7 @@ pub struct Want {
     /// How many names lie between the last one wanted and this one.
     pub skipped: u64,
     /// What the joiner holds.
-    pub held: Summary,
+    pub held: EntrySummary,
 }
 
 /// A frame of names.
@@ -262,7 +263,7 @@ pub fn unpack_wants(frame: Bytes) -> Result<Vec<Want>, Malformed> {
     Ok(wants)
 }
 
-fn pack_summary(summary: &Summary, key: Option<&Key>, out: &mut Packer) {
+fn pack_summary(summary: &EntrySummary, key: Option<&Key>, out: &mut Packer) {
     let dots: Vec<Dot> = summary.siblings.iter().map(|(dot, _)| *dot).collect();
     let head = Head { context: &summary.context, last_expiry: summary.last_expiry };
     let flags = head.flags(&dots);
@@ -280,12 +281,12 @@ fn pack_summary(summary: &Summary, key: Option<&Key>, out: &mut Packer) {
     }
 }
 
-fn unpack_summary(shape: Shape, from: &mut Unpacker) -> Result<Summary, Malformed> {
+fn unpack_summary(shape: Shape, from: &mut Unpacker) -> Result<EntrySummary, Malformed> {
     if shape.is_blank() {
-        return Ok(Summary::default());
+        return Ok(EntrySummary::default());
     }
     let (context, last_expiry) = unpack_head(shape, from)?;
-    let mut summary = Summary { context, last_expiry, siblings: Vec::new() };
+    let mut summary = EntrySummary { context, last_expiry, siblings: Vec::new() };
     for _ in 0..shape.siblings() {
         let dot = from.dot()?;
         summary.context.insert(dot);
@@ -318,7 +319,7 @@ pub struct Packer {
 impl Packer {
     /// For a frame of items with these contexts. Each dot of an item is covered by its context.
     pub fn new<'a>(contexts: impl Iterator<Item = &'a Context>) -> Self {
-        let newest = contexts.map(Context::newest).max().unwrap_or_default().millis();
+        let newest = contexts.map(Context::max_timestamp).max().unwrap_or_default().millis();
         Self { newest, writers: Vec::new(), places: BTreeMap::new(), body: Vec::new() }
     }
 
@@ -509,7 +510,7 @@ pub struct Head<'a> {
 impl Head<'_> {
     /// Whether nothing is held, `dots` being those of the siblings.
     pub fn is_blank(&self, dots: &[Dot]) -> bool {
-        dots.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::NONE_YET
+        dots.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
     }
 
     /// The flags of its own, `dots` being those of the siblings.
@@ -591,7 +592,7 @@ fn unpack_expiry(from: &mut Unpacker) -> Result<Expiry, Malformed> {
 /// The components that the dots alone do not make up.
 fn extra(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot> {
     let told = |writer: WriterId| dots.iter().filter(|d| d.writer == writer).map(|d| d.hlc).max();
-    let components = context.greatest().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
+    let components = context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
     components.filter(move |component| told(component.writer) != Some(component.hlc))
 }
 
@@ -603,7 +604,9 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
-    use model::{Context, Delta, DeltaSibling, Dot, Entry, Expiry, Hlc, Key, Sibling, Summary, WriterId};
+    use model::{
+        Context, Delta, DeltaSibling, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId,
+    };
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -649,8 +652,8 @@ mod tests {
         vec(any::<u8>(), 1..40).prop_map(|bytes| Key::new(bytes).unwrap())
     }
 
-    fn summaries() -> impl Strategy<Value = Summary> {
-        prop_oneof![4 => entries().prop_map(|entry| entry.summary()), 1 => Just(Summary::default())]
+    fn summaries() -> impl Strategy<Value = EntrySummary> {
+        prop_oneof![4 => entries().prop_map(|entry| entry.summary()), 1 => Just(EntrySummary::default())]
     }
 
     fn items() -> impl Strategy<Value = Item> {
@@ -667,7 +670,7 @@ mod tests {
             };
             let mut delta = delta.unwrap_or_default();
             if known == 1 {
-                let named = |s: DeltaSibling| DeltaSibling::Known(s.dot());
+                let named = |s: DeltaSibling| DeltaSibling::Reference(s.dot());
                 delta.siblings = delta.siblings.into_iter().map(named).collect();
             }
             Item { place, delta, sibling_bytes: 0 }
@@ -756,7 +759,7 @@ mod tests {
             entry.write(&Context::default(), dot, Some(sibling));
             entry
         };
-        let delta: Delta = entry.clone().into_delta_for(&Summary::default()).unwrap();
+        let delta: Delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
         let (packed, _) = pack_data(&[Item { place: Place::Next, delta, sibling_bytes: 0 }]);
         let at = packed.windows(5).position(|w| w == b"value").unwrap();
         let mut changed = packed.to_vec();
@@ -772,7 +775,7 @@ mod tests {
             let mut entry = Entry::default();
             let sibling = Sibling::new(dot, Bytes::from(vec![7; 64]), None, Expiry::NEVER);
             entry.write(&Context::default(), dot, Some(sibling));
-            let delta = entry.clone().into_delta_for(&Summary::default()).unwrap();
+            let delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
             Item { place: Place::Key(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
         };
         let items: Vec<Item> = (0..1_000).map(row).collect();

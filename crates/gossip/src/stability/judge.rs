@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::fmt;
 
-use model::{Delta, DeltaSibling, Dot, Entry, Hlc, Key, NodeId, Sibling, Summary};
+use model::{Delta, DeltaSibling, Dot, Entry, EntrySummary, Hlc, Key, NodeId, Sibling};
 use serde::{Deserialize, Serialize};
 use storage::{Store, StoreError, UpdateError};
 
@@ -83,7 +83,7 @@ pub fn rumor<E>(
     held: impl FnOnce() -> Result<Option<Entry>, E>,
 ) -> Result<Judged, E> {
     let is_low = |dot: Dot| dot.hlc <= watermark;
-    let is_known = entry.context().newest() <= watermark;
+    let is_known = entry.context().max_timestamp() <= watermark;
     if !is_known && !entry.siblings().iter().any(|sibling| is_low(sibling.dot())) {
         return Ok(Judged { entry, refused: 0 });
     }
@@ -104,7 +104,7 @@ impl Judge {
 
     /// Whether [`Judge::rule`] needs to know what is held.
     pub fn needs_held(&self, came: &Delta) -> bool {
-        let all_is_low = came.context.newest() <= self.watermark;
+        let all_is_low = came.context.max_timestamp() <= self.watermark;
         match self.terms {
             Terms::Equal => all_is_low && came.siblings.is_empty(),
             Terms::Authority | Terms::NoAuthority => {
@@ -119,7 +119,7 @@ impl Judge {
         let holds = |dot: Dot| held.is_some_and(|entry| entry.sibling(dot).is_some());
         let is_unknown = |sibling: &DeltaSibling| self.is_low(sibling.dot()) && !holds(sibling.dot());
         let low = came.siblings.iter().filter(|sibling| is_unknown(sibling)).count();
-        let is_known = held.is_none() && came.context.newest() <= self.watermark;
+        let is_known = held.is_none() && came.context.max_timestamp() <= self.watermark;
         match self.terms {
             // A tombstone from the other side's grace, of a key that both had named and that has expired here since.
             Terms::Equal if is_known && came.siblings.is_empty() => Ruling::Known(0),
@@ -145,7 +145,7 @@ impl Judge {
         if self.terms == Terms::Behind {
             for sibling in &mut delta.siblings {
                 if self.is_low(sibling.dot()) {
-                    *sibling = DeltaSibling::Known(sibling.dot());
+                    *sibling = DeltaSibling::Reference(sibling.dot());
                 }
             }
         }
@@ -155,7 +155,7 @@ impl Judge {
     /// What of an entry the side which is behind alone still has, where the authority holds `theirs`: what lies at or
     /// under the watermark, is not held there, and was not replaced there by anything that the authority knows of. It
     /// goes into quarantine.
-    pub fn alone(&self, held: &Entry, theirs: &Summary) -> Vec<Dot> {
+    pub fn alone(&self, held: &Entry, theirs: &EntrySummary) -> Vec<Dot> {
         if self.terms != Terms::Behind {
             return Vec::new();
         }

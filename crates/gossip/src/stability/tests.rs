@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::{Context, Dot, Entry, Expiry, Hlc, Sibling, Summary, WriterId};
+use model::{Context, Dot, Entry, EntrySummary, Expiry, Hlc, Sibling, WriterId};
 use proptest::prelude::*;
 
 use super::*;
@@ -73,7 +73,7 @@ fn entry(siblings: &[Dot], seen: &[Dot]) -> Entry {
 }
 
 fn all_of(entry: &Entry) -> model::Delta {
-    entry.word_for(&Summary::default())
+    entry.to_complete_delta_for(&EntrySummary::default())
 }
 
 #[test]

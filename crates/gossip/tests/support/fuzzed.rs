@@ -8,7 +8,8 @@ use gossip::meta::Meta;
 use gossip::quorum::Alike;
 use gossip::wire;
 use model::{
-    ClusterId, DigestKey, ExportDamage, ExportItem, ExportReader, Key, Seen, TokenKey, context_token, stored,
+    ClientContext, ClusterId, ContextTokenKey, DigestKey, ExportFormatError, ExportItem, ExportReader, Key,
+    context_token, stored,
 };
 
 /// What the first byte of an input stands for: what the others are to be decoded as.
@@ -45,8 +46,8 @@ pub fn decoders(data: &[u8]) {
         Some("token") => {
             let Ok(text) = std::str::from_utf8(bytes) else { return };
             let (with, cluster, key) = tokens();
-            let Ok(seen) = context_token::open(&with, &cluster, &key, text) else { return };
-            assert_eq!(context_token::open(&with, &cluster, &key, &token(&seen)).as_ref(), Ok(&seen));
+            let Ok(seen) = context_token::verify(&with, &cluster, &key, text) else { return };
+            assert_eq!(context_token::verify(&with, &cluster, &key, &token(&seen)).as_ref(), Ok(&seen));
         }
         Some("export") => {
             // However it comes, it says the same.
@@ -61,7 +62,7 @@ pub fn decoders(data: &[u8]) {
 }
 
 /// What of an export can be read, and what is wrong with it, if it comes in pieces of this length.
-fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportDamage>) {
+fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
     let (mut reader, mut items) = (ExportReader::default(), Vec::new());
     for piece in bytes.chunks(piece) {
         reader.feed(piece);
@@ -77,11 +78,11 @@ fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportDamage
 }
 
 /// A token that `decoders` opens.
-pub fn token(seen: &Seen) -> String {
+pub fn token(seen: &ClientContext) -> String {
     let (with, cluster, key) = tokens();
     context_token::mint(&with, &cluster, &key, seen)
 }
 
-fn tokens() -> (TokenKey, ClusterId, Key) {
-    (TokenKey::derive(&DigestKey([3; 32])), ClusterId([1; 16]), Key::new("k").unwrap())
+fn tokens() -> (ContextTokenKey, ClusterId, Key) {
+    (ContextTokenKey::derive(&DigestKey([3; 32])), ClusterId([1; 16]), Key::new("k").unwrap())
 }

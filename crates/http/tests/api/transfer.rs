@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use http_api::{EXPORT_TYPE, IMPORT_BYTES_MAX};
-use model::{ClusterId, Entry, ExportHead, ExportWriter, Key};
+use model::{ClusterId, Entry, ExportHeader, ExportWriter, Key};
 use tower::ServiceExt;
 
 use crate::support::Api;
 
 fn export(keys: &[&'static str]) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let head = ExportHead { cluster: ClusterId([9; 16]), begun_ms: 0, prefix: Vec::new() };
-    let mut writer = ExportWriter::begin(&head, &mut bytes);
+    let head = ExportHeader { cluster: ClusterId([9; 16]), started_ms: 0, prefix: Vec::new() };
+    let mut writer = ExportWriter::start(&head, &mut bytes);
     for key in keys {
-        writer.entry(&Key::new(*key).unwrap(), &Entry::default(), &[0; 16], &mut bytes);
+        writer.write_entry(&Key::new(*key).unwrap(), &Entry::default(), &[0; 16], &mut bytes);
     }
-    writer.end(&[0; 16], &[], &mut bytes);
+    writer.finish(&[0; 16], &[], &mut bytes);
     bytes
 }
 

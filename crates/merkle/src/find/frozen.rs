@@ -38,7 +38,7 @@ fn messages_keep_their_form() {
             golden.writes(&format!("a search {name}, message {at}"), message);
         }
     }
-    golden.end();
+    golden.finish();
 }
 
 /// All that is said while two stores of some sixty keys are compared: both sides must mean the same by it.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use clap::Args;
 use client::BatchOptions;
 use command::why::explained_write;
-use model::text::MARK;
+use model::text::BOM;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -150,7 +150,7 @@ fn lines(mut from: Box<dyn BufRead>) -> Result<(Form, Box<dyn BufRead>), String>
         if from.by_ref().take(left).read_until(b'\n', &mut start).map_err(unread)? == 0 {
             break;
         }
-        if let Some(bare) = start.strip_prefix(MARK.as_bytes()) {
+        if let Some(bare) = start.strip_prefix(BOM.as_bytes()) {
             start = bare.to_vec();
         }
     }

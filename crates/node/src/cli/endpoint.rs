@@ -72,7 +72,7 @@ impl Endpoints {
     fn proven(&self, options: ClientOptions) -> Result<ClientOptions, CliError> {
         let said = |path: &PathBuf| !path.as_os_str().is_empty();
         let token = match self.token_file.as_ref().filter(|path| said(path)) {
-            Some(path) => Some(model::text::text(read("--token-file", path)?).map_err(|error| {
+            Some(path) => Some(model::text::decode_text(read("--token-file", path)?).map_err(|error| {
                 CliError::Refused(format!("--token-file {} cannot be used: {error}", path.display()))
             })?),
             None => std::env::var_os(TOKEN).map(|token| token.to_string_lossy().into_owned()),

@@ -16,7 +16,9 @@ use command::outlet::{Outlet, is_read_once, is_stdout};
 use command::progress::StatusLine;
 use command::why;
 use futures_util::StreamExt;
-use model::{ExportDamage, ExportEnd, ExportHead, ExportItem, ExportReader, RANGES, ShownHash};
+use model::{
+    EXPORT_RANGE_COUNT, ExportFormatError, ExportHeader, ExportItem, ExportReader, ExportTrailer, ShownHash,
+};
 use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
@@ -125,24 +127,24 @@ async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> 
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| {
             let why = why::text(error, false);
-            CliError::Failed(format!("the export broke off after {} keys: {why}", reader.entries()))
+            CliError::Failed(format!("the export broke off after {} keys: {why}", reader.entry_count()))
         })?;
         reader.feed(&piece);
         while let Some(item) = reader.read().map_err(|damage| broken(&damage, again))? {
-            if let ExportItem::Head(head) = item {
+            if let ExportItem::Header(head) = item {
                 cluster = head.cluster.to_string();
             }
         }
         to.write(&piece).map_err(|error| CliError::output(&error))?;
         bytes += piece.len() as u64;
-        let keys = reader.entries();
+        let keys = reader.entry_count();
         progress.show(keys, || format!("{keys} keys, {}", bytes_shown(bytes)));
     }
     reader.finish().map_err(|damage| broken(&damage, again))?;
-    Ok(Summary { cluster, keys: reader.entries(), bytes, seconds: began.elapsed().as_secs_f64() })
+    Ok(Summary { cluster, keys: reader.entry_count(), bytes, seconds: began.elapsed().as_secs_f64() })
 }
 
-fn broken(damage: &model::ExportDamage, again: &str) -> CliError {
+fn broken(damage: &model::ExportFormatError, again: &str) -> CliError {
     CliError::Failed(format!("what the node sent is no whole export: {damage}; {again}"))
 }
 
@@ -156,7 +158,7 @@ pub(crate) struct ExportFile {
     from: Box<dyn Read>,
     /// Length in bytes; 0 where it is not known.
     pub(crate) bytes: u64,
-    pub(crate) head: ExportHead,
+    pub(crate) head: ExportHeader,
     reader: ExportReader,
     room: Vec<u8>,
 }
@@ -183,7 +185,7 @@ impl ExportFile {
         let (mut reader, mut room) = (ExportReader::default(), vec![0; READ_BYTES]);
         let head = loop {
             match reader.read().map_err(|damage| damaged(path, damage, 0))? {
-                Some(ExportItem::Head(head)) => break head,
+                Some(ExportItem::Header(head)) => break head,
                 _ if !feed(&mut reader, &mut *input, &mut room).map_err(refused)? => {
                     reader.finish().map_err(|damage| damaged(path, damage, 0))?;
                 }
@@ -196,7 +198,7 @@ impl ExportFile {
             }
             let mut file = File::open(path).map_err(refused)?;
             file.seek(SeekFrom::Start(offset)).map_err(refused)?;
-            reader.go_on_at(offset);
+            reader.resume_at(offset);
             input = Box::new(file);
         }
         Ok(Self { path: path.into(), from: input, bytes, head, reader, room })
@@ -210,7 +212,7 @@ impl ExportFile {
     /// The next entry, or the end; none behind that.
     pub(crate) fn next(&mut self) -> Result<Option<ExportItem>, CliError> {
         loop {
-            let entries = self.reader.entries();
+            let entries = self.reader.entry_count();
             if let Some(item) = self.reader.read().map_err(|damage| damaged(&self.path, damage, entries))? {
                 return Ok(Some(item));
             }
@@ -243,8 +245,8 @@ fn feed(reader: &mut ExportReader, from: &mut dyn Read, room: &mut [u8]) -> io::
     }
 }
 
-fn damaged(path: &Path, damage: ExportDamage, entries: u64) -> CliError {
-    let next = match damage.next {
+fn damaged(path: &Path, damage: ExportFormatError, entries: u64) -> CliError {
+    let next = match damage.next_frame_offset {
         Some(next) => {
             format!("; the one behind it begins at byte {next}: go on there with import --from {next}")
         }
@@ -299,11 +301,18 @@ async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, Cli
     let (of_prefix, cluster, end) = read(path, json)?;
     let root = remote.client.tree("").await?;
     let is_ours = root.cluster == cluster;
-    if is_ours && !of_prefix && (root.hash, root.count) == (end.hash, end.entries) {
-        let keys_now = Some(end.entries);
-        return Ok(Report { equal: true, by_root: true, keys: end.entries, keys_now, ..Report::default() });
+    if is_ours && !of_prefix && (root.hash, root.count) == (end.hash, end.entry_count) {
+        let keys_now = Some(end.entry_count);
+        return Ok(Report {
+            equal: true,
+            by_root: true,
+            keys: end.entry_count,
+            keys_now,
+            ..Report::default()
+        });
     }
-    let differs = if is_ours { ranges(remote, &end.ranges).await? } else { vec![true; RANGES] };
+    let differs =
+        if is_ours { ranges(remote, &end.range_hashes).await? } else { vec![true; EXPORT_RANGE_COUNT] };
     let way = Way::Import(ImportOptions { bring_back: false, dry_run: true });
     let wanted = |token: u64| differs.get((token >> 56) as usize).is_none_or(|differs| *differs);
     let run = Run { remote, file: path, from: None, prefix: &[], json };
@@ -311,7 +320,7 @@ async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, Cli
     let keys_now = if of_prefix { None } else { Some(remote.client.cluster().await?.keys) };
     let values = outcome.values;
     let mut report = Report {
-        keys: end.entries,
+        keys: end.entry_count,
         keys_now,
         newer: values.newer,
         deleted: values.deleted,
@@ -326,12 +335,12 @@ async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, Cli
 }
 
 /// Reads all of the file: whether it is of a prefix, whose data it is, and its end.
-fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportEnd), CliError> {
+fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
     let mut file = ExportFile::open(path, None)?;
     let mut progress = StatusLine::new(file.bytes, json);
-    let mut end = ExportEnd::default();
+    let mut end = ExportTrailer::default();
     while let Some(item) = file.next()? {
-        if let ExportItem::End(last) = item {
+        if let ExportItem::Trailer(last) = item {
             end = last;
         }
         let offset = file.offset();
@@ -343,9 +352,9 @@ fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportEnd), 
 /// Which ranges, by the first byte of their tokens, are not as they were. All, where the export does not say how they were.
 async fn ranges(remote: &Remote, were: &[ShownHash]) -> Result<Vec<bool>, CliError> {
     if were.is_empty() {
-        return Ok(vec![true; RANGES]);
+        return Ok(vec![true; EXPORT_RANGE_COUNT]);
     }
-    let mut differs = Vec::with_capacity(RANGES);
+    let mut differs = Vec::with_capacity(EXPORT_RANGE_COUNT);
     for digit in 0..16 {
         let now = remote.client.tree(&format!("{digit:x}")).await?;
         differs.extend(now.parts.iter().map(|part| part.hash));

@@ -170,7 +170,7 @@ fn allows(token: &AccessToken) -> String {
 fn operator(path: &Path) -> Result<(), CliError> {
     let refused = |why: String| unusable("the file", path, &why);
     let file = std::fs::read(path).map_err(|error| refused(format!("cannot be read: {error}")))?;
-    let text = model::text::text(file).map_err(|error| refused(format!("cannot be used: {error}")))?;
+    let text = model::text::decode_text(file).map_err(|error| refused(format!("cannot be used: {error}")))?;
     let secrets = Secrets::parse(&text).map_err(|error| refused(format!("cannot be used: {error}")))?;
     output::print(format!("{}\n", Token::operator(secrets.used()).text()))
 }

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use model::NodeId;
-use model::text::{in_utf8, text};
+use model::text::{decode_text, normalize_to_utf8};
 use transport::{Certificates, Keys, Transport};
 
 use super::reread;
@@ -115,7 +115,8 @@ impl Source {
                         "secret_file {path} cannot be used: {why}; make one with: mangrove secret new FILE"
                     )
                 };
-                let text = text(read("secret_file", path)?).map_err(|error| unusable(error.to_string()))?;
+                let text =
+                    decode_text(read("secret_file", path)?).map_err(|error| unusable(error.to_string()))?;
                 Secrets::parse(&text).map_err(|error| unusable(error.to_string()))?
             }
         };
@@ -168,5 +169,5 @@ pub(super) fn warn_if_open(setting: &str, path: &Path) {
 /// Reads a text file that a setting names, whichever way it was saved. The error says which.
 pub(super) fn read(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
     let bytes = file_bytes(path);
-    bytes.map(in_utf8).map_err(|why| format!("{setting} {} cannot be read: {why}", path.display()))
+    bytes.map(normalize_to_utf8).map_err(|why| format!("{setting} {} cannot be read: {why}", path.display()))
 }

@@ -8,7 +8,7 @@ use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::driver::requests::Change;
 use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
-use model::{Conditions, Entry, Hlc, Key};
+use model::{Entry, Hlc, Key, Preconditions};
 use storage::{LIST_BYTES_MAX, Listing, Page, Row};
 
 use super::member::ActiveMember;
@@ -98,7 +98,7 @@ async fn some_deleted(
     for (row, at) in rows.iter().zip(1..) {
         let Row::Key(key, _) = row else { continue };
         let (was_empty, updated) =
-            match apply(&taker, key, None, &Conditions::default(), &Change::Delete).await {
+            match apply(&taker, key, None, &Preconditions::default(), &Change::Delete).await {
                 Ok(applied) => applied,
                 Err(error) if last.is_none() => return Err(error),
                 Err(_) => {
@@ -147,7 +147,7 @@ fn item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
     Some(ListItem {
         size: winner.value().len() as u64,
         value: (show == Show::Values).then(|| winner.value().clone()),
-        etag: winner.tag(),
+        etag: winner.etag(),
         content_type: winner.content_type().map(str::to_owned),
         dot: winner.dot(),
         siblings: shown.len(),

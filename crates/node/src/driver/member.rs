@@ -10,7 +10,7 @@ use gossip::coordinator::WriteLimits;
 use gossip::core::{Event, ForgettingStatus, Known, Serving, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
-use model::{ClusterId, DigestKey, NodeId, TokenKey, WriterId};
+use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
 use storage::{Flusher, Seq, Store, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
@@ -39,7 +39,7 @@ pub struct ActiveMember {
     /// The cluster's digest key.
     pub digest_key: DigestKey,
     /// The cluster's key for context tokens.
-    pub token_key: TokenKey,
+    pub token_key: ContextTokenKey,
     /// This incarnation.
     pub incarnation: WriterId,
     /// What a coordinator accepts.

@@ -103,7 +103,7 @@ use gossip::meta::Meta;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use member::{ActiveMember, NodeState, Writes, not_yet};
-use model::{TokenKey, WriterId};
+use model::{ContextTokenKey, WriterId};
 use protocol::{Back, Protocol};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -282,7 +282,7 @@ impl Node {
         let member = Arc::new(ActiveMember {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
-            token_key: TokenKey::derive(&meta.digest_key),
+            token_key: ContextTokenKey::derive(&meta.digest_key),
             incarnation,
             limits: self.node_state.limits,
             store,

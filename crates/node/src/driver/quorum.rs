@@ -11,7 +11,7 @@ use gossip::liveness::LivenessState;
 use gossip::membership::MembershipVersion;
 use gossip::quorum::{Alike, Unmet, held_digest};
 use http_api::ServiceError;
-use model::{Entry, HowMany, Key, NodeId, Seen, SpanRef};
+use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use rand::seq::IteratorRandom;
 use storage::Seq;
 use tokio::sync::Notify;
@@ -107,7 +107,7 @@ impl ActiveMember {
         quorum: Quorum,
         key: Key,
         held: Option<Entry>,
-        seen: Option<Seen>,
+        seen: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
         let digest = held_digest(&key, held.as_ref(), &self.digest_key);
         let alike = Alike { key: key.clone(), digest, trace: quorum.trace };
@@ -175,7 +175,7 @@ impl ActiveMember {
         &self,
         quorum: Quorum,
         key: Key,
-        seen: Option<Seen>,
+        seen: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
         let (members, within, trace) = (quorum.how_many, quorum.left(), quorum.trace);
         let request =

@@ -18,7 +18,7 @@ use http_api::{
     PutRequest, Read, ReadOptions, Readiness, SampleView, Service, ServiceError, TokenRequest, TracedRequest,
     TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
 };
-use model::{Conditions, Entry, Key, Seen, Sibling, SpanRef, TraceParent, context_token};
+use model::{ClientContext, Entry, Key, Preconditions, Sibling, SpanRef, TraceParent, context_token};
 use storage::{StoreError, UpdateError, Updated};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -152,7 +152,7 @@ pub(super) async fn apply(
     (member, basis): &Taking,
     key: &Key,
     token: Option<&str>,
-    conditions: &Conditions,
+    conditions: &Preconditions,
     change: &Change,
 ) -> Result<(bool, Updated), ServiceError> {
     let seen = token.map(|text| member.open_token(key, text)).transpose()?;
@@ -242,7 +242,7 @@ impl Service for NodeService {
         let mut held = held.map_err(|error| failed(&error))?;
         let horizon = member.store.marks().horizon;
         let now_ms = member.expiry_time().now_ms;
-        let knows = |seen: &Seen| seen.is_known_to(held.as_ref(), watermark, horizon, now_ms);
+        let knows = |seen: &ClientContext| seen.is_satisfied_by(held.as_ref(), watermark, horizon, now_ms);
         let is_known = seen.as_ref().is_none_or(knows);
         drop(timed);
         // Asking other members takes the protocol's thread, which waits for the disk.
@@ -432,7 +432,7 @@ pub(super) fn version(sibling: &Sibling, time: ExpiryTime) -> Version {
     Version {
         value: sibling.value().clone(),
         content_type: sibling.content_type().map(str::to_owned),
-        etag: sibling.tag(),
+        etag: sibling.etag(),
         dot: sibling.dot(),
         expires_ms: time.shown(sibling.expiry()),
     }
@@ -460,7 +460,7 @@ impl ActiveMember {
         Written {
             created,
             siblings: coordinator::shown(entry, time.now_ms).len(),
-            etag: own.map(Sibling::tag).unwrap_or_default(),
+            etag: own.map(Sibling::etag).unwrap_or_default(),
             expires_ms: own.and_then(|own| time.shown(own.expiry())),
             context: self.mint_for_writer(key, entry, 1),
         }
@@ -472,21 +472,26 @@ impl ActiveMember {
         Deleted { siblings, context: self.mint_for_writer(key, entry, 0) }
     }
 
-    pub(super) fn open_token(&self, key: &Key, text: &str) -> Result<Seen, ServiceError> {
-        context_token::open(&self.token_key, &self.cluster, key, text)
+    pub(super) fn open_token(&self, key: &Key, text: &str) -> Result<ClientContext, ServiceError> {
+        context_token::verify(&self.token_key, &self.cluster, key, text)
             .map_err(|error| ServiceError::BadContext { reason: error.to_string() })
     }
 
     pub(super) fn mint(&self, key: &Key, entry: &Entry) -> String {
         let membership = self.status.borrow().membership.short();
-        context_token::mint(&self.token_key, &self.cluster, key, &Seen::of(entry, membership))
+        context_token::mint(
+            &self.token_key,
+            &self.cluster,
+            key,
+            &ClientContext::from_entry(entry, membership),
+        )
     }
 
     /// The client is told of the value that a GET would show. A token only comes where there is none, for it has seen nothing.
     pub(super) fn condition_failed(&self, key: &Key, held: &Entry) -> ServiceError {
         let shown = coordinator::shown(held, self.expiry_time().now_ms);
         ServiceError::ConditionFailed {
-            etag: shown.last().map(|sibling| sibling.tag()),
+            etag: shown.last().map(|sibling| sibling.etag()),
             siblings: shown.len(),
             context: self.mint_for_writer(key, held, 0),
         }

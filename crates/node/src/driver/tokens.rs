@@ -15,7 +15,7 @@ use http_api::{
     Access, Moment, NewAccessToken, PutRequest, Rights, ServiceError, TokenRequest, WriteOptions,
 };
 use model::{
-    Conditions, Hlc, HowMany, Key, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
+    Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
 };
 use serde::{Deserialize, Serialize};
 use storage::{LIST_BYTES_MAX, Listing, Row};
@@ -121,7 +121,7 @@ pub(super) async fn make_token(
     let record = serde_json::to_vec(&Record::of(&token, &rights));
     let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     service.room()?;
-    let conditions = Conditions { if_none_match: Some(Tags::Any), ..Conditions::default() };
+    let conditions = Preconditions { if_none_match: Some(Tags::Any), ..Preconditions::default() };
     let options = WriteOptions { conditions, ..WriteOptions::default() };
     let (value, content_type) = (record.into(), Some("application/json".to_owned()));
     let request = PutRequest {
@@ -148,7 +148,7 @@ pub(super) async fn make_token(
 pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<(), ServiceError> {
     let missing = || ServiceError::NoSuchToken { name: name.to_owned() };
     let key = key(name).ok_or_else(missing)?;
-    let conditions = Conditions { if_match: Some(Tags::Any), ..Conditions::default() };
+    let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let here = WriteOptions { conditions, ..WriteOptions::default() };
     // On most disks where that can be: what is revoked must stay so, whichever node is lost.
     let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };

@@ -10,7 +10,9 @@ use gossip::coordinator::{self, NewValue, Refusal};
 use gossip::import::{self, Circumstances, Fate};
 use http_api::{ExportStream, ImportRequest, ServiceError};
 use merkle::RangeDigest;
-use model::{Context, Dot, Entry, ExportHead, ExportWriter, Exported, Hlc, Key, RANGES, Sibling};
+use model::{
+    Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
+};
 use storage::{Listing, Marks, Row, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
@@ -55,8 +57,8 @@ struct Exporting<'a> {
 impl<'a> Exporting<'a> {
     fn begin(member: &'a ActiveMember, prefix: Vec<u8>) -> Self {
         let mut out = Vec::new();
-        let head = ExportHead { cluster: member.cluster, begun_ms: wall_ms(), prefix: prefix.clone() };
-        let writer = ExportWriter::begin(&head, &mut out);
+        let head = ExportHeader { cluster: member.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
+        let writer = ExportWriter::start(&head, &mut out);
         let (store, with) = (&*member.store, &member.digest_key.0);
         Self {
             store,
@@ -65,7 +67,7 @@ impl<'a> Exporting<'a> {
             writer,
             out,
             all: RangeDigest::ZERO,
-            ranges: vec![RangeDigest::ZERO; RANGES],
+            ranges: vec![RangeDigest::ZERO; EXPORT_RANGE_COUNT],
         }
     }
 
@@ -89,7 +91,7 @@ impl<'a> Exporting<'a> {
         let hash = |digest: &RangeDigest| digest.root_hash(self.with);
         let ranges: Vec<_> = self.ranges.iter().filter(|_| self.prefix.is_empty()).map(hash).collect();
         let mut last = Vec::new();
-        self.writer.end(&hash(&self.all), &ranges, &mut last);
+        self.writer.finish(&hash(&self.all), &ranges, &mut last);
         let _ = to.blocking_send(Ok(last.into()));
         Ok(())
     }
@@ -129,7 +131,7 @@ impl<'a> Exporting<'a> {
         if let Some(range) = self.ranges.get_mut((key.token().0 >> 56) as usize) {
             *range = range.add(one);
         }
-        self.writer.entry(key, entry, &shown_hash(digest, self.with), &mut self.out);
+        self.writer.write_entry(key, entry, &shown_hash(digest, self.with), &mut self.out);
     }
 }
 
@@ -181,7 +183,7 @@ fn with_writes<'a>(
     replace: bool,
 ) -> Result<Entry, Halt> {
     for (index, sibling) in coming.into_iter().enumerate() {
-        let hlc = member.clock.stamp(entry.context().newest()).map_err(Halt::Clock)?;
+        let hlc = member.clock.stamp(entry.context().max_timestamp()).map_err(Halt::Clock)?;
         let new = NewValue {
             value: sibling.value().clone(),
             content_type: sibling.content_type().map(str::to_owned),
@@ -208,8 +210,8 @@ struct Importing<'a> {
 }
 
 impl Importing<'_> {
-    async fn one(&mut self, exported: &Exported) -> Result<(), ServiceError> {
-        let Exported { key, entry, hash } = exported;
+    async fn one(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
+        let ExportEntry { key, entry, hash } = exported;
         // An export has access tokens, for its root to be the cluster's. Back they would open what was closed since, or let in
         // those of another cluster.
         if key.is_reserved() {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::{PossibleValue, StringValueParser, TypedValueParser, ValueParser};
 use clap::error::Error;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueHint};
-use model::text::MARK;
+use model::text::BOM;
 use toml::de::{DeInteger, DeTable, DeValue};
 
 use super::setting::{Group, PREFIX, Setting};
@@ -148,7 +148,7 @@ fn read(said: &Layer, which: impl Iterator<Item = &'static Setting>) -> Result<S
 
 /// Without what an editor may have left around it.
 fn bare(text: &str) -> &str {
-    text.trim_matches(|letter: char| letter.is_whitespace() || MARK.contains(letter))
+    text.trim_matches(|letter: char| letter.is_whitespace() || BOM.contains(letter))
 }
 
 /// Who said the value of a setting, in the words in which it was said.
@@ -169,7 +169,7 @@ fn environment_layer(
     for (variable, value) in environment {
         let Ok(variable) = variable.into_string() else { continue };
         // The first one of a file that an editor has marked as UTF-8.
-        let variable = variable.trim_start_matches(MARK).to_owned();
+        let variable = variable.trim_start_matches(BOM).to_owned();
         let Some(key) = variable.strip_prefix(PREFIX) else { continue };
         if let Some(setting) = table::all().find(|setting| setting.variable() == variable) {
             let text = value.into_string().map_err(|value| {
@@ -352,7 +352,7 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
 }
 
 fn text(path: &Path) -> Result<String, String> {
-    model::text::text(file_bytes(path)?).map_err(|error| error.to_string())
+    model::text::decode_text(file_bytes(path)?).map_err(|error| error.to_string())
 }
 
 /// The bytes of a small file that a person has written.

@@ -197,7 +197,8 @@ impl World {
             self.ledger.purged.retain(|(of, _), _| *of != cluster);
         }
         for (dot, written) in self.ledger.dots.iter_mut().filter(|(_, written)| written.cluster == cluster) {
-            let is_over = written.expiry.is_over(horizon) && !written.expiry.is_over(left.horizon);
+            let is_over =
+                written.expiry.is_expired_at(horizon) && !written.expiry.is_expired_at(left.horizon);
             let is_forgotten = is_over || (forgot_deletes && dot.hlc > left.watermark);
             written.lost |= is_forgotten && !covers(others, cluster, &written.key, *dot);
         }

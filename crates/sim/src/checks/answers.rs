@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gossip::coordinator;
-use model::{Conditions, Dot, Entry, Hlc, Key, Seen};
+use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
 
 use super::acknowledged::{Since, on_disk};
 use crate::client::Request;
@@ -154,12 +154,18 @@ impl World {
 
 impl World {
     /// A client that has seen this is about to be answered.
-    pub(crate) fn check_seen(&mut self, host: HostId, key: &Key, seen: &Seen, held: Option<&Entry>) {
+    pub(crate) fn check_seen(&mut self, host: HostId, key: &Key, seen: &ClientContext, held: Option<&Entry>) {
         let found = self.is_as_new(host, key, seen, held);
         self.judge("seen", found.map_err(|why| format!("{host} answers {why}")));
     }
 
-    fn is_as_new(&self, host: HostId, key: &Key, seen: &Seen, held: Option<&Entry>) -> Result<(), String> {
+    fn is_as_new(
+        &self,
+        host: HostId,
+        key: &Key,
+        seen: &ClientContext,
+        held: Option<&Entry>,
+    ) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
         let context = context(held);
         let knows = |dot| context.covers(dot);
@@ -201,10 +207,10 @@ impl World {
     pub(crate) fn check_condition(
         &mut self,
         request: Request<'_>,
-        conditions: &Conditions,
+        conditions: &Preconditions,
         dot: Option<Dot>,
     ) {
-        let (Some(dot), true) = (dot, *conditions != Conditions::default()) else { return };
+        let (Some(dot), true) = (dot, *conditions != Preconditions::default()) else { return };
         let Request { host, key, token, .. } = request;
         let rival = if conditions.if_none_match.is_some() {
             self.value_taken_at(host, key, dot)
@@ -240,7 +246,7 @@ impl World {
             let lost = written.is_excused() || written.hurt || written.may_return;
             if written.hash.is_none()
                 || lost
-                || written.expiry.is_over(now)
+                || written.expiry.is_expired_at(now)
                 || self.ledger.is_expired(written)
             {
                 return true;

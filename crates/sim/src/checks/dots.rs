@@ -131,8 +131,9 @@ impl World {
         member.seen.tombstones += tombstone(is);
         member.seen.tombstones -= tombstone(was);
         let cluster = member.cluster;
-        let is_over =
-            |entry: &Entry| entry.is_over(horizon) || (now.is_none() && is_purged(entry, watermark));
+        let is_over = |entry: &Entry| {
+            entry.is_fully_expired_at(horizon) || (now.is_none() && is_purged(entry, watermark))
+        };
         let may_forget = before.as_ref().is_some_and(is_over);
         let forgot = !may_forget && !context(now.as_ref()).includes(&context(before.as_ref()));
         let forgot = forgot.then(|| format!("{host} forgot what it had seen of {key}"));
@@ -155,7 +156,7 @@ impl World {
         }
         self.note_held(host, key, &context(before.as_ref()), &context(now.as_ref()));
         self.check_purged(host, key, before.as_ref(), now.as_ref());
-        let components = now.as_ref().map_or(0, |entry| entry.context().components());
+        let components = now.as_ref().map_or(0, |entry| entry.context().writer_count());
         if components > limits.components_max * 2 {
             self.judge("dots", Err(format!("{host} holds a context of {components} components for {key}")));
         }
@@ -164,7 +165,7 @@ impl World {
 
 /// Whether an entry is a tombstone that is in no tree at this watermark.
 pub(crate) fn is_purged(entry: &Entry, watermark: Hlc) -> bool {
-    entry.is_tombstone() && entry.context().newest() <= watermark
+    entry.is_tombstone() && entry.context().max_timestamp() <= watermark
 }
 
 impl World {

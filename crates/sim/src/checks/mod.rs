@@ -180,7 +180,7 @@ mod tests {
         let mut world = world();
         let mut entry = held(&mut world, &key(1));
         let most = world.limits.components_max * 2;
-        let newest = entry.context().newest().millis();
+        let newest = entry.context().max_timestamp().millis();
         for n in 1..=most as u64 {
             entry.write(&Context::default(), Dot { hlc: Hlc::new(newest + n, 0), writer: WriterId(n) }, None);
         }

@@ -381,7 +381,7 @@ impl World {
     /// The first step of time above every write and every addition that a cluster holds. An idle cluster is in no hurry beyond that.
     fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let newest = |member: &Member| {
-            let written = member.seen.entries.values().map(|entry| entry.context().newest());
+            let written = member.seen.entries.values().map(|entry| entry.context().max_timestamp());
             written.chain(member.core.meta().membership.member_adds().map(|(_, add)| add.at)).max()
         };
         let members = self.serving().filter(|(_, _, member)| member.cluster == cluster);
@@ -433,7 +433,7 @@ impl World {
                 });
                 return Err(format!("{id} has a watermark of {stands}, under {goal}, and waits for {whom}"));
             }
-            let is_left = |entry: &Entry| entry.is_tombstone() && entry.context().newest() <= *goal;
+            let is_left = |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *goal;
             let left = member.seen.entries.iter().find(|(_, entry)| is_left(entry));
             if let Some((key, _)) = left.filter(|_| self.config.grace <= GRACE_MAX) {
                 return Err(format!("{id} has a tombstone of {key} on its disk still"));

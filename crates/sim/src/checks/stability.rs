@@ -274,7 +274,7 @@ impl World {
     fn check_returned(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged.get(&(cluster, key.clone())) else { return };
         let found = self.hosts.get(&host).filter(|h| self.must_know(h, cluster)).and_then(|h| {
-            let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.newest()))?;
+            let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
             let entry = member.seen.entries.get(key)?;
             let expired = self.ledger.agreed.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
             let may_return = |dot| self.ledger.may_return(dot);
@@ -318,7 +318,7 @@ fn holds_none_of(
     expired: Hlc,
     may_return: &dyn Fn(Dot) -> bool,
 ) -> Result<(), Dot> {
-    let lives = entry.siblings().iter().filter(|sibling| !sibling.expiry().is_over(expired));
+    let lives = entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(expired));
     lives.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_return(*dot)).map_or(Ok(()), Err)
 }
 
@@ -383,7 +383,7 @@ impl World {
     pub(crate) fn check_lives(&mut self, host: HostId, dot: Dot, expiry: Expiry) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let horizon = member.store.marks().horizon;
-        let found = if expiry.is_over(horizon) {
+        let found = if expiry.is_expired_at(horizon) {
             Err(format!("{host} took {dot}, which for everybody else had expired before, at {horizon}"))
         } else {
             Ok(())

@@ -65,7 +65,7 @@ impl World {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         add_up(member);
         let Marks { watermark, horizon } = member.store.marks();
-        let expires = |entry: &Entry| entry.next_expiry().is_over(horizon);
+        let expires = |entry: &Entry| entry.next_expiry().is_expired_at(horizon);
         let moved = |entry: &Entry| is_purged(entry, watermark) || expires(entry);
         let purged = member.seen.entries.iter().filter(|(_, entry)| moved(entry));
         let purged: Vec<_> = purged.map(|(key, _)| key.clone()).collect();

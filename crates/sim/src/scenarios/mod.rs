@@ -275,7 +275,7 @@ impl World {
     fn newest(&self, host: HostId, number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         let entry = member.and_then(|member| member.seen.entries.get(&crate::client::key(number)));
-        entry.map_or(model::Hlc::ZERO, |entry| entry.context().newest())
+        entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())
     }
 
     /// Lets time pass until something is so; says whether it came to that.

@@ -88,7 +88,7 @@ impl Store {
         for key in keys {
             let held = self.read(key, &record::entry_key(key.token().0, key.as_bytes()))?;
             let stored = held.digest.map(|digest| Stored { digest, entry: held.entry });
-            bytes += stored.as_ref().map_or(0, |stored| stored.entry.weight());
+            bytes += stored.as_ref().map_or(0, |stored| stored.entry.estimated_size());
             entries.push(stored);
             if bytes >= bytes_max {
                 break;

@@ -86,7 +86,7 @@ impl Was {
 
 /// Tells one set of siblings from another: each one's hash covers its dot. 0 where there is none.
 fn values(entry: &Entry) -> u64 {
-    entry.siblings().iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.hash().short()))
+    entry.siblings().iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.hash().prefix_u64()))
 }
 
 /// What becomes of one key.

@@ -108,7 +108,7 @@ impl Store {
                     page.next = Some(rest.next(key));
                     return Ok(page);
                 }
-                bytes += entry.as_ref().map_or(0, |entry| entry.weight() + key.as_bytes().len());
+                bytes += entry.as_ref().map_or(0, |entry| entry.estimated_size() + key.as_bytes().len());
                 page.rows.push(rest.row(key, entry.filter(|_| listing.entries)));
             }
             if !rest.go_behind(&last) {
@@ -132,7 +132,7 @@ impl Store {
             self.forget_stale_name(key);
             return Ok(None);
         };
-        Ok(entry.siblings().iter().any(|sibling| !sibling.expiry().is_over(now)).then_some(entry))
+        Ok(entry.siblings().iter().any(|sibling| !sibling.expiry().is_expired_at(now)).then_some(entry))
     }
 
     /// The next names, in the order of the listing.

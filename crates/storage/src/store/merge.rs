@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
-use model::{Entry, Hlc, Key, Merged};
+use model::{Entry, Hlc, Key, MergeOutcome};
 
 use super::record;
 use crate::engine::{Part, Space};
@@ -48,7 +48,7 @@ struct Incoming<'a> {
 impl Incoming<'_> {
     /// The entry without its siblings that have expired, if there are any.
     fn without_expired(&self, horizon: Hlc) -> Option<Entry> {
-        let has_any = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_over(horizon));
+        let has_any = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
         has_any.then(|| {
             let mut entry = self.entry.clone();
             entry.remove_expired(horizon);
@@ -166,15 +166,15 @@ impl Store {
             let entry = trimmed.as_ref().unwrap_or(theirs.entry);
             let outcome = if digest.is_some() {
                 now.to_mut().merge(entry)
-            } else if entry.is_over(horizon) {
-                Merged::default()
+            } else if entry.is_fully_expired_at(horizon) {
+                MergeOutcome::default()
             } else {
                 // Merged into nothing, it is what comes of it.
                 as_it_came = trimmed.is_none().then_some(theirs);
                 now = trimmed.map_or(Cow::Borrowed(theirs.entry), Cow::Owned);
-                Merged { changed: true, clashes: 0 }
+                MergeOutcome { changed: true, dot_collisions: 0 }
             };
-            clashes += outcome.clashes;
+            clashes += outcome.dot_collisions;
             if outcome.changed {
                 digest = match as_it_came {
                     Some(came) if std::ptr::eq(came, theirs) => theirs.digest,
@@ -202,7 +202,7 @@ impl Store {
     /// What is held, and its digest, without what the horizon has passed and [`Store::advance`] has not come to.
     fn settled(&self, held: Held, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
         let Held { digest, mut entry, .. } = held;
-        if entry.is_over(horizon) {
+        if entry.is_fully_expired_at(horizon) {
             return (Entry::default(), None);
         }
         if entry.remove_expired(horizon) == 0 {
@@ -251,7 +251,7 @@ fn section_len(batch: &[(Key, Entry)]) -> usize {
     let mut bytes = 0;
     let fits = |(key, entry): &&(Key, Entry)| {
         let before = bytes;
-        bytes += key.as_bytes().len() + entry.weight();
+        bytes += key.as_bytes().len() + entry.estimated_size();
         before < BYTES_A_SECTION
     };
     batch.iter().take(ROWS_A_SECTION).take_while(fits).count()

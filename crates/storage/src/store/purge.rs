@@ -124,7 +124,7 @@ impl Store {
                 continue;
             }
             let place = (&*key, *token, &**at);
-            if held.entry.is_over(horizon) {
+            if held.entry.is_fully_expired_at(horizon) {
                 advance.expired += 1;
                 // By this machine's clock it may have expired before, and was told then.
                 let is_told = held.entry.siblings().len() == 1 && self.expiring.has_told(*time);

@@ -34,7 +34,7 @@ impl Head {
 /// Of a tombstone, the newest dot that it has seen: at a watermark there or above it leaves the tree. None of an entry
 /// with siblings.
 pub(super) fn leaves_at(entry: &Entry) -> Option<Hlc> {
-    entry.is_tombstone().then(|| entry.context().newest().min(Hlc::from_u64(STAYS - 1)))
+    entry.is_tombstone().then(|| entry.context().max_timestamp().min(Hlc::from_u64(STAYS - 1)))
 }
 
 /// Token order, then key order.
@@ -49,10 +49,10 @@ pub(crate) fn read_entry_key(bytes: &[u8]) -> Option<(u64, &[u8])> {
 }
 
 pub(crate) fn write(entry: &Entry, digest: u128) -> Vec<u8> {
-    let mut record = Vec::with_capacity(HEAD_BYTES + entry.weight());
+    let mut record = Vec::with_capacity(HEAD_BYTES + entry.estimated_size());
     record.extend_from_slice(&digest.to_be_bytes());
     record.extend_from_slice(&leaves_at(entry).map_or(STAYS, Hlc::as_u64).to_be_bytes());
-    stored::append(entry, &mut record);
+    stored::encode_into(entry, &mut record);
     record
 }
 

@@ -68,7 +68,7 @@ impl World {
                 expiries.insert([&time.as_u64().to_be_bytes()[..], &place(key)].concat());
             }
             if entry.siblings().is_empty() {
-                let time = entry.context().newest();
+                let time = entry.context().max_timestamp();
                 tombstones.insert([&time.as_u64().to_be_bytes()[..], &place(key)].concat());
                 let bytes = (place(key).len() + 24 + model::stored::encode(entry).len()) as u64;
                 let (count, sum) = match is_in_tree(entry, self.marks.watermark) {

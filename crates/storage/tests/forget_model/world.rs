@@ -25,7 +25,7 @@ pub fn place(key: &Key) -> Vec<u8> {
 
 /// What is left of an entry under the horizon.
 pub fn settled(mut entry: Entry, horizon: Hlc) -> Option<Entry> {
-    if entry.is_over(horizon) {
+    if entry.is_fully_expired_at(horizon) {
         return None;
     }
     entry.remove_expired(horizon);
@@ -33,7 +33,7 @@ pub fn settled(mut entry: Entry, horizon: Hlc) -> Option<Entry> {
 }
 
 pub fn is_in_tree(entry: &Entry, watermark: Hlc) -> bool {
-    !entry.siblings().is_empty() || entry.context().newest() > watermark
+    !entry.siblings().is_empty() || entry.context().max_timestamp() > watermark
 }
 
 pub enum Disk {
@@ -170,7 +170,7 @@ impl World {
                     entry.merge(&theirs);
                     Some(entry)
                 }
-                None => Some(theirs).filter(|entry| !entry.is_over(horizon)),
+                None => Some(theirs).filter(|entry| !entry.is_fully_expired_at(horizon)),
             };
             assert_eq!(changed, before != after, "{key}");
             self.set(key, after);
@@ -221,8 +221,8 @@ impl World {
         let mut gone: Vec<(Hlc, Vec<u8>, Key)> = self
             .map
             .iter()
-            .filter(|(_, entry)| entry.is_tombstone() && entry.context().newest() <= last)
-            .map(|(key, entry)| (entry.context().newest(), place(key), key.clone()))
+            .filter(|(_, entry)| entry.is_tombstone() && entry.context().max_timestamp() <= last)
+            .map(|(key, entry)| (entry.context().max_timestamp(), place(key), key.clone()))
             .collect();
         gone.sort();
         let forgot = self.store().forget(upto, limit).unwrap();

@@ -68,7 +68,7 @@ fn the_first_exchange_keeps_its_form() {
         let read = |bytes: &[u8]| Answer::decode(Bytes::copy_from_slice(bytes)).map(|is| format!("{is:?}"));
         golden.holds(name, &format!("{answer:?}"), &answer.encode(1, 1).unwrap(), read);
     }
-    golden.end();
+    golden.finish();
 }
 
 /// All that a member of the last version writes on a connection to this one, and the other way round.
@@ -99,7 +99,7 @@ async fn a_member_of_the_last_version_is_heard_and_understands() {
     old.bytes(&said).await;
     assert!(matches!(old.answer().await, Some(Answer::Welcome { wire: 1, .. })));
     assert_eq!(today.next_frame().await, (1, 100, "last".into()));
-    golden.end();
+    golden.finish();
 }
 
 fn framed(hello: &Hello) -> Vec<u8> {
@@ -129,5 +129,5 @@ fn sealed_heartbeats_keep_their_form() {
     golden.holds("a heartbeat", &Some(said), &heartbeat, |bytes| {
         other.open(bytes, at_one, now).map(|opened| opened.said)
     });
-    golden.end();
+    golden.finish();
 }

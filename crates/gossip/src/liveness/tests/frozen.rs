@@ -55,5 +55,5 @@ fn heartbeats_keep_their_form() {
             Ok::<_, PacketRefused>(filtered.header)
         });
     }
-    golden.end();
+    golden.finish();
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use merkle::{Frozen, RangeDigest, Remainder};
-use model::{Key, Summary};
+use model::{EntrySummary, Key};
 use storage::{Stored, View};
 
 use super::super::Failure;
@@ -19,7 +19,7 @@ struct Joined {
     key: Key,
     digest: Option<u128>,
     /// Which name it is, and what the namer holds; none where this side alone has found it.
-    name: Option<(u64, Summary)>,
+    name: Option<(u64, EntrySummary)>,
     /// The entry, if it need not be read again.
     stored: Option<Stored>,
 }
@@ -230,7 +230,7 @@ impl Joiner {
             let Some((index, theirs)) = name else {
                 self.returns_left += 1;
                 let delta =
-                    entry.into_delta_for(&Summary::default()).map(|delta| env.judge.only_names(delta));
+                    entry.into_delta_for(&EntrySummary::default()).map(|delta| env.judge.only_names(delta));
                 self.outbox.push(key.as_bytes().len(), Place::Key(key), delta, env);
                 continue;
             };
@@ -241,7 +241,7 @@ impl Joiner {
                 self.data_from = index + 1;
                 self.outbox.push(key.as_bytes().len(), place, Some(delta), env);
             }
-            if theirs.has_for(&held) {
+            if theirs.has_updates_for(&held) {
                 self.wants.push(Want { skipped: index - self.want_from, held });
                 self.want_from = index + 1;
                 self.asked.push_back(key);

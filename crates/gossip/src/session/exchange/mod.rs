@@ -22,7 +22,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 pub use joiner::Joiner;
-use model::{Delta, Entry, Key, Summary};
+use model::{Delta, Entry, EntrySummary, Key};
 pub use namer::Namer;
 use storage::{FrozenRow, Store, Stored, View};
 
@@ -85,12 +85,12 @@ pub enum Says {
 
 impl Came {
     /// What the other side holds, where the data says so.
-    pub fn theirs(&self, held: &Entry) -> Option<Summary> {
+    pub fn theirs(&self, held: &Entry) -> Option<EntrySummary> {
         let summary = self.delta.summary(held);
         match self.says {
             Says::Lacking => None,
             Says::All => Some(summary),
-            Says::InReturn => Some(Summary { context: Default::default(), ..summary }),
+            Says::InReturn => Some(EntrySummary { context: Default::default(), ..summary }),
         }
     }
 }
@@ -131,7 +131,7 @@ impl ExchangeEnv<'_> {
     }
 
     /// The entry without what this side alone holds where the other side, whose word counts, holds `theirs`.
-    pub fn agreed(&mut self, key: &Key, entry: Entry, theirs: &Summary) -> Entry {
+    pub fn agreed(&mut self, key: &Key, entry: Entry, theirs: &EntrySummary) -> Entry {
         let dots = self.judge.alone(&entry, theirs);
         if dots.is_empty() {
             return entry;
@@ -264,7 +264,7 @@ impl Outbox {
     pub fn push(&mut self, key_bytes: usize, place: Place, delta: Option<Delta>, env: &mut ExchangeEnv<'_>) {
         let lacked = delta.is_some();
         let delta = delta.unwrap_or_default();
-        let weight = delta.weight() + key_bytes;
+        let weight = delta.estimated_size() + key_bytes;
         env.tally.sent += u64::from(lacked);
         let room = usize::try_from(env.flow.data_slice().min(env.slice)).unwrap_or(usize::MAX);
         let room = room.clamp(FRAME_BYTES_MIN, FRAME_BYTES);

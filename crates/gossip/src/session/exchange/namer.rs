@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use merkle::{Frozen, RangeDigest, Remainder};
-use model::{Delta, Entry, Key, Summary};
+use model::{Delta, Entry, EntrySummary, Key};
 use storage::View;
 
 use super::super::frames::{Close, Names, SessionFrame};
@@ -23,7 +23,7 @@ struct Wanted {
     /// What the frozen view holds of it.
     digest: Option<u128>,
     place: Place,
-    held: Summary,
+    held: EntrySummary,
     /// Whether all that is held here must be said, were it nothing: this side's word counts.
     whole: bool,
 }
@@ -216,7 +216,7 @@ impl Namer {
             env.rows = env.rows.saturating_sub(entries.len().max(1));
             for (found, read) in some.zip(entries) {
                 let entry = env.entry(Some(found.digest), read);
-                let summary = entry.map_or_else(Summary::default, |entry| entry.summary());
+                let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
                 self.gathered.push(Name { key: found.key.clone(), summary });
             }
             let last = self.named + self.gathered.len() >= self.own.len();
@@ -246,7 +246,7 @@ impl Namer {
             let entry = env.entry(wanted.digest, read);
             let entry = entry.map(|entry| env.agreed(&wanted.key, entry, &wanted.held));
             let delta = match wanted.whole {
-                true => Some(entry.unwrap_or_default().word_for(&wanted.held)),
+                true => Some(entry.unwrap_or_default().to_complete_delta_for(&wanted.held)),
                 false => entry.and_then(|entry| entry.into_delta_for(&wanted.held)),
             };
             // A want is answered even with nothing; what was not asked for only if there is something.

@@ -101,5 +101,9 @@ fn what_a_node_that_is_behind_alone_holds_is_told_from_what_was_replaced() {
     assert_eq!((left.siblings().len(), gone.siblings().len()), (3, 1));
     assert!(left.context().covers(dot(50, 1)));
     let named = judge.only_names(all_of(&held));
-    assert_eq!(named.siblings.iter().filter(|s| s.full().is_some()).count(), 1, "old values do not travel");
+    assert_eq!(
+        named.siblings.iter().filter(|s| s.as_full().is_some()).count(),
+        1,
+        "old values do not travel"
+    );
 }

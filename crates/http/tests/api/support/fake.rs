@@ -23,7 +23,7 @@ use http_api::{
     ServiceError, TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
     metric,
 };
-use model::{Conditions, Dot, Hlc, HowMany, Key, NodeId, SpanRef, Tags, TraceParent, WriterId};
+use model::{Dot, Hlc, HowMany, Key, NodeId, Preconditions, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
 
 use super::sessions::{ended, running};
@@ -131,7 +131,7 @@ impl State {
     }
 
     /// A service judges by the hashes of real siblings; here tags are enough.
-    fn judge(&self, key: &Key, conditions: &Conditions) -> Result<(), ServiceError> {
+    fn judge(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
         let shown = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
         let names = |tags: &Tags, version: &Version| match tags {
             Tags::Any => true,

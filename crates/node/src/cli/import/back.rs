@@ -19,7 +19,7 @@ use command::progress::StatusLine;
 use command::why::{explained, explained_write, not_now};
 use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
-use model::{ExportHead, ExportItem, ExportWriter, Exported, Key, Token};
+use model::{ExportEntry, ExportHeader, ExportItem, ExportWriter, Key, Token};
 use serde::Serialize;
 
 use crate::cli::endpoint::{Endpoints, Remote};
@@ -127,14 +127,14 @@ impl Run<'_> {
     pub(crate) async fn all(
         &self,
         way: Way,
-        mut wanted: impl FnMut(&Exported) -> bool,
+        mut wanted: impl FnMut(&ExportEntry) -> bool,
     ) -> Result<Outcome, CliError> {
         let mut file = ExportFile::open(self.file, self.from)?;
         let mut progress = StatusLine::new(file.bytes, self.json);
         let mut outcome = Outcome { of: self.of(&file.head)?, ..Outcome::default() };
         let mut part = Part::new(&file);
         // An export has the cluster's own keys, too: no import takes them.
-        let mut wanted = |one: &Exported| {
+        let mut wanted = |one: &ExportEntry| {
             !one.key.is_reserved() && one.key.as_bytes().starts_with(self.prefix) && wanted(one)
         };
         loop {
@@ -165,7 +165,7 @@ impl Run<'_> {
     }
 
     /// What all keys begin with that the export has and that are wanted.
-    fn of(&self, head: &ExportHead) -> Result<Vec<u8>, CliError> {
+    fn of(&self, head: &ExportHeader) -> Result<Vec<u8>, CliError> {
         let (of, wanted) = (&head.prefix, self.prefix);
         if of.starts_with(wanted) {
             return Ok(of.clone());
@@ -201,8 +201,8 @@ struct Part {
 impl Part {
     fn new(file: &ExportFile) -> Self {
         let mut bytes = Vec::new();
-        let head = ExportHead { prefix: Vec::new(), ..file.head.clone() };
-        let writer = ExportWriter::begin(&head, &mut bytes);
+        let head = ExportHeader { prefix: Vec::new(), ..file.head.clone() };
+        let writer = ExportWriter::start(&head, &mut bytes);
         Self { bytes, writer, entries: 0, values: 0, offset: file.offset() }
     }
 
@@ -210,18 +210,18 @@ impl Part {
         self.bytes.len() >= PART_BYTES || self.entries >= PART_ENTRIES as u64
     }
 
-    fn add(&mut self, exported: &Exported, outcome: &mut Outcome) {
-        let Exported { key, entry, hash } = exported;
+    fn add(&mut self, exported: &ExportEntry, outcome: &mut Outcome) {
+        let ExportEntry { key, entry, hash } = exported;
         let values = entry.siblings().len() as u64;
-        if entry.weight() > IMPORT_BYTES_MAX - PART_SPARE_BYTES {
+        if entry.estimated_size() > IMPORT_BYTES_MAX - PART_SPARE_BYTES {
             let reason = format!(
                 "its values have {} together, more than a request takes",
-                bytes_shown(entry.weight() as u64)
+                bytes_shown(entry.estimated_size() as u64)
             );
             outcome.looked_at(1, values);
             return outcome.refuse(Refused { key: key.to_percent(), reason });
         }
-        self.writer.entry(key, entry, hash, &mut self.bytes);
+        self.writer.write_entry(key, entry, hash, &mut self.bytes);
         self.entries += 1;
         self.values += values;
     }
@@ -230,7 +230,7 @@ impl Part {
         if self.entries == 0 {
             return Ok(());
         }
-        self.writer.end(&Default::default(), &[], &mut self.bytes);
+        self.writer.finish(&Default::default(), &[], &mut self.bytes);
         let imported = import_part(&remote.client, self.bytes.into(), way).await.map_err(|error| {
             let why = error.message().unwrap_or_default();
             let (done, offset) = (outcome.done(way.is_dry()), self.offset);
@@ -269,7 +269,7 @@ async fn restore(run: &Run<'_>, how: &Back) -> Result<Outcome, CliError> {
 async fn pass(run: &Run<'_>, delete_added: bool, dry_run: bool) -> Result<Outcome, CliError> {
     // Some bytes a key. Of two with one token, which nobody will meet, the one that came since would stay.
     let mut exported: HashSet<Token> = HashSet::new();
-    let see = |one: &Exported| {
+    let see = |one: &ExportEntry| {
         if delete_added {
             exported.insert(one.key.token());
         }

@@ -19,5 +19,5 @@ fn what_is_kept_of_an_access_token_stays() {
         let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
         Record::read(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER)).ok_or("no record")
     });
-    golden.end();
+    golden.finish();
 }
