@@ -52,7 +52,7 @@ impl<'a> Side<'a> {
             peer: self.peer,
             membership: MembershipVersion([0; 16]),
             behind: false,
-            prefer: merkle::Prefer::Auto,
+            prefer: merkle::MethodPreference::Auto,
             stability: Stability::default(),
             rules: Default::default(),
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use mangrove_benches::{Lazy, Pair, StorePair};
-use merkle::{Cells, Decoder, Field, Prefer, Progress};
+use merkle::{DecodeStatus, MethodPreference, SketchCells, SketchDecoder, SketchField};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -24,11 +24,11 @@ fn change(c: &mut Criterion) {
         (0..10_000).map(|_| (rng.random(), rng.random(), rng.random())).collect();
     let mut group = c.benchmark_group("sketch/change/1M");
     group.throughput(Throughput::Elements(changes.len() as u64));
-    for field in [Field::Small, Field::Large] {
-        let mut cells = Cells::empty(field, 0, CELLS);
+    for field in [SketchField::Small, SketchField::Large] {
+        let mut cells = SketchCells::empty(field, 0, CELLS);
         group.bench_function(format!("modulo {field}"), |b| {
             b.iter(|| {
-                changes.iter().for_each(|(token, old, new)| cells.change(*token, Some(*old), Some(*new)))
+                changes.iter().for_each(|(token, old, new)| cells.update(*token, Some(*old), Some(*new)))
             });
         });
     }
@@ -39,17 +39,17 @@ fn decode(c: &mut Criterion) {
     let mut group = c.benchmark_group("sketch/decode");
     for differing in [1, 100, 1_000, 10_000, 100_000] {
         let mut rng = StdRng::seed_from_u64(differing);
-        let mut cells = Cells::empty(Field::Small, 0, differing as usize * 6 / 5 + 100);
-        (0..differing).for_each(|_| cells.change(rng.random(), None, Some(rng.random())));
+        let mut cells = SketchCells::empty(SketchField::Small, 0, differing as usize * 6 / 5 + 100);
+        (0..differing).for_each(|_| cells.update(rng.random(), None, Some(rng.random())));
         group.throughput(Throughput::Elements(differing));
         group.bench_function(differing.to_string(), |b| {
             b.iter_batched(
                 || cells.as_slice(),
                 |cells| {
-                    let mut decoder = Decoder::new(Field::Small);
+                    let mut decoder = SketchDecoder::new(SketchField::Small);
                     decoder.push(cells);
-                    while decoder.step(1_024) == Progress::Working {}
-                    decoder.units()
+                    while decoder.step(1_024) == DecodeStatus::InProgress {}
+                    decoder.differing_units()
                 },
                 BatchSize::LargeInput,
             );
@@ -62,7 +62,7 @@ fn search(c: &mut Criterion) {
     let pair = RefCell::new(Lazy::<StorePair>::new(KEYS));
     let mut group = c.benchmark_group("search/store/1M");
     for differing in DIFFERING {
-        for (way, prefer) in [("tree", Prefer::Tree), ("auto", Prefer::Auto)] {
+        for (way, prefer) in [("tree", MethodPreference::Tree), ("auto", MethodPreference::Auto)] {
             group.throughput(Throughput::Elements(differing));
             group.bench_function(format!("{way}/{differing}"), |b| {
                 let mut pair = pair.borrow_mut();

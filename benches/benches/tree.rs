@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use merkle::{FrozenView, Tree};
+use merkle::{Tree, TreeSnapshot};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -24,7 +24,7 @@ struct Update {
 
 impl Update {
     fn apply(&mut self, tree: &mut Tree) {
-        tree.change(self.token, Some(self.is), Some(self.next));
+        tree.update(self.token, Some(self.is), Some(self.next));
         std::mem::swap(&mut self.is, &mut self.next);
     }
 }
@@ -32,11 +32,11 @@ impl Update {
 /// A tree of this many keys, and updates of some of them.
 fn filled(keys: u64) -> (Tree, Vec<Update>) {
     let mut rng = StdRng::seed_from_u64(keys);
-    let mut tree = Tree::with_keys(keys);
+    let mut tree = Tree::with_capacity(keys);
     let mut updates = Vec::new();
     for number in 0..keys {
         let update = Update { token: rng.random(), is: rng.random(), next: rng.random() };
-        tree.change(update.token, None, Some(update.is));
+        tree.update(update.token, None, Some(update.is));
         if number < CHANGES_MAX {
             updates.push(update);
         }
@@ -52,7 +52,7 @@ fn change(c: &mut Criterion) {
         group.bench_function(name, |b| {
             b.iter(|| updates.iter_mut().for_each(|update| update.apply(&mut tree)));
         });
-        tree.check().unwrap();
+        tree.verify().unwrap();
     }
     group.finish();
 }
@@ -69,15 +69,15 @@ fn view(c: &mut Criterion) {
     let keys: Vec<[u8; 16]> = (0..RECORDED as u128).map(u128::to_be_bytes).collect();
     let (tree, updates) = (RefCell::new(tree), RefCell::new(updates));
     let mut group = c.benchmark_group("tree/view/1M");
-    group.bench_function("freeze", |b| b.iter(|| FrozenView::freeze(&tree.borrow(), 262_144)));
+    group.bench_function("freeze", |b| b.iter(|| TreeSnapshot::new(&tree.borrow(), 262_144)));
     group.throughput(Throughput::Elements(RECORDED as u64));
     group.bench_function("change_and_record", |b| {
         b.iter_batched_ref(
-            || FrozenView::freeze(&tree.borrow(), 262_144),
+            || TreeSnapshot::new(&tree.borrow(), 262_144),
             |view| {
                 let (tree, updates) = (&mut *tree.borrow_mut(), &mut *updates.borrow_mut());
                 for (update, key) in updates.iter_mut().zip(&keys) {
-                    view.record(update.token, key, Some(update.is), Some(update.next));
+                    view.record_change(update.token, key, Some(update.is), Some(update.next));
                     update.apply(tree);
                 }
             },

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use mangrove_benches::{Lazy, Pair, SortedPair};
-use merkle::Prefer;
+use merkle::MethodPreference;
 
 const DIFFERING: [u64; 4] = [1, 100, 1_000, 10_000];
 
@@ -20,8 +20,8 @@ fn walk(c: &mut Criterion, name: &str, keys: u64) {
         group.throughput(Throughput::Elements(differing));
         group.bench_function(differing.to_string(), |b| {
             let mut pair = pair.borrow_mut();
-            let pair = pair.apart(name, differing, Prefer::Tree);
-            b.iter(|| pair.search(Prefer::Tree));
+            let pair = pair.apart(name, differing, MethodPreference::Tree);
+            b.iter(|| pair.search(MethodPreference::Tree));
         });
     }
     group.finish();

@@ -1,6 +1,6 @@
 //! A pair of replicas that is made when first needed.
 
-use merkle::Prefer;
+use merkle::MethodPreference;
 
 use crate::{Cost, Differs, Pair};
 
@@ -8,7 +8,7 @@ use crate::{Cost, Differs, Pair};
 pub struct Lazy<P: Pair> {
     keys: u64,
     pair: Option<P>,
-    told: Vec<(u64, Prefer)>,
+    told: Vec<(u64, MethodPreference)>,
 }
 
 impl<P: Pair> Lazy<P> {
@@ -22,7 +22,7 @@ impl<P: Pair> Lazy<P> {
     ///
     /// # Panics
     /// When the search does not find what differs.
-    pub fn apart(&mut self, name: &str, differing: u64, prefer: Prefer) -> &P {
+    pub fn apart(&mut self, name: &str, differing: u64, prefer: MethodPreference) -> &P {
         let keys = self.keys;
         let pair = self.pair.get_or_insert_with(|| P::new(keys));
         pair.diverge_to(differing);
@@ -34,10 +34,10 @@ impl<P: Pair> Lazy<P> {
     }
 }
 
-fn report(name: &str, differing: u64, prefer: Prefer, cost: Cost) {
+fn report(name: &str, differing: u64, prefer: MethodPreference, cost: Cost) {
     let named = (0..differing).map(|number| Differs::of(number).holders()).sum::<usize>();
     // Units hold a few more keys than those that differ.
-    let most = if prefer == Prefer::Tree { named } else { named + named / 4 + 2 };
+    let most = if prefer == MethodPreference::Tree { named } else { named + named / 4 + 2 };
     assert!((named..=most).contains(&cost.named), "not what differs was found: {cost:?}");
     let Cost { bytes, messages, turns, .. } = cost;
     let per_key = bytes as f64 / differing.max(1) as f64;

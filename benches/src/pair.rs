@@ -1,6 +1,6 @@
 //! Two replicas that differ in a known number of keys.
 
-use merkle::Prefer;
+use merkle::MethodPreference;
 
 use crate::Cost;
 
@@ -44,5 +44,5 @@ pub trait Pair {
     fn diverge_to(&mut self, differing: u64);
 
     /// Searches for what differs in the way that the second side prefers, with both sides in this thread.
-    fn search(&self, prefer: Prefer) -> Cost;
+    fn search(&self, prefer: MethodPreference) -> Cost;
 }

@@ -1,6 +1,6 @@
 //! One search, both sides in turn.
 
-use merkle::{FindError, FindMessage, Finder, Frozen, Next, Prefer, Width};
+use merkle::{DiffError, DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
 
 /// What a search came to, messages and openings as they would travel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -17,27 +17,27 @@ pub struct Cost {
 
 struct Side<'a, F> {
     frozen: &'a F,
-    finder: Finder,
+    finder: DiffSearch,
 }
 
-impl<F: Frozen> Side<'_, F> {
+impl<F: SnapshotReader> Side<'_, F> {
     /// The first step, or the one after a message, and all the work that follows. What is said goes to `said`.
     fn step(
         &mut self,
-        heard: Option<FindMessage>,
-        said: &mut Vec<FindMessage>,
+        heard: Option<DiffMessage>,
+        said: &mut Vec<DiffMessage>,
         cost: &mut Cost,
-    ) -> Result<(), FindError> {
+    ) -> Result<(), DiffError> {
         let mut step = match heard {
             None => self.finder.start(self.frozen)?,
-            Some(message) => self.finder.handle(self.frozen, message)?,
+            Some(message) => self.finder.handle_message(self.frozen, message)?,
         };
         loop {
             cost.named += step.differing.len();
             said.extend(step.message);
             match step.next {
-                Next::Work => step = self.finder.resume(self.frozen)?,
-                Next::Wait | Next::Done => return Ok(()),
+                NextAction::Resume => step = self.finder.resume(self.frozen)?,
+                NextAction::Wait | NextAction::Done => return Ok(()),
             }
         }
     }
@@ -47,12 +47,16 @@ impl<F: Frozen> Side<'_, F> {
 ///
 /// # Errors
 /// A view was lost; it does not happen while nobody writes.
-pub fn search<F: Frozen>(mine: &F, theirs: &F, prefer: Prefer) -> Result<Cost, FindError> {
-    let (my_opening, their_opening) = (mine.opening()?, theirs.opening()?);
-    let mut initiator =
-        Side { frozen: mine, finder: Finder::initiator(&my_opening, &their_opening, Width::Short) };
-    let mut responder =
-        Side { frozen: theirs, finder: Finder::responder(&their_opening, &my_opening, Width::Short, prefer) };
+pub fn search<F: SnapshotReader>(mine: &F, theirs: &F, prefer: MethodPreference) -> Result<Cost, DiffError> {
+    let (my_opening, their_opening) = (mine.tree_summary()?, theirs.tree_summary()?);
+    let mut initiator = Side {
+        frozen: mine,
+        finder: DiffSearch::initiator(&my_opening, &their_opening, DigestWidth::Truncated),
+    };
+    let mut responder = Side {
+        frozen: theirs,
+        finder: DiffSearch::responder(&their_opening, &my_opening, DigestWidth::Truncated, prefer),
+    };
     let mut cost = Cost::default();
     let mut said = Vec::new();
     initiator.step(None, &mut said, &mut cost)?;
@@ -61,7 +65,7 @@ pub fn search<F: Frozen>(mine: &F, theirs: &F, prefer: Prefer) -> Result<Cost, F
     while !said.is_empty() {
         cost.turns += 1;
         for message in std::mem::take(&mut said) {
-            cost.bytes += message.bytes();
+            cost.bytes += message.encoded_len();
             cost.messages += 1;
             listener.step(Some(message), &mut said, &mut cost)?;
         }

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use merkle::{Cells, Frozen, FrozenEntry, Opening, Prefer, Prefix, RangeDigest, Tree, ViewLost};
+use merkle::{
+    MethodPreference, RangeDigest, SketchCells, SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix,
+    Tree, TreeSummary,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -44,7 +47,7 @@ impl Pair for SortedPair {
         self.differing = self.differing.max(differing);
     }
 
-    fn search(&self, prefer: Prefer) -> Cost {
+    fn search(&self, prefer: MethodPreference) -> Cost {
         search(&self.first, &self.second, prefer).unwrap()
     }
 }
@@ -54,7 +57,7 @@ type Place = (u64, Box<[u8]>);
 /// A sorted array of entries with an index, and its tree.
 #[derive(Clone)]
 pub struct Sorted {
-    entries: Vec<FrozenEntry>,
+    entries: Vec<SnapshotEntry>,
     tree: Tree,
     /// For each leaf of the tree, where its entries begin.
     leaf_starts: Vec<usize>,
@@ -62,11 +65,11 @@ pub struct Sorted {
 
 impl Sorted {
     /// Of these entries, in any order.
-    pub fn new(mut entries: Vec<FrozenEntry>) -> Sorted {
+    pub fn new(mut entries: Vec<SnapshotEntry>) -> Sorted {
         entries.sort_unstable();
-        let mut tree = Tree::with_keys(entries.len() as u64);
+        let mut tree = Tree::with_capacity(entries.len() as u64);
         for (token, _, digest) in &entries {
-            tree.change(*token, None, Some(*digest));
+            tree.update(*token, None, Some(*digest));
         }
         let mut sorted = Sorted { entries, tree, leaf_starts: Vec::new() };
         sorted.index();
@@ -74,14 +77,14 @@ impl Sorted {
     }
 
     fn index(&mut self) {
-        let leaves = Prefix::ROOT.children(self.tree.leaf_bits());
+        let leaves = TokenPrefix::ROOT.children(self.tree.leaf_bits());
         let starts = leaves.map(|leaf| self.entries.partition_point(|entry| entry.0 < leaf.first_token()));
         self.leaf_starts = starts.collect();
     }
 
     /// Where the entries of the leaf with this token lie.
     fn leaf(&self, token: u64) -> Range<usize> {
-        let leaf = Prefix::of(token, self.tree.leaf_bits()).value() as usize;
+        let leaf = TokenPrefix::containing(token, self.tree.leaf_bits()).value() as usize;
         let start = |leaf: usize| self.leaf_starts.get(leaf).copied().unwrap_or(self.entries.len());
         start(leaf)..start(leaf + 1)
     }
@@ -93,7 +96,7 @@ impl Sorted {
         leaf.start + entries.partition_point(|(token, key, _)| (*token, &**key) < place)
     }
 
-    fn find(&self, token: u64, key: &[u8]) -> Option<&FrozenEntry> {
+    fn find(&self, token: u64, key: &[u8]) -> Option<&SnapshotEntry> {
         let found = self.entries.get(self.position((token, key)));
         found.filter(|entry| (entry.0, &*entry.1) == (token, key))
     }
@@ -102,13 +105,13 @@ impl Sorted {
         let position = self.position((place.0, &place.1));
         let entry = self.entries.get_mut(position).unwrap();
         let old = std::mem::replace(&mut entry.2, digest);
-        self.tree.change(place.0, Some(old), Some(digest));
+        self.tree.update(place.0, Some(old), Some(digest));
     }
 
     fn remove(&mut self, gone: &BTreeSet<Place>) {
         for (token, key) in gone {
             let old = self.find(*token, key).unwrap().2;
-            self.tree.change(*token, Some(old), None);
+            self.tree.update(*token, Some(old), None);
         }
         let mut gone = gone.iter().peekable();
         self.entries
@@ -117,12 +120,12 @@ impl Sorted {
     }
 }
 
-impl Frozen for Sorted {
-    fn opening(&self) -> Result<Opening, ViewLost> {
-        Ok(self.tree.opening())
+impl SnapshotReader for Sorted {
+    fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
+        Ok(self.tree.tree_summary())
     }
 
-    fn range(&self, prefix: Prefix) -> Result<RangeDigest, ViewLost> {
+    fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         self.tree.range(prefix)
     }
 
@@ -132,7 +135,7 @@ impl Frozen for Sorted {
         last: u64,
         after: Option<(u64, &[u8])>,
         limit: usize,
-    ) -> Result<Vec<FrozenEntry>, ViewLost> {
+    ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
         let mut page = Vec::new();
         let mut collect = |token, key: &[u8], digest| page.push((token, key.into(), digest));
         self.scan(first, last, after, limit, &mut collect)?;
@@ -146,7 +149,7 @@ impl Frozen for Sorted {
         after: Option<(u64, &[u8])>,
         limit: usize,
         visit: &mut dyn FnMut(u64, &[u8], u128),
-    ) -> Result<(), ViewLost> {
+    ) -> Result<(), SnapshotError> {
         let from = match after {
             Some((token, key)) => self.position((token, key)) + usize::from(self.find(token, key).is_some()),
             None => self.position((first, &[])),
@@ -158,11 +161,11 @@ impl Frozen for Sorted {
         Ok(())
     }
 
-    fn cells(&self, from: usize, to: usize) -> Result<Cells, ViewLost> {
+    fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.tree.cells(from, to))
     }
 
-    fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
+    fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
         Ok(self.find(token, key).map(|entry| entry.2))
     }
 }

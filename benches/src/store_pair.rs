@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use merkle::Prefer;
+use merkle::MethodPreference;
 use model::{Entry, Key};
 use storage::{Engine, Marks, MemoryEngine, Store, ViewId};
 
@@ -81,7 +81,7 @@ impl Pair for StorePair {
         }
     }
 
-    fn search(&self, prefer: Prefer) -> Cost {
+    fn search(&self, prefer: MethodPreference) -> Cost {
         search(&self.first.view(self.views.0), &self.second.view(self.views.1), prefer).unwrap()
     }
 }

@@ -3,7 +3,9 @@
 use std::marker::PhantomData;
 
 use mangrove_benches::Sorted;
-use merkle::{FindMessage, Finder, Frozen, FrozenEntry, Next, Prefer, Tree, Width};
+use merkle::{
+    DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader, Tree,
+};
 
 use crate::method::{Method, Session};
 use crate::workload::{Item, Name, Workload};
@@ -22,7 +24,7 @@ pub trait Way {
     /// What is said of it.
     const SETTINGS: &'static str;
     /// What the second side prefers.
-    const PREFER: Prefer;
+    const PREFER: MethodPreference;
 }
 
 /// As it chooses by itself.
@@ -32,7 +34,7 @@ impl Way for ByChoice {
     const NAME: &'static str = "Mangrove";
     const SETTINGS: &'static str =
         "openings, then sketch or tree as the second side chooses; what a key costs is of both";
-    const PREFER: Prefer = Prefer::Auto;
+    const PREFER: MethodPreference = MethodPreference::Auto;
 }
 
 /// The tree.
@@ -41,7 +43,7 @@ pub struct ByTree;
 impl Way for ByTree {
     const NAME: &'static str = "Mangrove, tree only";
     const SETTINGS: &'static str = "openings, and the walk of the range tree";
-    const PREFER: Prefer = Prefer::Tree;
+    const PREFER: MethodPreference = MethodPreference::Tree;
 }
 
 /// The sketch.
@@ -51,7 +53,7 @@ impl Way for BySketch {
     const NAME: &'static str = "Mangrove, sketch only";
     const SETTINGS: &'static str =
         "openings, and cells of the sketch; by the tree all the same where it cannot decode";
-    const PREFER: Prefer = Prefer::Sketch;
+    const PREFER: MethodPreference = MethodPreference::Sketch;
 }
 
 fn token(name: &Name) -> u64 {
@@ -59,30 +61,30 @@ fn token(name: &Name) -> u64 {
 }
 
 fn sorted(items: &[Item]) -> Sorted {
-    let entry = |(name, digest): &Item| -> FrozenEntry { (token(name), name[..].into(), *digest) };
+    let entry = |(name, digest): &Item| -> SnapshotEntry { (token(name), name[..].into(), *digest) };
     Sorted::new(items.iter().map(entry).collect())
 }
 
 /// One side of a search.
 struct Side<'a> {
     frozen: &'a Sorted,
-    finder: Finder,
+    finder: DiffSearch,
     found: Vec<Name>,
 }
 
 impl Side<'_> {
     /// The first step, or the one after a message, and all the work that follows.
-    fn step(&mut self, heard: Option<FindMessage>, said: &mut Vec<FindMessage>) {
+    fn step(&mut self, heard: Option<DiffMessage>, said: &mut Vec<DiffMessage>) {
         let mut step = match heard {
             None => self.finder.start(self.frozen).unwrap(),
-            Some(message) => self.finder.handle(self.frozen, message).unwrap(),
+            Some(message) => self.finder.handle_message(self.frozen, message).unwrap(),
         };
         loop {
             self.found.extend(step.differing.iter().map(|entry| Name::try_from(&entry.1[..]).unwrap()));
             said.extend(step.message);
             match step.next {
-                Next::Work => step = self.finder.resume(self.frozen).unwrap(),
-                Next::Wait | Next::Done => return,
+                NextAction::Resume => step = self.finder.resume(self.frozen).unwrap(),
+                NextAction::Wait | NextAction::Done => return,
             }
         }
     }
@@ -93,11 +95,11 @@ impl<W: Way> Method for ByMangrove<W> {
 
     const NAME: &'static str = W::NAME;
     const SETTINGS: &'static str = W::SETTINGS;
-    const UPKEEP: bool = matches!(W::PREFER, Prefer::Auto);
+    const UPKEEP: bool = matches!(W::PREFER, MethodPreference::Auto);
 
     fn kept(common: &[Item]) -> Tree {
-        let mut tree = Tree::with_keys(common.len() as u64);
-        common.iter().for_each(|(name, digest)| tree.change(token(name), None, Some(*digest)));
+        let mut tree = Tree::with_capacity(common.len() as u64);
+        common.iter().for_each(|(name, digest)| tree.update(token(name), None, Some(*digest)));
         tree
     }
 
@@ -108,11 +110,17 @@ impl<W: Way> Method for ByMangrove<W> {
 
     fn session(&self) -> Session {
         let mut session = Session { round_trips: 1, ..Session::default() };
-        let opening = session.send(&self.first.opening().unwrap());
-        let answer = session.send(&self.second.opening().unwrap());
-        let finder = Finder::initiator(&self.first.opening().unwrap(), &answer, Width::Short);
+        let opening = session.send(&self.first.tree_summary().unwrap());
+        let answer = session.send(&self.second.tree_summary().unwrap());
+        let finder =
+            DiffSearch::initiator(&self.first.tree_summary().unwrap(), &answer, DigestWidth::Truncated);
         let mut initiator = Side { frozen: &self.first, finder, found: Vec::new() };
-        let finder = Finder::responder(&self.second.opening().unwrap(), &opening, Width::Short, W::PREFER);
+        let finder = DiffSearch::responder(
+            &self.second.tree_summary().unwrap(),
+            &opening,
+            DigestWidth::Truncated,
+            W::PREFER,
+        );
         let mut responder = Side { frozen: &self.second, finder, found: Vec::new() };
         let mut said = Vec::new();
         initiator.step(None, &mut said);
@@ -132,7 +140,7 @@ impl<W: Way> Method for ByMangrove<W> {
     }
 
     fn write(kept: &mut Tree, updates: &[(Item, Item)]) -> Option<()> {
-        updates.iter().for_each(|(old, new)| kept.change(token(&old.0), Some(old.1), Some(new.1)));
+        updates.iter().for_each(|(old, new)| kept.update(token(&old.0), Some(old.1), Some(new.1)));
         Some(())
     }
 }

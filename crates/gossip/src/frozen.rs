@@ -7,7 +7,7 @@ use std::num::{NonZeroU64, NonZeroU128};
 
 use bytes::Bytes;
 use golden::{Golden, each};
-use merkle::{FindMessage, Opening, Prefix, RangeDigest, SizeHint};
+use merkle::{DiffEstimator, DiffMessage, RangeDigest, TokenPrefix, TreeSummary};
 use model::{
     ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
     SpanRef, WriterId,
@@ -101,10 +101,14 @@ fn stability() -> Stability {
     }
 }
 
-fn opening() -> Box<Opening> {
-    let mut hint = SizeHint::default();
-    hint.change(7, None, Some(u128::MAX));
-    Box::new(Opening { root: RangeDigest { count: 300, sum: u128::MAX / 3 }, leaf_bits: 12, hint })
+fn opening() -> Box<TreeSummary> {
+    let mut hint = DiffEstimator::default();
+    hint.update(7, None, Some(u128::MAX));
+    Box::new(TreeSummary {
+        root: RangeDigest { count: 300, sum: u128::MAX / 3 },
+        leaf_bits: 12,
+        estimator: hint,
+    })
 }
 
 fn sessions() -> Vec<(&'static str, SessionFrame)> {
@@ -123,7 +127,7 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
         [item(Place::Key(key("a")), &all), item(Place::Name(2), &part), item(Place::Next, &Delta::default())];
     let open =
         Open { membership: membership().version(), behind: true, tree: *opening(), stability: stability() };
-    let (find, _): (FindMessage, _) =
+    let (find, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
     let remainder = opening().root;
     let mut frames = each!(SessionFrame {
@@ -201,8 +205,8 @@ fn frames_keep_their_form() {
     let versions = (MembershipVersion([1; 16]), MembershipVersion([2; 16]));
     let items = vec![(key("a"), entry()), (key("b"), deleted())];
     let held = Held {
-        parts: vec![RangeDigest::of(3); 2],
-        all: RangeDigest::of(4),
+        parts: vec![RangeDigest::from_entry(3); 2],
+        all: RangeDigest::from_entry(4),
         entries: Some(vec![(key("a"), 5)]),
     };
     let mut frames = each!(Frame {
@@ -213,7 +217,7 @@ fn frames_keep_their_form() {
         Goodbye "goodbye" = Frame::Goodbye,
         MembershipIs "the versions of a roster" = Frame::MembershipIs { members: versions.0, contacts: versions.1 },
         MembershipNews "news of a roster" = Frame::MembershipNews(Box::new(membership())),
-        RangeAsk "a range is asked for" = Frame::RangeAsk(RangeAsk { number: 8, of: Prefix::new(12, 0xabc).unwrap() }),
+        RangeAsk "a range is asked for" = Frame::RangeAsk(RangeAsk { number: 8, of: TokenPrefix::new(12, 0xabc).unwrap() }),
         RangeAnswer "a range" = Frame::RangeAnswer { number: 8, held: Some(Box::new(held)) },
         // More of these follow.
         Session "a session" = Frame::Session { id, body: SessionFrame::Opened(Opened::Busy) },

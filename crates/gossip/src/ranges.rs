@@ -1,6 +1,6 @@
 //! What a member holds in a range of tokens: told to people, and to another member that compares itself for people.
 
-use merkle::{Frozen, Prefix, RangeDigest, ViewLost};
+use merkle::{RangeDigest, SnapshotError, SnapshotReader, TokenPrefix};
 use model::{Key, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::Store;
@@ -28,10 +28,10 @@ pub struct Held {
 ///
 /// # Errors
 /// The view cannot answer any more.
-pub fn read(view: &impl Frozen, range: Prefix, names_max: u64) -> Result<Held, ViewLost> {
-    let prefixes: Vec<Prefix> = range.children(range.bits() + DIGIT_BITS).collect();
+pub fn read(view: &impl SnapshotReader, range: TokenPrefix, names_max: u64) -> Result<Held, SnapshotError> {
+    let prefixes: Vec<TokenPrefix> = range.children(range.bits() + DIGIT_BITS).collect();
     let parts = match view.ranges(&prefixes) {
-        Err(ViewLost::TooDeep) => added_up(view, &prefixes)?,
+        Err(SnapshotError::TooDeep) => added_up(view, &prefixes)?,
         parts => parts?,
     };
     let whole = if parts.is_empty() { added_up(view, &[range])? } else { parts.clone() };
@@ -42,24 +42,24 @@ pub fn read(view: &impl Frozen, range: Prefix, names_max: u64) -> Result<Held, V
 
 /// How many entries of a range may be named, where `most` are the limit: none where a scan would have to pass too many that
 /// are forgotten.
-pub fn names_max(store: &Store, range: Prefix, most: u64) -> u64 {
+pub fn names_max(store: &Store, range: TokenPrefix, most: u64) -> u64 {
     let forgotten = store.waiting().purged.checked_shr(range.bits().into()).unwrap_or(0);
     if forgotten > FORGOTTEN_MAX { 0 } else { most }
 }
 
 /// The digests of ranges that are finer than the leaves: there is little in them.
-fn added_up(view: &impl Frozen, ranges: &[Prefix]) -> Result<Vec<RangeDigest>, ViewLost> {
+fn added_up(view: &impl SnapshotReader, ranges: &[TokenPrefix]) -> Result<Vec<RangeDigest>, SnapshotError> {
     let mut digests = Vec::with_capacity(PARTS);
     for range in ranges {
         let mut digest = RangeDigest::ZERO;
-        let mut add = |_, _: &[u8], entry| digest = digest.add(RangeDigest::of(entry));
+        let mut add = |_, _: &[u8], entry| digest = digest.add(RangeDigest::from_entry(entry));
         view.scan(range.first_token(), range.last_token(), None, usize::MAX, &mut add)?;
         digests.push(digest);
     }
     Ok(digests)
 }
 
-fn entries(view: &impl Frozen, range: Prefix) -> Result<Vec<(Key, u128)>, ViewLost> {
+fn entries(view: &impl SnapshotReader, range: TokenPrefix) -> Result<Vec<(Key, u128)>, SnapshotError> {
     let mut entries = Vec::new();
     let mut add = |_, key: &[u8], digest| {
         // The store has no others.
@@ -77,7 +77,7 @@ pub struct RangeAsk {
     /// The asker's number for it, which the answer names.
     pub number: u64,
     /// The range.
-    pub of: Prefix,
+    pub of: TokenPrefix,
 }
 
 /// A person wants to see where this member differs from another.
@@ -88,5 +88,5 @@ pub struct RangeWanted {
     /// The other member.
     pub peer: NodeId,
     /// The range.
-    pub of: Prefix,
+    pub of: TokenPrefix,
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
 use gossip::session::{Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Step};
-use merkle::Prefer;
+use merkle::MethodPreference;
 use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
 use storage::{Marks, MemoryEngine, Seq, Store};
 
@@ -38,7 +38,7 @@ fn store(rows: impl Iterator<Item = (u64, u64)>) -> Store {
 fn begin(peer: u64) -> Begin {
     let membership = MembershipVersion::default();
     let (stability, rules) = Default::default();
-    Begin { peer: NodeId(peer), membership, behind: false, prefer: Prefer::Auto, stability, rules }
+    Begin { peer: NodeId(peer), membership, behind: false, prefer: MethodPreference::Auto, stability, rules }
 }
 
 fn session_env(store: &Store) -> SessionEnv<'_> {

@@ -10,7 +10,7 @@ use gossip::core::{Event, ReplyId, Status};
 use gossip::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pack_wants};
 use gossip::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
 use gossip::wire::{Frame, WIRE_VERSION};
-use merkle::{Opening, RangeDigest};
+use merkle::{RangeDigest, TreeSummary};
 use model::{Context, Delta, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId};
 
 use crate::support::{Cluster, id, key, sessions_only};
@@ -100,7 +100,7 @@ impl Stage {
     fn open(&mut self, count: u64) {
         self.session += 1;
         let membership = self.cluster.nodes[&id(1)].meta.membership.incarnations_version();
-        let tree = Opening { root: RangeDigest { count, sum: 77 }, ..Opening::default() };
+        let tree = TreeSummary { root: RangeDigest { count, sum: 77 }, ..TreeSummary::default() };
         let open = Open { membership, behind: false, tree, stability: Stability::default() };
         self.say(SessionFrame::Open(Box::new(open)));
     }

@@ -10,7 +10,7 @@ use gossip::membership::Add;
 use gossip::quorum::{Alike, Ask, KeyAnswer, KeyAsk, Unmet, held_digest};
 use gossip::session::{Open, SessionFrame, SessionId, Stability};
 use gossip::wire::Frame;
-use merkle::Opening;
+use merkle::TreeSummary;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef};
 use storage::MemoryEngine;
 
@@ -276,7 +276,7 @@ fn who_has_fallen_behind_since_it_asked_takes_no_answer() {
     let watermark = Hlc::new((newer.context().max_timestamp().millis() / 10_000 + 2) * 10_000, 0);
     let membership = cluster.nodes[&id(1)].meta.membership.incarnations_version();
     let stability = Stability { watermark, ..Stability::default() };
-    let open = Open { membership, behind: false, tree: Opening::default(), stability };
+    let open = Open { membership, behind: false, tree: TreeSummary::default(), stability };
     let body = SessionFrame::Open(Box::new(open));
     cluster.inject(id(2), id(1), Frame::Session { id: SessionId { initiator: id(2), number: 1 }, body });
     assert!(!cluster.nodes[&id(1)].meta.caught_up, "it is behind now");

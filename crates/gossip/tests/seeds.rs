@@ -19,7 +19,7 @@ use gossip::core::{CoreConfig, Event, ReadWanted, ReplyId};
 use gossip::quorum::{Alike, Ask, KeyAsk};
 use gossip::ranges::{RangeAsk, RangeWanted};
 use gossip::wire::{self, Frame};
-use merkle::Prefix;
+use merkle::TokenPrefix;
 use model::{ClientContext, ClusterId, Entry, ExportHeader, ExportWriter, HowMany, SpanRef, stored};
 
 use crate::support::{Cluster, id, key};
@@ -79,7 +79,7 @@ fn seeds() -> BTreeMap<String, Vec<u8>> {
         cluster.intercepted.push_back((id(3), Frame::KeyAsk(Box::new(ask.clone()))));
         cluster.inject(id(3), id(1), Frame::KeyAsk(Box::new(ask)));
     }
-    let ask = RangeAsk { number: 1, of: Prefix::of(0, 0) };
+    let ask = RangeAsk { number: 1, of: TokenPrefix::containing(0, 0) };
     cluster.inject(id(3), id(1), Frame::RangeAsk(ask));
     cluster.event(id(1), Event::RangeWanted(RangeWanted { reply: ReplyId(2), peer: id(3), of: ask.of }));
     cluster.run(Duration::from_secs(20));

@@ -6,115 +6,136 @@
 
 use std::{collections::BTreeSet, fmt::Write, sync::OnceLock};
 
-use merkle::{Frozen, FrozenEntry, Method, Prefer, Width};
+use merkle::{DiffMethod, DigestWidth, MethodPreference, SnapshotEntry, SnapshotReader};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
-use crate::support::{Outcome, Still, difference, digest, search, search_by, token};
+use crate::support::{
+    SearchResult, StaticStore, difference, digest, search_by_tree, search_with_preference, token,
+};
 
-fn base(keys: u64) -> Still {
+fn base_store(key_count: u64) -> StaticStore {
     let entry = |number: u64| {
         let key: Box<[u8]> = [number.to_be_bytes(), (!number).to_be_bytes()].concat().into();
         (token(&key), key.clone(), digest(&key, 0))
     };
-    let mut entries: Vec<FrozenEntry> = (0..keys).map(entry).collect();
+    let mut entries: Vec<SnapshotEntry> = (0..key_count).map(entry).collect();
     entries.sort_unstable();
-    Still::of(entries, keys)
+    StaticStore::from_entries(entries, key_count)
 }
 
 /// It takes seconds to make, so all have the same one.
-fn a_million() -> &'static Still {
-    static MILLION: OnceLock<Still> = OnceLock::new();
-    MILLION.get_or_init(|| base(1_000_000))
+fn million_key_store() -> &'static StaticStore {
+    static STORE: OnceLock<StaticStore> = OnceLock::new();
+    STORE.get_or_init(|| base_store(1_000_000))
 }
 
 /// Two stores made from `base` that differ in `differ` keys, chosen by `seed`.
-fn pair(base: &Still, differ: u64, seed: u64) -> (Still, Still) {
+fn diverged_pair(base: &StaticStore, diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut chosen = BTreeSet::new();
-    while (chosen.len() as u64) < differ {
+    while (chosen.len() as u64) < diff_count {
         chosen.insert(rng.random_range(0..base.entries.len()));
     }
     let (mut a, mut b) = (base.clone(), base.clone());
-    let (mut gone_from_a, mut gone_from_b) = (BTreeSet::new(), BTreeSet::new());
-    for place in chosen {
-        let (token, key, old) = &base.entries[place];
+    let (mut removed_from_a, mut removed_from_b) = (BTreeSet::new(), BTreeSet::new());
+    for index in chosen {
+        let (token, key, old) = &base.entries[index];
         match rng.random_range(0..4) {
             0 => {
-                a.tree.change(*token, Some(*old), None);
-                gone_from_a.insert(place);
+                a.tree.update(*token, Some(*old), None);
+                removed_from_a.insert(index);
             }
             1 => {
-                b.tree.change(*token, Some(*old), None);
-                gone_from_b.insert(place);
+                b.tree.update(*token, Some(*old), None);
+                removed_from_b.insert(index);
             }
             _ => {
                 let new = digest(key, 1);
-                b.tree.change(*token, Some(*old), Some(new));
-                b.entries[place].2 = new;
+                b.tree.update(*token, Some(*old), Some(new));
+                b.entries[index].2 = new;
             }
         }
     }
-    remove(&mut a, &gone_from_a);
-    remove(&mut b, &gone_from_b);
+    remove_entries(&mut a, &removed_from_a);
+    remove_entries(&mut b, &removed_from_b);
     (a, b)
 }
 
-fn remove(still: &mut Still, places: &BTreeSet<usize>) {
-    let mut place = 0..;
-    still.entries.retain(|_| !places.contains(&place.next().unwrap()));
+fn remove_entries(store: &mut StaticStore, indices: &BTreeSet<usize>) {
+    let mut counter = 0..;
+    store.entries.retain(|_| !indices.contains(&counter.next().unwrap()));
 }
 
 /// By the way that the responder chooses: the names are those that differ, and few that share a unit with one.
-fn run_by(base: &Still, differ: u64, seed: u64, prefer: Prefer) -> Outcome {
-    let (a, b) = pair(base, differ, seed);
-    let outcome = search_by(&a, &b, Width::Short, prefer).unwrap();
-    for (named, wanted) in [
-        (&outcome.initiator, difference(&a.entries, &b.entries)),
-        (&outcome.responder, difference(&b.entries, &a.entries)),
+fn run_with_preference(
+    base: &StaticStore,
+    diff_count: u64,
+    seed: u64,
+    preference: MethodPreference,
+) -> SearchResult {
+    let (a, b) = diverged_pair(base, diff_count, seed);
+    let result = search_with_preference(&a, &b, DigestWidth::Truncated, preference).unwrap();
+    for (reported, expected) in [
+        (&result.initiator, difference(&a.entries, &b.entries)),
+        (&result.responder, difference(&b.entries, &a.entries)),
     ] {
-        let named: BTreeSet<_> = named.iter().collect();
-        assert!(wanted.iter().all(|entry| named.contains(entry)), "of {differ} with seed {seed}");
-        assert!(named.len() <= wanted.len() + wanted.len() / 8 + 1, "{} for {}", named.len(), wanted.len());
+        let reported: BTreeSet<_> = reported.iter().collect();
+        assert!(expected.iter().all(|entry| reported.contains(entry)), "of {diff_count} with seed {seed}");
+        assert!(
+            reported.len() <= expected.len() + expected.len() / 8 + 1,
+            "{} for {}",
+            reported.len(),
+            expected.len()
+        );
     }
-    outcome
+    result
 }
 
-fn run(base: &Still, differ: u64, seed: u64, width: Width) -> Outcome {
-    let (a, b) = pair(base, differ, seed);
-    let outcome = search(&a, &b, width).unwrap();
-    assert_eq!(outcome.initiator, difference(&a.entries, &b.entries), "of {differ} with seed {seed}");
-    assert_eq!(outcome.responder, difference(&b.entries, &a.entries), "of {differ} with seed {seed}");
-    outcome
+fn run_tree_search(base: &StaticStore, diff_count: u64, seed: u64, width: DigestWidth) -> SearchResult {
+    let (a, b) = diverged_pair(base, diff_count, seed);
+    let result = search_by_tree(&a, &b, width).unwrap();
+    assert_eq!(result.initiator, difference(&a.entries, &b.entries), "of {diff_count} with seed {seed}");
+    assert_eq!(result.responder, difference(&b.entries, &a.entries), "of {diff_count} with seed {seed}");
+    result
 }
 
-fn table(base: &Still, differs: &[u64], seeds: u64, width: Width) -> String {
-    table_of(differs, seeds, |differ, seed| run(base, differ, seed, width))
+fn tree_cost_table(base: &StaticStore, diff_counts: &[u64], seeds: u64, width: DigestWidth) -> String {
+    format_cost_table(diff_counts, seeds, |diff_count, seed| run_tree_search(base, diff_count, seed, width))
 }
 
-fn table_by(base: &Still, differs: &[u64], seeds: u64, prefer: Prefer) -> String {
-    table_of(differs, seeds, |differ, seed| run_by(base, differ, seed, prefer))
+fn cost_table_with_preference(
+    base: &StaticStore,
+    diff_counts: &[u64],
+    seeds: u64,
+    preference: MethodPreference,
+) -> String {
+    format_cost_table(diff_counts, seeds, |diff_count, seed| {
+        run_with_preference(base, diff_count, seed, preference)
+    })
 }
 
 /// A line for each number of differing keys: means, and the most round trips, over the seeds.
-fn table_of(differs: &[u64], seeds: u64, run: impl Fn(u64, u64) -> Outcome) -> String {
+fn format_cost_table(diff_counts: &[u64], seeds: u64, run: impl Fn(u64, u64) -> SearchResult) -> String {
     let mut table = String::new();
-    for differ in differs {
-        let runs: Vec<Outcome> = (0..seeds).map(|seed| run(*differ, seed)).collect();
-        let mean = |of: fn(&Outcome) -> usize| runs.iter().map(of).sum::<usize>() as f64 / seeds as f64;
-        let worst = runs.iter().map(Outcome::round_trips).max().unwrap();
-        let bytes = mean(Outcome::bytes);
-        let (trips, messages) = (mean(Outcome::round_trips), mean(Outcome::messages));
-        let per_key = bytes / (*differ).max(1) as f64;
-        let most = runs.iter().map(Outcome::bytes).max().unwrap();
-        let sketched = |run: &&Outcome| run.choice.is_some_and(|choice| choice.method == Method::Sketch);
-        let ways = match runs.iter().filter(sketched).count() as u64 {
+    for diff_count in diff_counts {
+        let runs: Vec<SearchResult> = (0..seeds).map(|seed| run(*diff_count, seed)).collect();
+        let mean =
+            |metric: fn(&SearchResult) -> usize| runs.iter().map(metric).sum::<usize>() as f64 / seeds as f64;
+        let max_round_trips = runs.iter().map(SearchResult::round_trips).max().unwrap();
+        let bytes = mean(SearchResult::total_bytes);
+        let (round_trips, messages) = (mean(SearchResult::round_trips), mean(SearchResult::message_count));
+        let per_key = bytes / (*diff_count).max(1) as f64;
+        let max_bytes = runs.iter().map(SearchResult::total_bytes).max().unwrap();
+        let used_sketch =
+            |run: &&SearchResult| run.choice.is_some_and(|choice| choice.method == DiffMethod::Sketch);
+        let method_note = match runs.iter().filter(used_sketch).count() as u64 {
             0 => String::new(),
-            count if count == seeds => format!(", by sketch, at most {most}"),
-            count => format!(", {count} of {seeds} by sketch, at most {most}"),
+            count if count == seeds => format!(", by sketch, at most {max_bytes}"),
+            count => format!(", {count} of {seeds} by sketch, at most {max_bytes}"),
         };
         writeln!(
             table,
-            "{differ:>6} differ: {trips:.1} round trips (at most {worst}), {messages:>4.1} messages, {bytes:>7.0} bytes, {per_key:.1} a key{ways}"
+            "{diff_count:>6} differ: {round_trips:.1} round trips (at most {max_round_trips}), {messages:>4.1} messages, {bytes:>7.0} bytes, {per_key:.1} a key{method_note}"
         )
         .unwrap();
     }
@@ -122,60 +143,81 @@ fn table_of(differs: &[u64], seeds: u64, run: impl Fn(u64, u64) -> Outcome) -> S
 }
 
 #[test]
-fn a_thousand_keys() {
-    insta::assert_snapshot!(table(&base(1_000), &[0, 1, 10, 100, 1_000], 10, Width::Short));
+fn tree_cost_for_1k_keys() {
+    insta::assert_snapshot!(tree_cost_table(
+        &base_store(1_000),
+        &[0, 1, 10, 100, 1_000],
+        10,
+        DigestWidth::Truncated
+    ));
 }
 
 #[test]
-fn ten_thousand_keys() {
-    insta::assert_snapshot!(table(&base(10_000), &[1, 10, 100, 1_000, 10_000], 10, Width::Short));
+fn tree_cost_for_10k_keys() {
+    insta::assert_snapshot!(tree_cost_table(
+        &base_store(10_000),
+        &[1, 10, 100, 1_000, 10_000],
+        10,
+        DigestWidth::Truncated
+    ));
 }
 
 #[test]
-fn a_hundred_thousand_keys() {
-    insta::assert_snapshot!(table(&base(100_000), &[1, 10, 100, 1_000, 10_000], 5, Width::Short));
+fn tree_cost_for_100k_keys() {
+    insta::assert_snapshot!(tree_cost_table(
+        &base_store(100_000),
+        &[1, 10, 100, 1_000, 10_000],
+        5,
+        DigestWidth::Truncated
+    ));
 }
 
 #[test]
-fn a_hundred_thousand_keys_at_full_width() {
-    insta::assert_snapshot!(table(&base(100_000), &[1, 100, 10_000], 2, Width::Full));
+fn tree_cost_for_100k_keys_at_full_width() {
+    insta::assert_snapshot!(tree_cost_table(&base_store(100_000), &[1, 100, 10_000], 2, DigestWidth::Full));
 }
 
 #[test]
 #[ignore = "large: .ci/run large runs it"]
-fn a_million_keys() {
-    insta::assert_snapshot!(table(a_million(), &[1, 100, 1_000, 10_000, 100_000], 1, Width::Short));
+fn tree_cost_for_1m_keys() {
+    insta::assert_snapshot!(tree_cost_table(
+        million_key_store(),
+        &[1, 100, 1_000, 10_000, 100_000],
+        1,
+        DigestWidth::Truncated
+    ));
 }
 
 /// The targets, at a size that is quick to run: at most 300 bytes in 2 round trips for
 /// one key, 2,500 in 3 for a hundred, 18,000 in 4 for a thousand.
 #[test]
-fn twenty_thousand_keys_either_way() {
-    let base = base(20_000);
-    let auto = table_by(&base, &[0, 1, 10, 100, 1_000, 10_000], 20, Prefer::Auto);
-    let sketch = table_by(&base, &[1, 100, 1_000, 4_000, 10_000], 5, Prefer::Sketch);
-    let tree = table_by(&base, &[1, 100, 1_000, 10_000], 5, Prefer::Tree);
+fn cost_by_method_for_20k_keys() {
+    let base = base_store(20_000);
+    let auto = cost_table_with_preference(&base, &[0, 1, 10, 100, 1_000, 10_000], 20, MethodPreference::Auto);
+    let sketch =
+        cost_table_with_preference(&base, &[1, 100, 1_000, 4_000, 10_000], 5, MethodPreference::Sketch);
+    let tree = cost_table_with_preference(&base, &[1, 100, 1_000, 10_000], 5, MethodPreference::Tree);
     insta::assert_snapshot!(format!("auto\n{auto}sketch\n{sketch}tree\n{tree}"));
 }
 
 /// The targets: 16 bytes a key in 4 round trips at ten thousand, in 5 at a hundred thousand; 22 in 3 at half a million.
 #[test]
 #[ignore = "large: .ci/run large runs it"]
-fn a_million_keys_as_the_responder_chooses() {
-    let base = a_million();
+fn auto_method_cost_for_1m_keys() {
+    let base = million_key_store();
     let table = [
-        table_by(base, &[0, 1, 100, 1_000, 10_000], 2, Prefer::Auto),
-        table_by(base, &[100_000, 500_000], 1, Prefer::Auto),
+        cost_table_with_preference(base, &[0, 1, 100, 1_000, 10_000], 2, MethodPreference::Auto),
+        cost_table_with_preference(base, &[100_000, 500_000], 1, MethodPreference::Auto),
     ];
     insta::assert_snapshot!(table.concat());
 }
 
 /// Two stores of the size for a million keys, which hold only what differs between them: what a search by the sketch
 /// says does not depend on the rest.
-fn only_what_differs(differ: u64, seed: u64) -> (Still, Still) {
+fn stores_with_only_differing_keys(diff_count: u64, seed: u64) -> (StaticStore, StaticStore) {
     let mut rng = StdRng::seed_from_u64(seed);
     let (mut a, mut b) = (vec![(0, [].into(), 0)], vec![(0, [].into(), 0)]);
-    for number in 0..differ {
+    for number in 0..diff_count {
         let key: Box<[u8]> = number.to_le_bytes().into();
         let (token, digests): (u64, [u128; 2]) = (rng.random(), rng.random());
         match rng.random_range(0..4) {
@@ -189,28 +231,29 @@ fn only_what_differs(differ: u64, seed: u64) -> (Still, Still) {
     }
     a.sort_unstable();
     b.sort_unstable();
-    (Still::of(a, 1_000_000), Still::of(b, 1_000_000))
+    (StaticStore::from_entries(a, 1_000_000), StaticStore::from_entries(b, 1_000_000))
 }
 
 /// The means say little about the worst: of a hundred seeds each, how many take how many round trips, and the bytes.
 #[test]
-fn a_hundred_seeds_by_the_sketch() {
+fn sketch_cost_distribution_over_100_seeds() {
     let mut table = String::new();
-    for differ in [1, 10, 100, 1_000, 10_000] {
-        let runs: Vec<Outcome> = (0..100)
+    for diff_count in [1, 10, 100, 1_000, 10_000] {
+        let runs: Vec<SearchResult> = (0..100)
             .map(|seed| {
-                let (a, b) = only_what_differs(differ, seed);
-                search_by(&a, &b, Width::Short, Prefer::Sketch).unwrap()
+                let (a, b) = stores_with_only_differing_keys(diff_count, seed);
+                search_with_preference(&a, &b, DigestWidth::Truncated, MethodPreference::Sketch).unwrap()
             })
             .collect();
-        let mut bytes: Vec<usize> = runs.iter().map(Outcome::bytes).collect();
+        let mut bytes: Vec<usize> = runs.iter().map(SearchResult::total_bytes).collect();
         bytes.sort_unstable();
         let mean = bytes.iter().sum::<usize>() / 100;
-        let of_trips = |trips| runs.iter().filter(|run| run.round_trips() == trips).count();
-        let [two, three, four] = [2, 3, 4].map(of_trips);
+        let count_with_round_trips =
+            |round_trips| runs.iter().filter(|run| run.round_trips() == round_trips).count();
+        let [two, three, four] = [2, 3, 4].map(count_with_round_trips);
         writeln!(
             table,
-            "{differ:>5} differ: {two:>3} in 2 round trips, {three:>3} in 3, {four:>3} in 4, {:>2} in more; {mean} bytes, 90 of 100 under {}, at most {}",
+            "{diff_count:>5} differ: {two:>3} in 2 round trips, {three:>3} in 3, {four:>3} in 4, {:>2} in more; {mean} bytes, 90 of 100 under {}, at most {}",
             100 - two - three - four,
             bytes[90],
             bytes[99]
@@ -222,16 +265,16 @@ fn a_hundred_seeds_by_the_sketch() {
 
 /// A small case, message by message.
 #[test]
-fn one_key_of_a_hundred() {
-    let outcome = run(&base(100), 1, 0, Width::Short);
-    insta::assert_debug_snapshot!(outcome.turns);
+fn message_sizes_for_one_difference_in_100_keys() {
+    let result = run_tree_search(&base_store(100), 1, 0, DigestWidth::Truncated);
+    insta::assert_debug_snapshot!(result.turns);
 }
 
 #[test]
-fn openings_of_equal_stores_leave_room_for_the_rest_of_the_exchange() {
-    let (a, b) = pair(&base(100_000), 0, 0);
-    assert_eq!(a.opening(), b.opening());
-    let outcome = search(&a, &b, Width::Short).unwrap();
-    assert_eq!((outcome.messages(), outcome.round_trips()), (0, 1));
-    assert!(outcome.bytes() <= 110, "{} bytes", outcome.bytes());
+fn equal_stores_exchange_only_summaries() {
+    let (a, b) = diverged_pair(&base_store(100_000), 0, 0);
+    assert_eq!(a.tree_summary(), b.tree_summary());
+    let result = search_by_tree(&a, &b, DigestWidth::Truncated).unwrap();
+    assert_eq!((result.message_count(), result.round_trips()), (0, 1));
+    assert!(result.total_bytes() <= 110, "{} bytes", result.total_bytes());
 }

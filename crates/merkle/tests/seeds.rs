@@ -12,8 +12,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fuzzed::{Fuzzed, fuzzed_entry, fuzzed_finder, fuzzed_store};
-use merkle::{Cells, Field, FindMessage, Finder, Frozen, Next, Prefer, Width, pack_cells};
+use fuzzed::{FuzzStore, fuzz_entry, fuzz_search, fuzz_store};
+use merkle::{
+    DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SketchCells, SketchField,
+    SnapshotReader, pack_cells,
+};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 /// A few kB each: a fuzzer works best with small ones.
@@ -21,127 +24,150 @@ const SEED_BYTES_MAX: usize = 6_000;
 
 type Seeds = BTreeMap<String, Vec<u8>>;
 
-fn folder(target: &str) -> PathBuf {
+fn seed_dir(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/seeds").join(target)
 }
 
 /// The difference of two stores in so many units, as that many cells, which are looked at `piece` at a time.
-fn cells_apart(field: Field, units: usize, cells: usize, piece: u8, looks_like_one: bool) -> Vec<u8> {
-    let mut rng = StdRng::seed_from_u64(units as u64);
-    let mut apart = Cells::empty(field, 0, cells);
-    (0..units).for_each(|_| apart.change(rng.random(), None, Some(rng.random())));
-    let mut seed = vec![u8::from(field == Field::Large) | u8::from(looks_like_one) << 1 | piece << 2];
-    pack_cells(field, apart.as_slice(), &mut seed);
+fn difference_cells_seed(
+    field: SketchField,
+    unit_count: usize,
+    cell_count: usize,
+    chunk_len: u8,
+    looks_pure: bool,
+) -> Vec<u8> {
+    let mut rng = StdRng::seed_from_u64(unit_count as u64);
+    let mut difference = SketchCells::empty(field, 0, cell_count);
+    (0..unit_count).for_each(|_| difference.update(rng.random(), None, Some(rng.random())));
+    let mut seed = vec![u8::from(field == SketchField::Large) | u8::from(looks_pure) << 1 | chunk_len << 2];
+    pack_cells(field, difference.as_slice(), &mut seed);
     seed
 }
 
 fn sketch_seeds() -> Seeds {
     let mut seeds = Seeds::new();
-    for (name, field) in [("small", Field::Small), ("large", Field::Large)] {
-        for (units, cells, piece) in [(1, 4, 4), (3, 12, 4), (12, 40, 13), (60, 140, 63)] {
-            seeds.insert(format!("{name}-{units}-units"), cells_apart(field, units, cells, piece, false));
+    for (name, field) in [("small", SketchField::Small), ("large", SketchField::Large)] {
+        for (unit_count, cell_count, chunk_len) in [(1, 4, 4), (3, 12, 4), (12, 40, 13), (60, 140, 63)] {
+            seeds.insert(
+                format!("{name}-{unit_count}-units"),
+                difference_cells_seed(field, unit_count, cell_count, chunk_len, false),
+            );
         }
-        seeds.insert(format!("{name}-too-few-cells"), cells_apart(field, 80, 70, 33, false));
-        seeds.insert(format!("{name}-look-like-one"), cells_apart(field, 30, 50, 25, true));
+        seeds.insert(format!("{name}-too-few-cells"), difference_cells_seed(field, 80, 70, 33, false));
+        seeds.insert(format!("{name}-look-like-one"), difference_cells_seed(field, 30, 50, 25, true));
     }
     seeds
 }
 
 /// One side of a session, up to where it waits: what it says, and whether it is done.
-fn go_on(finder: &mut Finder, frozen: &Fuzzed, heard: Option<FindMessage>) -> (Vec<FindMessage>, bool) {
-    let mut said = Vec::new();
-    let mut step = match heard {
-        None => finder.start(frozen).unwrap(),
-        Some(message) => finder.handle(frozen, message).unwrap(),
+fn run_until_blocked(
+    search: &mut DiffSearch,
+    store: &FuzzStore,
+    incoming: Option<DiffMessage>,
+) -> (Vec<DiffMessage>, bool) {
+    let mut sent = Vec::new();
+    let mut step = match incoming {
+        None => search.start(store).unwrap(),
+        Some(message) => search.handle_message(store, message).unwrap(),
     };
     loop {
-        said.extend(step.message);
+        sent.extend(step.message);
         match step.next {
-            Next::Work => step = finder.resume(frozen).unwrap(),
-            next => return (said, next == Next::Done),
+            NextAction::Resume => step = search.resume(store).unwrap(),
+            next => return (sent, next == NextAction::Done),
         }
     }
 }
 
 /// All that a real peer says to the finder that is fuzzed, where the first `differ` of their keys differ.
-fn messages_heard(first: u8, prefer: Prefer, differ: u64) -> Vec<u8> {
-    let mine = fuzzed_store();
-    let theirs = (0..300).filter(|number| *number >= differ || number % 3 != 0);
-    let theirs = Fuzzed::new(theirs.map(|number| fuzzed_entry(number, u8::from(number < differ))).collect());
-    let width = if first & 8 == 0 { Width::Short } else { Width::Full };
-    let (my_opening, their_opening) = (mine.opening().unwrap(), theirs.opening().unwrap());
-    let mut finder = fuzzed_finder(&mine, first);
-    let mut peer = match first & 3 {
-        0 => Finder::responder(&their_opening, &my_opening, width, prefer),
-        _ => Finder::initiator(&their_opening, &my_opening, width),
+fn record_peer_messages(flags: u8, preference: MethodPreference, diff_count: u64) -> Vec<u8> {
+    let local = fuzz_store();
+    let remote_keys = (0..300).filter(|number| *number >= diff_count || number % 3 != 0);
+    let remote =
+        FuzzStore::new(remote_keys.map(|number| fuzz_entry(number, u8::from(number < diff_count))).collect());
+    let width = if flags & 8 == 0 { DigestWidth::Truncated } else { DigestWidth::Full };
+    let (local_summary, remote_summary) = (local.tree_summary().unwrap(), remote.tree_summary().unwrap());
+    let mut search = fuzz_search(&local, flags);
+    let mut peer = match flags & 3 {
+        0 => DiffSearch::responder(&remote_summary, &local_summary, width, preference),
+        _ => DiffSearch::initiator(&remote_summary, &local_summary, width),
     };
-    let mut heard = vec![first];
-    let (mut to_peer, mut mine_done) = go_on(&mut finder, &mine, None);
-    let (mut to_me, mut peer_done) = go_on(&mut peer, &theirs, None);
-    while !(to_me.is_empty() && to_peer.is_empty()) {
+    let mut seed = vec![flags];
+    let (mut to_peer, mut local_done) = run_until_blocked(&mut search, &local, None);
+    let (mut to_local, mut peer_done) = run_until_blocked(&mut peer, &remote, None);
+    while !(to_local.is_empty() && to_peer.is_empty()) {
         for message in std::mem::take(&mut to_peer) {
-            let (said, is_done) = go_on(&mut peer, &theirs, Some(message));
-            to_me.extend(said);
+            let (sent, is_done) = run_until_blocked(&mut peer, &remote, Some(message));
+            to_local.extend(sent);
             peer_done = is_done;
         }
-        for message in std::mem::take(&mut to_me) {
-            heard.extend(bincode::serde::encode_to_vec(&message, bincode::config::standard()).unwrap());
-            let (said, is_done) = go_on(&mut finder, &mine, Some(message));
-            to_peer.extend(said);
-            mine_done = is_done;
+        for message in std::mem::take(&mut to_local) {
+            seed.extend(bincode::serde::encode_to_vec(&message, bincode::config::standard()).unwrap());
+            let (sent, is_done) = run_until_blocked(&mut search, &local, Some(message));
+            to_peer.extend(sent);
+            local_done = is_done;
         }
     }
-    assert!(mine_done && peer_done, "a whole session: {first} {prefer:?} {differ}");
-    heard
+    assert!(local_done && peer_done, "a whole session: {flags} {preference:?} {diff_count}");
+    seed
 }
 
 fn message_seeds() -> Seeds {
     let mut seeds = Seeds::new();
-    for (name, first, prefer) in [
-        ("initiator-by-sketch", 0, Prefer::Sketch),
-        ("initiator-by-tree", 0, Prefer::Tree),
-        ("initiator-at-full-width", 8, Prefer::Tree),
-        ("responder-by-sketch", 1, Prefer::Auto),
-        ("responder-by-tree", 2, Prefer::Auto),
-        ("responder-by-itself", 3, Prefer::Auto),
-        ("responder-at-full-width", 2 | 8, Prefer::Auto),
+    for (name, flags, preference) in [
+        ("initiator-by-sketch", 0, MethodPreference::Sketch),
+        ("initiator-by-tree", 0, MethodPreference::Tree),
+        ("initiator-at-full-width", 8, MethodPreference::Tree),
+        ("responder-by-sketch", 1, MethodPreference::Auto),
+        ("responder-by-tree", 2, MethodPreference::Auto),
+        ("responder-by-itself", 3, MethodPreference::Auto),
+        ("responder-at-full-width", 2 | 8, MethodPreference::Auto),
     ] {
-        for differ in [1, 9, 90] {
-            seeds.insert(format!("{name}-{differ}-differ"), messages_heard(first, prefer, differ));
+        for diff_count in [1, 9, 90] {
+            seeds.insert(
+                format!("{name}-{diff_count}-differ"),
+                record_peer_messages(flags, preference, diff_count),
+            );
         }
     }
     seeds
 }
 
 /// Holds the files against what sessions make now, and runs all files there are, whole and cut short.
-fn run_all(target: &str, made: &Seeds, run: fn(&[u8])) {
-    let folder = folder(target);
+fn verify_and_run_seeds(target: &str, generated: &Seeds, run: fn(&[u8])) {
+    let dir = seed_dir(target);
     if std::env::var_os("SEEDS").is_some_and(|value| value == "write") {
-        fs::create_dir_all(&folder).unwrap();
-        made.iter().for_each(|(name, seed)| fs::write(folder.join(name), seed).unwrap());
+        fs::create_dir_all(&dir).unwrap();
+        generated.iter().for_each(|(name, seed)| fs::write(dir.join(name), seed).unwrap());
     }
-    for (name, seed) in made {
+    for (name, seed) in generated {
         assert!(seed.len() <= SEED_BYTES_MAX, "{name}: {} bytes", seed.len());
-        let file = fs::read(folder.join(name)).unwrap_or_default();
-        assert!(file == *seed, "{target}/{name} is not what a session makes: SEEDS=write writes it again");
+        let contents = fs::read(dir.join(name)).unwrap_or_default();
+        assert!(
+            contents == *seed,
+            "{target}/{name} is not what a session makes: SEEDS=write writes it again"
+        );
     }
-    let mut files: Vec<PathBuf> = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path()).collect();
+    let mut files: Vec<PathBuf> =
+        fs::read_dir(&dir).unwrap().map(|dir_entry| dir_entry.unwrap().path()).collect();
     files.sort();
-    assert!(files.len() >= made.len());
+    assert!(files.len() >= generated.len());
     for path in files {
         println!("{}", path.display());
-        let file = fs::read(&path).unwrap();
-        run(&file);
-        [1, 2, 3, 5].into_iter().for_each(|part| run(&file[..file.len() - file.len() / (part + 1)]));
+        let contents = fs::read(&path).unwrap();
+        run(&contents);
+        [1, 2, 3, 5]
+            .into_iter()
+            .for_each(|part| run(&contents[..contents.len() - contents.len() / (part + 1)]));
     }
 }
 
 #[test]
-fn seeds_of_cells_decode_or_end() {
-    run_all("sketch_decode", &sketch_seeds(), fuzzed::sketch_decode);
+fn sketch_decode_seeds_are_current_and_pass() {
+    verify_and_run_seeds("sketch_decode", &sketch_seeds(), fuzzed::sketch_decode);
 }
 
 #[test]
-fn seeds_of_messages_are_heard_to_the_end() {
-    run_all("find_message", &message_seeds(), fuzzed::find_message);
+fn diff_message_seeds_are_current_and_pass() {
+    verify_and_run_seeds("find_message", &message_seeds(), fuzzed::find_message);
 }

@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use gossip::rumor::FANOUT;
-use gossip::session::Prefer;
+use gossip::session::MethodPreference;
 use http_api::Hosts;
 use storage::EngineKind;
 use thiserror::Error;
@@ -159,7 +159,7 @@ pub struct Settings {
     /// How long a tombstone stays on the disk after it has left the tree: 6 minutes to 7 days.
     pub forget_grace: Duration,
     /// How repair finds what differs.
-    pub repair_method: Prefer,
+    pub repair_method: MethodPreference,
     /// How fast the node reads its store again to find damage, in bytes a second; 0 for not at all, else at least
     /// 64 KiB.
     pub scrub_bytes_per_second: u64,
@@ -227,7 +227,7 @@ impl Default for Settings {
             repair_governor: true,
             forget_deletes: true,
             forget_grace: Duration::from_secs(600),
-            repair_method: Prefer::Auto,
+            repair_method: MethodPreference::Auto,
             scrub_bytes_per_second: SCRUB_BYTES_PER_SECOND,
             disk_kept_free: None,
             allow_drills: false,
@@ -407,8 +407,11 @@ const ENGINES: &[(&str, EngineKind)] =
     &[(EngineKind::Sled.name(), EngineKind::Sled), (EngineKind::Fjall.name(), EngineKind::Fjall)];
 const DURABILITIES: &[(&str, Durability)] =
     &[("fsync", Durability::Fsync), ("interval", Durability::Interval)];
-const REPAIR_METHODS: &[(&str, Prefer)] =
-    &[("auto", Prefer::Auto), ("tree", Prefer::Tree), ("sketch", Prefer::Sketch)];
+const REPAIR_METHODS: &[(&str, MethodPreference)] = &[
+    ("auto", MethodPreference::Auto),
+    ("tree", MethodPreference::Tree),
+    ("sketch", MethodPreference::Sketch),
+];
 
 // How much memory this process may use, and what follows from that where nobody says it.
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use merkle::Frozen;
+use merkle::SnapshotReader;
 use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling};
 use storage::{Counts, Engine, Marks, MemoryEngine, Space, Store, StoreError, Waiting};
 
@@ -377,7 +377,7 @@ fn many_deletes_give_back_the_tree_and_the_disk() {
     put(&store, &key("stays"), dot(KEYS + 1, 1), b"v");
     let leaf_bits = || {
         let (id, _) = store.freeze().unwrap();
-        let bits = store.view(id).opening().unwrap().leaf_bits;
+        let bits = store.view(id).tree_summary().unwrap().leaf_bits;
         store.release(id);
         bits
     };

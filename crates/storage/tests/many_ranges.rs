@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use merkle::{Cells, Field, Frozen, FrozenEntry};
+use merkle::{SketchCells, SketchField, SnapshotEntry, SnapshotReader};
 use proptest::{collection::vec, prelude::*};
 use storage::{Engine, EngineKind, MemoryEngine, Store, View};
 
@@ -12,8 +12,8 @@ use crate::common::{DIGEST_KEY, delete, dot, engine, key, on_each_engine, open, 
 const KEYS: u64 = 3_000;
 
 /// All entries of some spans as `scan_many` gives them, page by page.
-fn read_many(view: &View<'_>, spans: &[(u64, u64)], limit: usize) -> Vec<(usize, FrozenEntry)> {
-    let mut rows: Vec<(usize, FrozenEntry)> = Vec::new();
+fn read_many(view: &View<'_>, spans: &[(u64, u64)], limit: usize) -> Vec<(usize, SnapshotEntry)> {
+    let mut rows: Vec<(usize, SnapshotEntry)> = Vec::new();
     let (mut at, mut after) = (0, None);
     while at < spans.len() {
         let resume: Option<(u64, Box<[u8]>)> = after.take();
@@ -33,7 +33,7 @@ fn read_many(view: &View<'_>, spans: &[(u64, u64)], limit: usize) -> Vec<(usize,
     rows
 }
 
-fn read_one_by_one(view: &View<'_>, spans: &[(u64, u64)]) -> Vec<(usize, FrozenEntry)> {
+fn read_one_by_one(view: &View<'_>, spans: &[(u64, u64)]) -> Vec<(usize, SnapshotEntry)> {
     let rows = spans.iter().enumerate().flat_map(|(number, (first, last))| {
         let rows = view.entries(*first, *last, None, usize::MAX).unwrap();
         rows.into_iter().map(move |row| (number, row))
@@ -121,16 +121,16 @@ fn the_rows_of_a_view_are_those_of_its_instant_whatever_is_written_meanwhile() {
     }
 }
 
-fn cells_of(entries: &[FrozenEntry], len: usize) -> Cells {
-    let mut cells = Cells::empty(Field::Small, 0, len);
-    entries.iter().for_each(|(token, _, digest)| cells.change(*token, None, Some(*digest)));
+fn cells_of(entries: &[SnapshotEntry], len: usize) -> SketchCells {
+    let mut cells = SketchCells::empty(SketchField::Small, 0, len);
+    entries.iter().for_each(|(token, _, digest)| cells.update(*token, None, Some(*digest)));
     cells
 }
 
 fn cells_stay(store: &Store) {
     let (id, _) = store.freeze().unwrap();
     let view = store.view(id);
-    let kept = 3 << view.opening().unwrap().leaf_bits;
+    let kept = 3 << view.tree_summary().unwrap().leaf_bits;
     let then = cells_of(&view.entries(0, u64::MAX, None, usize::MAX).unwrap(), kept);
     assert_eq!(view.cells(0, kept).unwrap(), then);
     // Enough new keys that the tree grows twice, some of the old ones changed.
@@ -139,7 +139,7 @@ fn cells_stay(store: &Store) {
     assert_eq!(view.cells(0, kept).unwrap(), then);
     let (now_id, _) = store.freeze().unwrap();
     let now = store.view(now_id);
-    let now_kept = 3 << now.opening().unwrap().leaf_bits;
+    let now_kept = 3 << now.tree_summary().unwrap().leaf_bits;
     assert!(now_kept > kept, "it has grown");
     let entries = now.entries(0, u64::MAX, None, usize::MAX).unwrap();
     assert_eq!(now.cells(0, now_kept).unwrap(), cells_of(&entries, now_kept));

@@ -87,7 +87,7 @@ proptest! {
             let keys_changed = map.iter().filter(|(key, entry)| known.get(*key) != Some(*entry)).count();
             prop_assert!(merged.seq.0 - before.0 >= keys_changed as u64);
             check(&store, &map);
-            prop_assert_eq!(merkle::Frozen::root(&store.view(view)).unwrap(), then);
+            prop_assert_eq!(merkle::SnapshotReader::root(&store.view(view)).unwrap(), then);
             store.release(view);
             prop_assert!(store.merge(&batch).unwrap().changed.iter().all(|changed| !changed));
             prop_assert_eq!(store.written(), merged.seq);

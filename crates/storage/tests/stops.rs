@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use merkle::{Frozen, ViewLost};
+use merkle::{SnapshotError, SnapshotReader};
 use storage::{Engine, Marks, MemoryEngine, Space, Store, StoreError, UpdateError};
 
 use crate::common::*;
@@ -50,7 +50,7 @@ fn a_failed_write_stops_the_store() {
         assert!(matches!(failed, Err(UpdateError::Store(StoreError::Stopped(_)))));
         assert_eq!((store.root(), store.counts(), store.written()), before);
         assert_stopped(&store, "a write failed");
-        assert!(matches!(store.view(view).root(), Err(ViewLost::Unreadable(_))));
+        assert!(matches!(store.view(view).root(), Err(SnapshotError::Unreadable(_))));
         assert_eq!(store.get(&key("k07")).unwrap().unwrap().siblings().len(), 1, "reads go on");
         // A restart is what it takes.
         engine.crash();
@@ -134,7 +134,7 @@ fn a_view_over_an_unreadable_entry_is_lost() {
     let (view, _) = store.freeze().unwrap();
     let (at, _) = record(&engine, &key("k07"));
     engine.damage(Space::Entries, &at, Some(Bytes::from_static(b"short")));
-    assert!(matches!(store.view(view).entries(0, u64::MAX, None, 100), Err(ViewLost::Unreadable(_))));
+    assert!(matches!(store.view(view).entries(0, u64::MAX, None, 100), Err(SnapshotError::Unreadable(_))));
     assert_stopped(&store, "cut short");
 }
 

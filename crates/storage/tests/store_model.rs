@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use merkle::{Frozen, Prefix, RangeDigest};
+use merkle::{RangeDigest, SnapshotReader, TokenPrefix};
 use model::{Entry, Key};
 use proptest::prelude::*;
 use storage::{MemoryEngine, Seq, Store, ViewId};
@@ -234,16 +234,17 @@ fn check_view(store: &Store, id: ViewId, map: &Map, a: u64, b: u64, limit: usize
     let mut expected: Vec<(u64, Box<[u8]>, u128)> =
         map.iter().map(|(k, e)| (k.token().0, k.as_bytes().into(), e.digest(k, &DIGEST_KEY))).collect();
     expected.sort();
-    let sum = |prefix: Prefix| {
+    let sum = |prefix: TokenPrefix| {
         expected
             .iter()
             .filter(|(token, ..)| prefix.contains(*token))
-            .fold(RangeDigest::ZERO, |sum, (.., digest)| sum.add(RangeDigest::of(*digest)))
+            .fold(RangeDigest::ZERO, |sum, (.., digest)| sum.add(RangeDigest::from_entry(*digest)))
     };
-    let opening = view.opening().unwrap();
+    let opening = view.tree_summary().unwrap();
     assert_eq!(opening.root, root_of(map));
-    let prefixes: Vec<Prefix> =
-        (0..=opening.leaf_bits).flat_map(|bits| [Prefix::of(a, bits), Prefix::of(b, bits)]).collect();
+    let prefixes: Vec<TokenPrefix> = (0..=opening.leaf_bits)
+        .flat_map(|bits| [TokenPrefix::containing(a, bits), TokenPrefix::containing(b, bits)])
+        .collect();
     assert_eq!(view.ranges(&prefixes).unwrap(), prefixes.iter().map(|p| sum(*p)).collect::<Vec<_>>());
 
     for (first, last) in [(0, u64::MAX), (a.min(b), a.max(b)), (a, a), (b.saturating_add(1), b)] {
@@ -269,7 +270,7 @@ fn check_view(store: &Store, id: ViewId, map: &Map, a: u64, b: u64, limit: usize
     for i in 0..60 {
         let key = name(i);
         let expected = map.get(&key).map(|entry| entry.digest(&key, &DIGEST_KEY));
-        assert_eq!(view.digest_of(key.token().0, key.as_bytes()).unwrap(), expected);
+        assert_eq!(view.entry_digest(key.token().0, key.as_bytes()).unwrap(), expected);
     }
 }
 
@@ -299,7 +300,7 @@ fn the_tree_grows_under_writes_and_an_open_view() {
     (0..100).for_each(|i| world.write(name(i), Some(vec![0])));
     world.freeze();
     let (id, frozen) = world.views.iter().next().map(|(id, map)| (*id, map.clone())).unwrap();
-    let before = world.store.view(id).opening().unwrap().leaf_bits;
+    let before = world.store.view(id).tree_summary().unwrap().leaf_bits;
     for i in 100..6000 {
         world.map.clear();
         world.since_flush.clear();
@@ -310,7 +311,7 @@ fn the_tree_grows_under_writes_and_an_open_view() {
     }
     while world.store.maintain().unwrap() {}
     let (later, _) = world.store.freeze().unwrap();
-    assert!(world.store.view(later).opening().unwrap().leaf_bits >= before + 4);
+    assert!(world.store.view(later).tree_summary().unwrap().leaf_bits >= before + 4);
     check_view(&world.store, id, &frozen, 5, u64::MAX - 5, 64);
     let grown = world.store.root();
     world.store = open(world.engine.clone());

@@ -469,7 +469,7 @@ impl Core {
                 tracing::warn!(peer = %self.meta.membership.shown_name(peer), %failure, ms, "session ended");
                 match failure {
                     Failure::Overlong => self.repair.schedule(peer, env.now.mono),
-                    Failure::ViewLost | Failure::Find(merkle::FindError::View(_)) | Failure::Store(_) => {
+                    Failure::ViewLost | Failure::Find(merkle::DiffError::Snapshot(_)) | Failure::Store(_) => {
                         self.repair.back_off(peer, env.now.mono, false);
                     }
                     _ => self.repair.back_off(peer, env.now.mono, true),

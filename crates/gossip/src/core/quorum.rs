@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use merkle::Prefix;
+use merkle::TokenPrefix;
 use model::{ClientContext, Context, Entry, Hlc, HowMany, Key, NodeId, Sibling, SpanRef};
 use rand::seq::IndexedRandom;
 use storage::Store;
@@ -497,7 +497,7 @@ impl Core {
 }
 
 /// None where the store has stopped, or has no view to give.
-fn held(store: &Store, range: Prefix) -> Option<Held> {
+fn held(store: &Store, range: TokenPrefix) -> Option<Held> {
     let (view, _) = store.freeze().ok()?;
     let held = read(&store.view(view), range, names_max(store, range, TOLD_ENTRIES_MAX));
     store.release(view);

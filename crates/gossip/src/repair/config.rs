@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use merkle::Prefer;
+use merkle::MethodPreference;
 
 /// While all peers are identical, the interval between sessions grows up to this factor.
 pub const QUIET_MAX: u32 = 8;
@@ -26,7 +26,7 @@ pub struct SessionConfig {
     /// A session ends after this long, plus the time that its bytes take at the lowest throughput that counts as progress.
     pub total_max: Duration,
     /// How this node searches in the sessions that it answers. The responder chooses the method.
-    pub prefer: Prefer,
+    pub prefer: MethodPreference,
     /// Sessions open at a time, begun and answered together.
     pub open_max: usize,
     /// How many of them may repair at a time.
@@ -42,7 +42,7 @@ impl Default for SessionConfig {
             repairing_idle_max: Duration::from_secs(15),
             progress_max: Duration::from_secs(120),
             total_max: Duration::from_secs(300),
-            prefer: Prefer::Auto,
+            prefer: MethodPreference::Auto,
             open_max: 8,
             repairs_max: 4,
         }

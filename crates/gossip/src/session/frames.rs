@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use merkle::{FindMessage, Opening, RangeDigest};
+use merkle::{DiffMessage, RangeDigest, TreeSummary};
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::Marks;
@@ -43,7 +43,7 @@ pub enum SessionFrame {
     /// The responder's answer.
     Opened(Opened),
     /// A step towards what differs; the responder's first rides right behind its [`Opened::Differ`].
-    Find(FindMessage),
+    Find(DiffMessage),
     /// Names of entries that differ, and what the sender holds of them.
     Names(Names),
     /// Of which names the sender lacks something: packed, see `packed`.
@@ -125,7 +125,7 @@ pub struct Open {
     /// Whether the initiator is behind.
     pub behind: bool,
     /// The initiator's root and what helps to find what differs.
-    pub tree: Opening,
+    pub tree: TreeSummary,
     /// What deletes need to be forgotten safely.
     pub stability: Stability,
 }
@@ -174,7 +174,7 @@ pub enum Opened {
         /// Whether the responder is behind.
         behind: bool,
         /// The responder's root and what helps to find what differs.
-        tree: Box<Opening>,
+        tree: Box<TreeSummary>,
         /// The responder's own.
         stability: Stability,
     },

@@ -5,7 +5,10 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use api::{RepairMethod, RepairPhase, RepairSession};
-use merkle::{FindMessage, Finder, Frozen, Method, Next, Opening, Prefer, RangeDigest, Width};
+use merkle::{
+    DiffMessage, DiffMethod, DiffSearch, DigestWidth, MethodPreference, NextAction, RangeDigest,
+    SnapshotReader, TreeSummary,
+};
 use model::{Entry, Key, NodeId};
 use storage::{Seq, Store, View, ViewId};
 use tracing::field::Empty;
@@ -28,7 +31,7 @@ enum Phase {
     /// The initiator waits for the answer to its opening.
     Opening,
     /// Looking for what differs.
-    Finding(Box<Finder>),
+    Finding(Box<DiffSearch>),
     /// Naming and streaming it.
     Exchanging(Exchange),
     /// Everything is exchanged; waiting for the flush and for the other side's.
@@ -52,7 +55,7 @@ pub struct Begin {
     /// Whether this side is behind.
     pub behind: bool,
     /// How this side searches where it chooses.
-    pub prefer: Prefer,
+    pub prefer: MethodPreference,
     /// What it says so that deletes can be forgotten, as of before the view is frozen.
     pub stability: Stability,
     /// All of them, outside of the simulator.
@@ -75,14 +78,14 @@ pub struct SessionEnv<'a> {
 pub struct Session {
     id: SessionId,
     peer: NodeId,
-    prefer: Prefer,
+    prefer: MethodPreference,
     rules: Rules,
     phase: Phase,
     view: ViewId,
     /// What is told leaves once this is durable: the frozen view, and whatever newer was read since.
     rests_on: Seq,
-    mine: Opening,
-    theirs: Opening,
+    mine: TreeSummary,
+    theirs: TreeSummary,
     found: Vec<Found>,
     cut: bool,
     /// The search has more to do before the next frame is looked at.
@@ -173,7 +176,7 @@ impl Session {
 
     fn frozen(id: SessionId, begin: Begin, env: SessionEnv<'_>) -> Result<(Self, Seq), Failure> {
         let (view, after) = env.store.freeze().map_err(Failure::Store)?;
-        let opening = merkle::Frozen::opening(&env.store.view(view));
+        let opening = merkle::SnapshotReader::tree_summary(&env.store.view(view));
         let mine = opening.map_err(|_| {
             env.store.release(view);
             Failure::ViewLost
@@ -187,7 +190,7 @@ impl Session {
             view,
             rests_on: after,
             mine,
-            theirs: Opening::default(),
+            theirs: TreeSummary::default(),
             found: Vec::new(),
             cut: false,
             working: false,
@@ -399,7 +402,7 @@ const FEW_MAX: u64 = 4_096;
 /// What a search goes on with.
 pub(crate) enum Search {
     Begin,
-    Heard(FindMessage),
+    Heard(DiffMessage),
     Resume,
 }
 
@@ -417,7 +420,7 @@ impl Session {
             }
             return self.pump(env);
         }
-        self.search(Width::Short, env)
+        self.search(DigestWidth::Truncated, env)
     }
 
     /// Whether one side holds next to nothing. Both sides say the same.
@@ -445,17 +448,17 @@ impl Session {
     }
 
     /// Begins a search; the responder speaks first.
-    fn search(&mut self, width: Width, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn search(&mut self, width: DigestWidth, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
         self.tally.searches += 1;
         self.found.clear();
         (self.own_close, self.peer_close) = (None, None);
         let finder = if self.is_initiated() {
-            Finder::initiator(&self.mine, &self.theirs, width)
+            DiffSearch::initiator(&self.mine, &self.theirs, width)
         } else {
-            Finder::responder(&self.mine, &self.theirs, width, self.prefer)
+            DiffSearch::responder(&self.mine, &self.theirs, width, self.prefer)
         };
         self.phase = Phase::Finding(Box::new(finder));
-        self.account.edit().estimate = self.mine.differing_estimate(&self.theirs);
+        self.account.edit().estimate = self.mine.estimate_diff(&self.theirs);
         self.find(Search::Begin, env)
     }
 
@@ -468,7 +471,7 @@ impl Session {
         };
         let mut messages = Vec::new();
         let mut step = match message {
-            Search::Heard(message) => finder.handle(&view, message)?,
+            Search::Heard(message) => finder.handle_message(&view, message)?,
             Search::Begin => finder.start(&view)?,
             Search::Resume => finder.resume(&view)?,
         };
@@ -484,26 +487,28 @@ impl Session {
             messages.extend(step.message.map(SessionFrame::Find));
             taken += 1;
             match step.next {
-                Next::Work if taken < STEPS_AT_A_TIME && env.allowed.now => step = finder.resume(&view)?,
+                NextAction::Resume if taken < STEPS_AT_A_TIME && env.allowed.now => {
+                    step = finder.resume(&view)?
+                }
                 next => break next,
             }
         };
         if let Some(choice) = finder.choice() {
             let method = match choice.method {
-                Method::Tree => RepairMethod::Tree,
-                Method::Sketch => RepairMethod::Sketch,
+                DiffMethod::Tree => RepairMethod::Tree,
+                DiffMethod::Sketch => RepairMethod::Sketch,
             };
             self.chosen(method, choice.reason.to_string(), choice.estimate);
         }
         let mut steps = self.sends(messages);
         match next {
-            Next::Wait => return Ok(steps),
-            Next::Work => {
+            NextAction::Wait => return Ok(steps),
+            NextAction::Resume => {
                 steps.push(Step::Again);
                 self.working = true;
                 return Ok(steps);
             }
-            Next::Done => {}
+            NextAction::Done => {}
         }
         let found = std::mem::take(&mut self.found);
         let cut = std::mem::take(&mut self.cut);
@@ -784,7 +789,7 @@ impl Session {
             }
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
             self.tally.named = 0;
-            return self.search(Width::Full, env);
+            return self.search(DigestWidth::Full, env);
         }
         self.cut = cut;
         self.phase = Phase::Closing;

@@ -57,7 +57,7 @@ pub use crate::repair::SessionConfig;
 pub use flow::Allowance;
 pub use frames::{AbortReason, Close, Data, Names, Open, Opened, SessionFrame, SessionId, Stability};
 pub use machine::{Begin, Session, SessionEnv};
-pub use merkle::Prefer;
+pub use merkle::MethodPreference;
 pub use report::{Account, Way};
 
 /// An entry of the frozen view that differs from the other side's, or is missing there.
@@ -73,7 +73,7 @@ pub struct Found {
 
 impl Found {
     /// An entry that a view gave.
-    fn new((token, key, digest): merkle::FrozenEntry) -> Result<Self, Failure> {
+    fn new((token, key, digest): merkle::SnapshotEntry) -> Result<Self, Failure> {
         let key = Key::new(Vec::from(key)).map_err(|_| Failure::Protocol("a key that is none"))?;
         Ok(Self { token, key, digest })
     }
@@ -133,7 +133,7 @@ pub enum Failure {
     Form(packed::Malformed),
     /// The peer's search messages do not hold together.
     #[error("the search failed: {0}")]
-    Find(#[from] merkle::FindError),
+    Find(#[from] merkle::DiffError),
     /// Too much changed since the view was frozen.
     #[error("the frozen view was lost")]
     ViewLost,
@@ -163,7 +163,7 @@ pub enum Failure {
 impl Failure {
     fn reason(&self) -> AbortReason {
         match self {
-            Self::ViewLost | Self::Find(merkle::FindError::View(_)) => AbortReason::ViewLost,
+            Self::ViewLost | Self::Find(merkle::DiffError::Snapshot(_)) => AbortReason::ViewLost,
             Self::Protocol(_) | Self::Form(_) | Self::Find(_) => AbortReason::Protocol,
             Self::Store(_) | Self::Stopping => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
@@ -178,7 +178,7 @@ impl Failure {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Protocol(_) | Self::Form(_) => "protocol",
-            Self::Find(merkle::FindError::View(_)) | Self::ViewLost => "view_lost",
+            Self::Find(merkle::DiffError::Snapshot(_)) | Self::ViewLost => "view_lost",
             Self::Find(_) => "search",
             Self::Store(_) => "store",
             Self::TimedOut => "timed_out",

@@ -4,8 +4,9 @@
 //! It stands by itself, for `fuzz/` takes it in without the rest of these tests.
 
 use merkle::{
-    Cells, Decoder, Field, FindMessage, Finder, Frozen, FrozenEntry, MESSAGE_BYTES_MAX, Next, Opening,
-    Prefer, Prefix, Progress, RangeDigest, Tree, ViewLost, Width, pack_cells, unpack_cells,
+    DecodeStatus, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodPreference, NextAction,
+    RangeDigest, SketchCells, SketchDecoder, SketchField, SnapshotEntry, SnapshotError, SnapshotReader,
+    TokenPrefix, Tree, TreeSummary, pack_cells, unpack_cells,
 };
 
 /// Any cells: decoding ends within bounds and without a panic.
@@ -13,14 +14,14 @@ use merkle::{
 /// The first byte has the field, whether each cell is made to look as if it held one unit, and how many cells come at
 /// a time; the others are the cells.
 pub fn sketch_decode(data: &[u8]) {
-    let Some((first, bytes)) = data.split_first() else { return };
-    let field = if first & 1 == 0 { Field::Small } else { Field::Large };
-    let whole = bytes.len() - bytes.len() % field.cell_bytes();
-    let Some(mut cells) = unpack_cells(field, &bytes[..whole]) else { return };
+    let Some((flags, bytes)) = data.split_first() else { return };
+    let field = if flags & 1 == 0 { SketchField::Small } else { SketchField::Large };
+    let aligned_len = bytes.len() - bytes.len() % field.cell_bytes();
+    let Some(mut cells) = unpack_cells(field, &bytes[..aligned_len]) else { return };
     let mut packed = Vec::new();
     pack_cells(field, &cells, &mut packed);
-    assert_eq!(packed, bytes[..whole], "the wire form is one of a kind");
-    if first & 2 != 0 {
+    assert_eq!(packed, bytes[..aligned_len], "the wire form is one of a kind");
+    if flags & 2 != 0 {
         // Cells that each look like one unit get further.
         for [value, unit, square] in &mut cells {
             let prime = field.prime();
@@ -29,24 +30,24 @@ pub fn sketch_decode(data: &[u8]) {
             *unit = product(*value, *unit);
         }
     }
-    let mut decoder = Decoder::new(field);
-    let piece = usize::from(first >> 2).max(1);
-    for some in cells.chunks(piece) {
-        decoder.push(some);
+    let mut decoder = SketchDecoder::new(field);
+    let chunk_len = usize::from(flags >> 2).max(1);
+    for chunk in cells.chunks(chunk_len) {
+        decoder.push(chunk);
         let mut steps = 0;
-        let progress = loop {
+        let status = loop {
             match decoder.step(1) {
-                Progress::Working => steps += 1,
-                progress => break progress,
+                DecodeStatus::InProgress => steps += 1,
+                status => break status,
             }
-            assert!(steps <= 40 * (decoder.cells() + 65));
+            assert!(steps <= 40 * (decoder.cell_count() + 65));
         };
-        assert!(decoder.peeled() <= decoder.cells() + 65);
-        let units = decoder.units();
+        assert!(decoder.peeled_count() <= decoder.cell_count() + 65);
+        let units = decoder.differing_units();
         assert!(units.windows(2).all(|pair| pair[0] < pair[1]));
         assert!(units.iter().all(|unit| u64::from(*unit) < field.prime()));
-        assert!((1..=64 * cells.len() as u64 + 1).contains(&decoder.estimate()));
-        if progress == Progress::Endless {
+        assert!((1..=64 * cells.len() as u64 + 1).contains(&decoder.estimate_unit_count()));
+        if status == DecodeStatus::PeelLimitExceeded {
             break;
         }
     }
@@ -57,59 +58,59 @@ pub fn sketch_decode(data: &[u8]) {
 ///
 /// The first byte has the side and the way; the others are messages in bincode's standard form.
 pub fn find_message(data: &[u8]) {
-    let Some((first, mut rest)) = data.split_first() else { return };
-    let mine = fuzzed_store();
-    let mut finder = fuzzed_finder(&mine, *first);
-    let mut named = Vec::new();
-    let mut step = finder.start(&mine);
-    while let Ok(done) = step {
-        if let Some(message) = &done.message {
+    let Some((flags, mut rest)) = data.split_first() else { return };
+    let store = fuzz_store();
+    let mut search = fuzz_search(&store, *flags);
+    let mut differing = Vec::new();
+    let mut result = search.start(&store);
+    while let Ok(step) = result {
+        if let Some(message) = &step.message {
             let bytes = bincode::serde::encode_to_vec(message, bincode::config::standard()).unwrap();
-            assert_eq!(bytes.len(), message.bytes());
+            assert_eq!(bytes.len(), message.encoded_len());
             assert!(bytes.len() <= MESSAGE_BYTES_MAX);
         }
-        named.extend(done.differing);
-        step = match done.next {
-            Next::Work => finder.resume(&mine),
-            Next::Done => break,
-            Next::Wait => {
+        differing.extend(step.differing);
+        result = match step.next {
+            NextAction::Resume => search.resume(&store),
+            NextAction::Done => break,
+            NextAction::Wait => {
                 let config = bincode::config::standard().with_limit::<{ 2 * MESSAGE_BYTES_MAX }>();
-                let Ok((message, read)) = bincode::serde::decode_from_slice::<FindMessage, _>(rest, config)
+                let Ok((message, read)) = bincode::serde::decode_from_slice::<DiffMessage, _>(rest, config)
                 else {
                     break;
                 };
                 rest = &rest[read..];
-                finder.handle(&mine, message)
+                search.handle_message(&store, message)
             }
         };
     }
-    assert!(named.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
-    assert!(named.iter().all(|entry| mine.entries.contains(entry)));
+    assert!(differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
+    assert!(differing.iter().all(|entry| store.entries.contains(entry)));
 }
 
 /// The finder that hears the messages: its side and way by the lowest two bits, full width by the fourth, and by the
 /// fifth whether its peer boasts of more entries than there can be.
-pub fn fuzzed_finder(mine: &Fuzzed, first: u8) -> Finder {
-    let own = mine.opening().unwrap();
-    let mut theirs = own;
-    theirs.root.sum ^= 1;
-    theirs.root.count = if first & 16 == 0 { 300 } else { u64::MAX };
-    let width = if first & 8 == 0 { Width::Short } else { Width::Full };
-    match first & 3 {
-        0 => Finder::initiator(&own, &theirs, width),
-        1 => Finder::responder(&own, &theirs, width, Prefer::Sketch),
-        2 => Finder::responder(&own, &theirs, width, Prefer::Tree),
-        _ => Finder::responder(&own, &theirs, width, Prefer::Auto),
+pub fn fuzz_search(store: &FuzzStore, flags: u8) -> DiffSearch {
+    let local = store.tree_summary().unwrap();
+    let mut remote = local;
+    remote.root.sum ^= 1;
+    remote.root.count = if flags & 16 == 0 { 300 } else { u64::MAX };
+    let width = if flags & 8 == 0 { DigestWidth::Truncated } else { DigestWidth::Full };
+    match flags & 3 {
+        0 => DiffSearch::initiator(&local, &remote, width),
+        1 => DiffSearch::responder(&local, &remote, width, MethodPreference::Sketch),
+        2 => DiffSearch::responder(&local, &remote, width, MethodPreference::Tree),
+        _ => DiffSearch::responder(&local, &remote, width, MethodPreference::Auto),
     }
 }
 
 /// The store whose search is fuzzed: 300 entries, the same in each run.
-pub fn fuzzed_store() -> Fuzzed {
-    Fuzzed::new((0..300).map(|number| fuzzed_entry(number, 0)).collect())
+pub fn fuzz_store() -> FuzzStore {
+    FuzzStore::new((0..300).map(|number| fuzz_entry(number, 0)).collect())
 }
 
 /// An entry of the store, or another version of it.
-pub fn fuzzed_entry(number: u64, version: u8) -> FrozenEntry {
+pub fn fuzz_entry(number: u64, version: u8) -> SnapshotEntry {
     let key = number.to_le_bytes();
     let token = u64::from_be_bytes(blake3::hash(&key).as_bytes()[..8].try_into().unwrap());
     let digest = blake3::hash(&[&key[..], &[version]].concat());
@@ -117,30 +118,30 @@ pub fn fuzzed_entry(number: u64, version: u8) -> FrozenEntry {
 }
 
 /// A few entries and their tree, read in the plainest way.
-pub struct Fuzzed {
-    pub entries: Vec<FrozenEntry>,
+pub struct FuzzStore {
+    pub entries: Vec<SnapshotEntry>,
     pub tree: Tree,
 }
 
-impl Fuzzed {
-    pub fn new(mut entries: Vec<FrozenEntry>) -> Fuzzed {
+impl FuzzStore {
+    pub fn new(mut entries: Vec<SnapshotEntry>) -> FuzzStore {
         entries.sort_unstable();
-        let mut tree = Tree::with_keys(300);
-        entries.iter().for_each(|(token, _, digest)| tree.change(*token, None, Some(*digest)));
-        Fuzzed { entries, tree }
+        let mut tree = Tree::with_capacity(300);
+        entries.iter().for_each(|(token, _, digest)| tree.update(*token, None, Some(*digest)));
+        FuzzStore { entries, tree }
     }
 }
 
-impl Frozen for Fuzzed {
-    fn opening(&self) -> Result<Opening, ViewLost> {
-        Ok(self.tree.opening())
+impl SnapshotReader for FuzzStore {
+    fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
+        Ok(self.tree.tree_summary())
     }
 
-    fn range(&self, prefix: Prefix) -> Result<RangeDigest, ViewLost> {
+    fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         self.tree.range(prefix)
     }
 
-    fn cells(&self, from: usize, to: usize) -> Result<Cells, ViewLost> {
+    fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.tree.cells(from, to))
     }
 
@@ -150,17 +151,17 @@ impl Frozen for Fuzzed {
         last: u64,
         after: Option<(u64, &[u8])>,
         limit: usize,
-    ) -> Result<Vec<FrozenEntry>, ViewLost> {
-        let is_later = |entry: &&FrozenEntry| match after {
+    ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
+        let is_after_cursor = |entry: &&SnapshotEntry| match after {
             Some(after) => (entry.0, &*entry.1) > after,
             None => entry.0 >= first,
         };
-        let page = self.entries.iter().filter(is_later).take_while(|entry| entry.0 <= last);
+        let page = self.entries.iter().filter(is_after_cursor).take_while(|entry| entry.0 <= last);
         Ok(page.take(limit).cloned().collect())
     }
 
-    fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
-        let found = self.entries.iter().find(|entry| entry.0 == token && *entry.1 == *key);
-        Ok(found.map(|entry| entry.2))
+    fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
+        let matching = self.entries.iter().find(|entry| entry.0 == token && *entry.1 == *key);
+        Ok(matching.map(|entry| entry.2))
     }
 }

@@ -4,43 +4,44 @@
 use std::collections::BTreeMap;
 
 use merkle::{
-    Cells, Choice, FindError, FindMessage, Finder, Frozen, FrozenEntry, MESSAGE_BYTES_MAX, Next, Opening,
-    Prefer, Prefix, RangeDigest, Tree, ViewLost, Width,
+    DiffError, DiffMessage, DiffSearch, DigestWidth, MESSAGE_BYTES_MAX, MethodChoice, MethodPreference,
+    NextAction, RangeDigest, SketchCells, SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix, Tree,
+    TreeSummary,
 };
 use proptest::{collection::vec, prelude::*};
 
-pub type Data = BTreeMap<(u64, Box<[u8]>), u128>;
+pub type StoreData = BTreeMap<(u64, Box<[u8]>), u128>;
 
 /// A store that nobody writes to: entries in order, and their tree.
 #[derive(Clone)]
-pub struct Still {
-    pub entries: Vec<FrozenEntry>,
+pub struct StaticStore {
+    pub entries: Vec<SnapshotEntry>,
     pub tree: Tree,
 }
 
-impl Still {
+impl StaticStore {
     /// A tree of the size for `expected` keys over `data`.
-    pub fn new(data: &Data, expected: u64) -> Still {
+    pub fn new(data: &StoreData, expected_keys: u64) -> StaticStore {
         let entries = data.iter().map(|((token, key), digest)| (*token, key.clone(), *digest)).collect();
-        Still::of(entries, expected)
+        StaticStore::from_entries(entries, expected_keys)
     }
 
     /// `entries` are in (token, key) order.
-    pub fn of(entries: Vec<FrozenEntry>, expected: u64) -> Still {
-        let mut tree = Tree::with_keys(expected);
+    pub fn from_entries(entries: Vec<SnapshotEntry>, expected_keys: u64) -> StaticStore {
+        let mut tree = Tree::with_capacity(expected_keys);
         for (token, _, digest) in &entries {
-            tree.change(*token, None, Some(*digest));
+            tree.update(*token, None, Some(*digest));
         }
-        Still { entries, tree }
+        StaticStore { entries, tree }
     }
 }
 
-impl Frozen for Still {
-    fn opening(&self) -> Result<Opening, ViewLost> {
-        Ok(self.tree.opening())
+impl SnapshotReader for StaticStore {
+    fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
+        Ok(self.tree.tree_summary())
     }
 
-    fn range(&self, prefix: Prefix) -> Result<RangeDigest, ViewLost> {
+    fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         self.tree.range(prefix)
     }
 
@@ -50,7 +51,7 @@ impl Frozen for Still {
         last: u64,
         after: Option<(u64, &[u8])>,
         limit: usize,
-    ) -> Result<Vec<FrozenEntry>, ViewLost> {
+    ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
         let mut page = Vec::new();
         self.scan(first, last, after, limit, &mut |token, key, digest| {
             page.push((token, key.into(), digest))
@@ -65,24 +66,24 @@ impl Frozen for Still {
         after: Option<(u64, &[u8])>,
         limit: usize,
         visit: &mut dyn FnMut(u64, &[u8], u128),
-    ) -> Result<(), ViewLost> {
-        let is_before = |entry: &FrozenEntry| match after {
+    ) -> Result<(), SnapshotError> {
+        let is_before_start = |entry: &SnapshotEntry| match after {
             Some(after) => (entry.0, &*entry.1) <= after,
             None => entry.0 < first,
         };
-        let from = self.entries.partition_point(is_before);
-        let page = self.entries[from..].iter().take_while(|entry| entry.0 <= last).take(limit);
+        let start = self.entries.partition_point(is_before_start);
+        let page = self.entries[start..].iter().take_while(|entry| entry.0 <= last).take(limit);
         page.for_each(|(token, key, digest)| visit(*token, key, *digest));
         Ok(())
     }
 
-    fn cells(&self, from: usize, to: usize) -> Result<Cells, ViewLost> {
+    fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
         Ok(self.tree.cells(from, to))
     }
 
-    fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
-        let place = self.entries.binary_search_by(|entry| (entry.0, &*entry.1).cmp(&(token, key)));
-        Ok(place.ok().map(|place| self.entries[place].2))
+    fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
+        let index = self.entries.binary_search_by(|entry| (entry.0, &*entry.1).cmp(&(token, key)));
+        Ok(index.ok().map(|index| self.entries[index].2))
     }
 }
 
@@ -102,49 +103,49 @@ pub fn token(key: &[u8]) -> u64 {
 }
 
 /// The entries of `mine` that `theirs` lacks or has with another digest, by comparing everything.
-pub fn difference(mine: &[FrozenEntry], theirs: &[FrozenEntry]) -> Vec<FrozenEntry> {
-    let mut theirs = theirs.iter().peekable();
-    let is_missing = |entry: &&FrozenEntry| {
-        while theirs.next_if(|other| (other.0, &other.1) < (entry.0, &entry.1)).is_some() {}
-        theirs
+pub fn difference(local: &[SnapshotEntry], remote: &[SnapshotEntry]) -> Vec<SnapshotEntry> {
+    let mut remote = remote.iter().peekable();
+    let is_missing = |entry: &&SnapshotEntry| {
+        while remote.next_if(|other| (other.0, &other.1) < (entry.0, &entry.1)).is_some() {}
+        remote
             .next_if(|other| (other.0, &other.1) == (entry.0, &entry.1))
             .is_none_or(|other| other.2 != entry.2)
     };
-    mine.iter().filter(is_missing).cloned().collect()
+    local.iter().filter(is_missing).cloned().collect()
 }
 
-pub fn encode(message: &FindMessage) -> Vec<u8> {
+pub fn encode(message: &DiffMessage) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, bincode::config::standard()).unwrap()
 }
 
-pub fn decode(bytes: &[u8]) -> Option<FindMessage> {
+pub fn decode(bytes: &[u8]) -> Option<DiffMessage> {
     let config = bincode::config::standard().with_limit::<{ 2 * MESSAGE_BYTES_MAX }>();
     let (message, read) = bincode::serde::decode_from_slice(bytes, config).ok()?;
     (read == bytes.len()).then_some(message)
 }
 
-pub fn opening_bytes(opening: &Opening) -> usize {
-    bincode::serde::encode_to_vec(opening, bincode::config::standard()).unwrap().len()
+pub fn summary_len(summary: &TreeSummary) -> usize {
+    bincode::serde::encode_to_vec(summary, bincode::config::standard()).unwrap().len()
 }
 
 /// What a search came to.
 #[derive(Debug, Default)]
-pub struct Outcome {
-    pub initiator: Vec<FrozenEntry>,
-    pub responder: Vec<FrozenEntry>,
+pub struct SearchResult {
+    pub initiator: Vec<SnapshotEntry>,
+    pub responder: Vec<SnapshotEntry>,
     /// Bytes of each message, by turns; the responder's turn is the first.
     pub turns: Vec<Vec<usize>>,
-    pub opening_bytes: usize,
+    pub summary_bytes: usize,
     /// The responder's, at the end.
-    pub choice: Option<Choice>,
+    pub choice: Option<MethodChoice>,
 }
 
-impl Outcome {
-    pub fn bytes(&self) -> usize {
-        self.opening_bytes + self.turns.iter().flatten().sum::<usize>()
+impl SearchResult {
+    pub fn total_bytes(&self) -> usize {
+        self.summary_bytes + self.turns.iter().flatten().sum::<usize>()
     }
 
-    pub fn messages(&self) -> usize {
+    pub fn message_count(&self) -> usize {
         self.turns.iter().map(Vec::len).sum()
     }
 
@@ -155,38 +156,38 @@ impl Outcome {
 }
 
 /// One side, driven to where it waits for the other.
-pub struct Side<'a, F> {
-    frozen: &'a F,
-    pub finder: Finder,
-    pub differing: Vec<FrozenEntry>,
+pub struct SearchDriver<'a, F> {
+    snapshot: &'a F,
+    pub search: DiffSearch,
+    pub differing: Vec<SnapshotEntry>,
     pub sent: Vec<Vec<u8>>,
     pub done: bool,
 }
 
-impl<'a, F: Frozen> Side<'a, F> {
-    pub fn new(frozen: &'a F, finder: Finder) -> Side<'a, F> {
-        Side { frozen, finder, differing: Vec::new(), sent: Vec::new(), done: false }
+impl<'a, F: SnapshotReader> SearchDriver<'a, F> {
+    pub fn new(snapshot: &'a F, search: DiffSearch) -> SearchDriver<'a, F> {
+        SearchDriver { snapshot, search, differing: Vec::new(), sent: Vec::new(), done: false }
     }
 
     /// The first step (without a message), or the next one, and all the work after it.
-    pub fn step(&mut self, message: Option<FindMessage>) -> Result<(), FindError> {
+    pub fn step(&mut self, message: Option<DiffMessage>) -> Result<(), DiffError> {
         let mut step = match message {
-            None => self.finder.start(self.frozen)?,
-            Some(message) => self.finder.handle(self.frozen, message)?,
+            None => self.search.start(self.snapshot)?,
+            Some(message) => self.search.handle_message(self.snapshot, message)?,
         };
         loop {
             assert!(step.differing.len() <= 2048);
             self.differing.extend(step.differing);
             if let Some(message) = step.message {
                 let bytes = encode(&message);
-                assert_eq!(bytes.len(), message.bytes());
+                assert_eq!(bytes.len(), message.encoded_len());
                 assert!(bytes.len() <= MESSAGE_BYTES_MAX);
                 self.sent.push(bytes);
             }
             match step.next {
-                Next::Work => step = self.finder.resume(self.frozen)?,
-                Next::Wait => return Ok(()),
-                Next::Done => {
+                NextAction::Resume => step = self.search.resume(self.snapshot)?,
+                NextAction::Wait => return Ok(()),
+                NextAction::Done => {
                     self.done = true;
                     return Ok(());
                 }
@@ -196,21 +197,29 @@ impl<'a, F: Frozen> Side<'a, F> {
 }
 
 /// Searches for what differs between two views down the tree, every message through its wire form.
-pub fn search<A: Frozen, B: Frozen>(a: &A, b: &B, width: Width) -> Result<Outcome, FindError> {
-    search_by(a, b, width, Prefer::Tree)
+pub fn search_by_tree<A: SnapshotReader, B: SnapshotReader>(
+    a: &A,
+    b: &B,
+    width: DigestWidth,
+) -> Result<SearchResult, DiffError> {
+    search_with_preference(a, b, width, MethodPreference::Tree)
 }
 
 /// Searches in the way that the responder, `b`, prefers.
-pub fn search_by<A: Frozen, B: Frozen>(
+pub fn search_with_preference<A: SnapshotReader, B: SnapshotReader>(
     a: &A,
     b: &B,
-    width: Width,
-    prefer: Prefer,
-) -> Result<Outcome, FindError> {
-    let (mine, theirs) = (a.opening()?, b.opening()?);
-    let mut initiator = Side::new(a, Finder::initiator(&mine, &theirs, width));
-    let mut responder = Side::new(b, Finder::responder(&theirs, &mine, width, prefer));
-    let opening_bytes = opening_bytes(&mine) + opening_bytes(&theirs);
+    width: DigestWidth,
+    preference: MethodPreference,
+) -> Result<SearchResult, DiffError> {
+    let (initiator_summary, responder_summary) = (a.tree_summary()?, b.tree_summary()?);
+    let mut initiator =
+        SearchDriver::new(a, DiffSearch::initiator(&initiator_summary, &responder_summary, width));
+    let mut responder = SearchDriver::new(
+        b,
+        DiffSearch::responder(&responder_summary, &initiator_summary, width, preference),
+    );
+    let summary_bytes = summary_len(&initiator_summary) + summary_len(&responder_summary);
     let mut turns = Vec::new();
     initiator.step(None)?;
     responder.step(None)?;
@@ -226,33 +235,40 @@ pub fn search_by<A: Frozen, B: Frozen>(
         }
     }
     assert!(initiator.done && responder.done, "both sides come to an end");
-    let (choice, told) = (responder.finder.choice(), initiator.finder.choice());
-    assert_eq!(choice.map(|choice| choice.method), told.map(|choice| choice.method), "both know the way");
-    for named in [&initiator.differing, &responder.differing] {
-        assert!(named.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)), "in order");
+    let (choice, initiator_choice) = (responder.search.choice(), initiator.search.choice());
+    assert_eq!(
+        choice.map(|choice| choice.method),
+        initiator_choice.map(|choice| choice.method),
+        "both know the way"
+    );
+    for differing in [&initiator.differing, &responder.differing] {
+        assert!(
+            differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)),
+            "in order"
+        );
     }
-    Ok(Outcome {
+    Ok(SearchResult {
         initiator: initiator.differing,
         responder: responder.differing,
         turns,
-        opening_bytes,
+        summary_bytes,
         choice,
     })
 }
 
 /// Gives one turn's messages to the other side. False when there were none.
-fn deliver<F: Frozen>(
+fn deliver<F: SnapshotReader>(
     sent: Vec<Vec<u8>>,
-    to: &mut Side<'_, F>,
+    receiver: &mut SearchDriver<'_, F>,
     turns: &mut Vec<Vec<usize>>,
-) -> Result<bool, FindError> {
+) -> Result<bool, DiffError> {
     if sent.is_empty() {
         return Ok(false);
     }
     turns.push(sent.iter().map(Vec::len).collect());
     for bytes in sent {
-        assert!(to.sent.is_empty(), "nobody speaks in the other's turn");
-        to.step(Some(decode(&bytes).unwrap()))?;
+        assert!(receiver.sent.is_empty(), "nobody speaks in the other's turn");
+        receiver.step(Some(decode(&bytes).unwrap()))?;
     }
     Ok(true)
 }
@@ -263,25 +279,28 @@ pub fn any_token() -> impl Strategy<Value = u64> {
 }
 
 /// Fewer than `entries` that both have, or one, or both with different versions; the more `fates`, the fewer differ.
-pub fn any_pair(entries: usize, fates: u8) -> impl Strategy<Value = (Data, Data)> {
-    let entry = (any_token(), 0..2_u8, 0..fates);
-    (vec(entry, 0..entries), 0..6_u8).prop_map(|(entries, equal_from)| {
-        let (mut a, mut b) = (Data::new(), Data::new());
-        for (token, key, fate) in entries {
-            let put = |data: &mut Data, version| {
+pub fn any_store_pair(
+    entries_max: usize,
+    variant_count: u8,
+) -> impl Strategy<Value = (StoreData, StoreData)> {
+    let entry = (any_token(), 0..2_u8, 0..variant_count);
+    (vec(entry, 0..entries_max), 0..6_u8).prop_map(|(entries, equal_threshold)| {
+        let (mut a, mut b) = (StoreData::new(), StoreData::new());
+        for (token, key, variant) in entries {
+            let insert = |data: &mut StoreData, version| {
                 data.insert((token, [key].into()), digest_at(token, &[key], version))
             };
-            match fate {
-                fate if fate >= equal_from => {
-                    put(&mut a, 0);
-                    put(&mut b, 0);
+            match variant {
+                variant if variant >= equal_threshold => {
+                    insert(&mut a, 0);
+                    insert(&mut b, 0);
                 }
                 0 => {
-                    put(&mut a, 0);
-                    put(&mut b, 1);
+                    insert(&mut a, 0);
+                    insert(&mut b, 1);
                 }
-                fate if fate % 2 == 0 => drop(put(&mut a, 0)),
-                _ => drop(put(&mut b, 0)),
+                variant if variant % 2 == 0 => drop(insert(&mut a, 0)),
+                _ => drop(insert(&mut b, 0)),
             }
         }
         (a, b)

@@ -126,7 +126,7 @@ impl<'a> Exporting<'a> {
         if entry.siblings().is_empty() {
             return;
         }
-        let one = RangeDigest::of(digest);
+        let one = RangeDigest::from_entry(digest);
         self.all = self.all.add(one);
         if let Some(range) = self.ranges.get_mut((key.token().0 >> 56) as usize) {
             *range = range.add(one);

@@ -11,7 +11,7 @@ use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
 use gossip::core::{Answered, Event};
 use gossip::ranges::{self, Held, RangeWanted, TOLD_ENTRIES_MAX};
 use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath};
-use merkle::{Prefix, RangeDigest, ViewLost};
+use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
 use storage::{Store, ViewId};
 use tokio::sync::Semaphore;
@@ -95,15 +95,15 @@ fn compared(peer: String, path: TreePath, own: Held, theirs: Held) -> CompareVie
     CompareView { peer, path, all, parts, differ }
 }
 
-fn range(path: TreePath) -> Result<Prefix, ServiceError> {
-    let range = Prefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
+fn range(path: TreePath) -> Result<TokenPrefix, ServiceError> {
+    let range = TokenPrefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
     range.ok_or_else(|| ServiceError::Internal { reason: format!("no range is {path:?}") })
 }
 
 /// Reads a range of this node's store, off the runtime's threads.
 async fn held(
     member: Arc<ActiveMember>,
-    range: Prefix,
+    range: TokenPrefix,
     most: u64,
     places: &Arc<Semaphore>,
 ) -> Result<Held, ServiceError> {
@@ -120,10 +120,10 @@ async fn held(
     read.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
-fn lost_view(lost: &ViewLost) -> ServiceError {
+fn lost_view(lost: &SnapshotError) -> ServiceError {
     match lost {
-        ViewLost::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
-        ViewLost::Overflowed => {
+        SnapshotError::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
+        SnapshotError::Overflowed => {
             ServiceError::NotReady { reason: "more is written just now than can be looked at".to_owned() }
         }
         _ => ServiceError::Internal { reason: lost.to_string() },
@@ -142,7 +142,7 @@ fn shown(held: Held, key: &[u8; 32]) -> Read {
 
 /// What people are shown of one entry's digest: what they would be of a range that holds it alone.
 pub fn shown_hash(digest: u128, with: &[u8; 32]) -> ShownHash {
-    RangeDigest::of(digest).root_hash(with)
+    RangeDigest::from_entry(digest).root_hash(with)
 }
 
 #[cfg(test)]
@@ -174,7 +174,7 @@ mod tests {
     fn at(store: &Store, digits: u8, value: u64) -> Read {
         let (id, _) = store.freeze().unwrap();
         let open = OpenView { store, id };
-        let range = Prefix::new(digits * 4, value).unwrap();
+        let range = TokenPrefix::new(digits * 4, value).unwrap();
         shown(ranges::read(&open.store.view(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
     }
 

@@ -125,7 +125,7 @@ impl World {
         let in_tree = |entry: &&Entry| !is_purged(entry, watermark);
         let (was, is) = (before.as_ref().filter(in_tree), now.as_ref().filter(in_tree));
         let digest = |entry: Option<&Entry>| entry.map(|entry| entry.digest(key, &member.digest_key));
-        let change = merkle::RangeDigest::change(digest(was), digest(is));
+        let change = merkle::RangeDigest::delta(digest(was), digest(is));
         member.seen.root = member.seen.root.add(change);
         let tombstone = |entry: Option<&Entry>| u64::from(entry.is_some_and(Entry::is_tombstone));
         member.seen.tombstones += tombstone(is);

@@ -1,7 +1,7 @@
 //! Root, counts and cells are those of the data: after each write by adding up what changed, and recomputed from what is
 //! stored at each opening and at the end.
 
-use merkle::{Frozen, KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, Tree, kept_cells};
+use merkle::{KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, SnapshotReader, Tree, sketch_cell_count};
 use model::Entry;
 use storage::{Marks, View, read_all};
 
@@ -81,7 +81,7 @@ fn add_up(member: &mut Member) {
     member.seen.tombstones = 0;
     for (key, entry) in member.seen.entries.iter().filter(|(_, entry)| !is_purged(entry, watermark)) {
         let digest = entry.digest(key, &member.digest_key);
-        member.seen.root = member.seen.root.add(merkle::RangeDigest::of(digest));
+        member.seen.root = member.seen.root.add(merkle::RangeDigest::from_entry(digest));
         member.seen.tombstones += u64::from(entry.is_tombstone());
     }
 }
@@ -113,12 +113,12 @@ fn recomputed(member: &Member) -> Result<(), String> {
 /// Compares the store with a tree of as many leaves, made of what lies on the disk.
 fn compared(member: &Member, view: Option<View<'_>>) -> Result<(), String> {
     let rows = read_all(&*member.engine, &member.digest_key).map_err(|error| error.to_string())?;
-    let opening = view.as_ref().map(View::opening).transpose().map_err(|error| error.to_string())?;
-    let mut tree = Tree::with_keys(KEYS_PER_LEAF_MAX << opening.map_or(LEAF_BITS_MIN, |it| it.leaf_bits));
+    let opening = view.as_ref().map(View::tree_summary).transpose().map_err(|error| error.to_string())?;
+    let mut tree = Tree::with_capacity(KEYS_PER_LEAF_MAX << opening.map_or(LEAF_BITS_MIN, |it| it.leaf_bits));
     let watermark = member.store.marks().watermark;
     for (key, entry) in &rows {
         if !is_purged(entry, watermark) {
-            tree.change(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
+            tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
         }
         if member.seen.entries.get(key) != Some(entry) {
             return Err(format!("{key} was changed in a way that nobody told of"));
@@ -127,7 +127,7 @@ fn compared(member: &Member, view: Option<View<'_>>) -> Result<(), String> {
     if member.store.root() != tree.root() {
         return Err("the root is not that of the data".into());
     }
-    let all = kept_cells(tree.leaf_bits());
+    let all = sketch_cell_count(tree.leaf_bits());
     let cells = view.map(|view| view.cells(0, all)).transpose().map_err(|error| error.to_string())?;
     if cells.is_some_and(|cells| cells != tree.cells(0, all)) {
         return Err("the cells of the sketch are not those of the data".into());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gossip::coordinator::{self, NewValue};
 use gossip::rules::Rule;
-use gossip::session::Prefer;
+use gossip::session::MethodPreference;
 use model::{Dot, Entry, Expiry, Hlc};
 
 use super::{Scenario, as_it_is, cut, h, secs, without_rumors};
@@ -115,7 +115,7 @@ fn more_siblings_than_any_client_may_make(world: &mut World) -> Result<(), Viola
 
 fn by_sketch_alone(setting: &mut Setting) {
     setting.core.fanout = 0;
-    setting.core.sessions.prefer = Prefer::Sketch;
+    setting.core.sessions.prefer = MethodPreference::Sketch;
 }
 
 fn a_difference_that_the_sketch_cannot_see(world: &mut World) -> Result<(), Violation> {

@@ -236,11 +236,11 @@ impl Store {
         for change in &section.changes {
             let (before, after) = (change.was.in_tree(), change.is.in_tree());
             self.versions.wrote(change.token);
-            state.tree.change(change.token, before, after);
+            state.tree.update(change.token, before, after);
             state.tally.leave(change.was);
             state.tally.enter(change.is);
             for view in state.views.values_mut() {
-                view.record(change.token, change.key.as_bytes(), before, after);
+                view.record_change(change.token, change.key.as_bytes(), before, after);
             }
         }
         let seq = match writes {

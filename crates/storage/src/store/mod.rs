@@ -41,7 +41,7 @@ use change::{Section, Tally, Was};
 pub use damage::Scrubbed;
 pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
 pub use merge::MergedBatch;
-use merkle::{FrozenView, RangeDigest, Tree};
+use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Hlc, Key};
 pub use names::WAITING_NAMES_BYTES_MAX;
 use names::WaitingNames;
@@ -123,7 +123,7 @@ struct State {
     tally: Tally,
     checksum: Option<Checksum>,
     purged: Purged,
-    views: BTreeMap<ViewId, FrozenView>,
+    views: BTreeMap<ViewId, TreeSnapshot>,
     views_made: u64,
     /// What is held has been noted for the next opening.
     closed: bool,
@@ -185,7 +185,7 @@ impl Store {
     /// Memory that the tree and its sketch take, in bytes.
     #[must_use]
     pub fn tree_bytes(&self) -> usize {
-        self.lock().tree.bytes()
+        self.lock().tree.memory_bytes()
     }
 
     /// The digest of everything, as of now. Members compare it; people are shown
@@ -527,28 +527,28 @@ impl Store {
     /// So many entries are about to be merged: an empty store has its tree grow for them at once, since each step of growth later
     /// would read all of them again. 0 once no more come.
     pub fn expect(&self, entries: u64) {
-        self.lock().tree.expect(entries);
+        self.lock().tree.set_expected_keys(entries);
     }
 
     /// Takes one step, if the tree is growing or shrinking, or should be. True if there is more to do. A tree shrinks
     /// while no view is open: none could be read of more leaves than there are.
     fn grow(&self, state: &mut State, entries: usize) -> Result<bool, StoreError> {
         let may_shrink = state.views.is_empty();
-        if state.tree.growth_wanted() {
-            state.tree.begin_growth();
-        } else if may_shrink && state.tree.shrinking_wanted() {
-            state.tree.begin_shrinking();
+        if state.tree.should_grow() {
+            state.tree.start_growing();
+        } else if may_shrink && state.tree.should_shrink() {
+            state.tree.start_shrinking();
         }
-        let Some(cursor) = state.tree.growth_cursor() else { return Ok(false) };
+        let Some(cursor) = state.tree.resize_cursor() else { return Ok(false) };
         if state.tree.is_shrinking() && !may_shrink {
             return Ok(false);
         }
         let (batch, next) = self.digests_from(cursor, entries, &state.purged)?;
         let grown = state
             .tree
-            .grow_step(batch, next)
+            .resize_step(batch, next)
             .map_err(|error| self.stop(&format!("the tree cannot grow: {error}")))?;
-        Ok(!grown || state.tree.growth_wanted() || (may_shrink && state.tree.shrinking_wanted()))
+        Ok(!grown || state.tree.should_grow() || (may_shrink && state.tree.should_shrink()))
     }
 
     /// Tokens and digests of all entries in the tree from a token on, about so many.

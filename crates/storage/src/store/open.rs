@@ -263,7 +263,7 @@ fn read_through(
 ) -> (Pass, Purged) {
     let mut as_noted = true;
     if let Some(note) = Note::read(engine, digest_key) {
-        let tree = Tree::with_keys(note.root.count);
+        let tree = Tree::with_capacity(note.root.count);
         let pass = scan(engine, digest_key, Look::Digests, (tree, &note.purged), progress);
         as_noted = pass.tree.root() == note.root && pass.report.corrupt_count == 0;
         let has_names = !engine.may_leave_gaps() || pass.found.names == pass.wanted.names;
@@ -272,7 +272,7 @@ fn read_through(
         }
         tracing::warn!("the store is not as its last clean stop left it: each record is verified");
     }
-    let (tree, purged) = (Tree::with_keys(estimate_entries(engine)), Purged::whole(marks.watermark));
+    let (tree, purged) = (Tree::with_capacity(estimate_entries(engine)), Purged::whole(marks.watermark));
     let mut pass = scan(engine, digest_key, Look::Verify, (tree, &purged), progress);
     // Damaged records are a loss already, and explain any sum.
     if pass.report.corrupt_count == 0 {
@@ -680,7 +680,7 @@ pub(super) fn scan(
 impl Pass {
     fn take(&mut self, chunk: &Chunk) {
         for (token, digest) in &chunk.digests {
-            self.tree.change(*token, None, Some(*digest));
+            self.tree.update(*token, None, Some(*digest));
         }
         self.sum = self.sum.wrapping_add(chunk.sum);
         self.report.entries += chunk.records;

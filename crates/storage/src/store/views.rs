@@ -3,7 +3,8 @@
 use std::ops::{Bound, ControlFlow};
 
 use merkle::{
-    Cells, Frozen, FrozenEntry, FrozenView, Opening, Overlay, Prefix, RangeDigest, ViewLost, VisitMany,
+    RangeDigest, SketchCells, SnapshotEntry, SnapshotError, SnapshotOverlay, SnapshotReader, SpanVisitor,
+    TokenPrefix, TreeSnapshot, TreeSummary,
 };
 use model::Key;
 
@@ -22,7 +23,7 @@ const ROWS_A_LOCK: usize = 512;
 pub struct ViewId(u64);
 
 /// A frozen view, for reading. Once it was released, has overflowed, or the store has stopped, every
-/// answer is [`ViewLost`].
+/// answer is [`SnapshotError`].
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     store: &'a Store,
@@ -84,7 +85,7 @@ impl Store {
         }
         state.views_made += 1;
         let id = ViewId(state.views_made);
-        let view = FrozenView::freeze(&state.tree, VIEW_CHANGES_MAX);
+        let view = TreeSnapshot::new(&state.tree, VIEW_CHANGES_MAX);
         state.views.insert(id, view);
         Ok((id, self.counted()))
     }
@@ -105,13 +106,16 @@ impl Store {
 
 impl View<'_> {
     /// Runs `read` in the critical section on the live tree and the frozen view.
-    fn with<T>(&self, read: impl FnOnce(&State, &FrozenView) -> Result<T, ViewLost>) -> Result<T, ViewLost> {
+    fn with<T>(
+        &self,
+        read: impl FnOnce(&State, &TreeSnapshot) -> Result<T, SnapshotError>,
+    ) -> Result<T, SnapshotError> {
         let state = self.store.lock();
         // A failed write may have changed entries and no view.
         if let Some(reason) = self.store.failure() {
-            return Err(ViewLost::Unreadable(reason));
+            return Err(SnapshotError::Unreadable(reason));
         }
-        let view = state.views.get(&self.id).ok_or(ViewLost::Released)?;
+        let view = state.views.get(&self.id).ok_or(SnapshotError::Released)?;
         read(&state, view)
     }
 
@@ -120,7 +124,7 @@ impl View<'_> {
     ///
     /// # Errors
     /// The view is lost. A damaged record loses it, and stops the store.
-    pub fn rows(&self, first: u64, bytes_max: usize) -> Result<(Vec<FrozenRow>, Option<u64>), ViewLost> {
+    pub fn rows(&self, first: u64, bytes_max: usize) -> Result<(Vec<FrozenRow>, Option<u64>), SnapshotError> {
         // Only copied in the critical section, and verified outside of it.
         let (mut copied, mut lengths) = (Vec::new(), Vec::with_capacity(ROWS_A_LOCK));
         let (up_to, changed) = self.with(|state, view| {
@@ -131,9 +135,12 @@ impl View<'_> {
                 lengths.push((live.token, live.digest, live.at.len(), live.record.len()));
             };
             let amount = Amount { part: Part::Small, rows_max: ROWS_A_LOCK, bytes_max };
-            let last = view.changed_in(first, u64::MAX).nth(ROWS_A_LOCK).map_or(u64::MAX, |one| one.token);
+            let last =
+                view.changed_keys_in(first, u64::MAX).nth(ROWS_A_LOCK).map_or(u64::MAX, |one| one.token);
             let up_to = self.visit_live(&state.purged, (first, last), None, amount, &mut copy)?;
-            let changed = view.changed_in(first, up_to).map(|one| (one.token, one.key.to_vec(), one.then));
+            let changed = view
+                .changed_keys_in(first, up_to)
+                .map(|one| (one.token, one.key.to_vec(), one.snapshot_digest));
             Ok((up_to, changed.collect::<Vec<_>>()))
         })?;
         let (mut rows, mut rest) = (Vec::with_capacity(lengths.len()), &copied[..]);
@@ -143,7 +150,7 @@ impl View<'_> {
                 FIRST_BYTES_CHEAP => self.store.scanned_key(at).map(|key| (key, None)),
                 _ => self.store.scanned(at, record).map(|(key, stored)| (key, Some(stored))),
             };
-            let (key, stored) = read.map_err(|error| ViewLost::Unreadable(error.to_string()))?;
+            let (key, stored) = read.map_err(|error| SnapshotError::Unreadable(error.to_string()))?;
             if changed
                 .binary_search_by(|(at, other, _)| (*at, &other[..]).cmp(&(token, key.as_bytes())))
                 .is_err()
@@ -169,7 +176,7 @@ impl View<'_> {
         after: Option<(u64, &[u8])>,
         Amount { part, rows_max, bytes_max }: Amount,
         visit: &mut dyn FnMut(Live<'_>),
-    ) -> Result<u64, ViewLost> {
+    ) -> Result<u64, SnapshotError> {
         let (mut rows, mut bytes, mut token_now, mut up_to, mut cut_short) = (0, 0, None, last, false);
         let after_key = after.map(|(token, key)| record::entry_key(token, key));
         let first_key = record::from_token(first);
@@ -205,25 +212,25 @@ impl View<'_> {
     }
 
     /// A record has no head.
-    fn cut_short(&self) -> ViewLost {
-        ViewLost::Unreadable(self.store.stop_for_damage("a record is cut short").to_string())
+    fn cut_short(&self) -> SnapshotError {
+        SnapshotError::Unreadable(self.store.stop_for_damage("a record is cut short").to_string())
     }
 
-    fn unreadable(&self, why: &EngineError) -> ViewLost {
-        ViewLost::Unreadable(self.store.stop(&format!("entries cannot be read: {why}")).to_string())
+    fn unreadable(&self, why: &EngineError) -> SnapshotError {
+        SnapshotError::Unreadable(self.store.stop(&format!("entries cannot be read: {why}")).to_string())
     }
 }
 
-impl Frozen for View<'_> {
-    fn opening(&self) -> Result<Opening, ViewLost> {
-        self.with(|_, view| view.opening())
+impl SnapshotReader for View<'_> {
+    fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
+        self.with(|_, view| view.tree_summary())
     }
 
-    fn range(&self, prefix: Prefix) -> Result<RangeDigest, ViewLost> {
+    fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
         self.with(|state, view| view.range(&state.tree, prefix))
     }
 
-    fn ranges(&self, prefixes: &[Prefix]) -> Result<Vec<RangeDigest>, ViewLost> {
+    fn ranges(&self, prefixes: &[TokenPrefix]) -> Result<Vec<RangeDigest>, SnapshotError> {
         let mut ranges = Vec::with_capacity(prefixes.len());
         for some in prefixes.chunks(ROWS_A_LOCK) {
             let more = self.with(|state, view| {
@@ -240,7 +247,7 @@ impl Frozen for View<'_> {
         last: u64,
         after: Option<(u64, &[u8])>,
         limit: usize,
-    ) -> Result<Vec<FrozenEntry>, ViewLost> {
+    ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
         let mut page = Vec::new();
         let mut after = after.filter(|(token, _)| *token >= first);
         let mut first = after.map_or(first, |(token, _)| token);
@@ -248,7 +255,7 @@ impl Frozen for View<'_> {
         while page.len() < limit && first <= last {
             let wanted = limit - page.len();
             let up_to = self.with(|state, view| {
-                let mut rows: Vec<FrozenEntry> = Vec::new();
+                let mut rows: Vec<SnapshotEntry> = Vec::new();
                 let mut collect = |live: Live<'_>| rows.push((live.token, live.key.into(), live.digest));
 
                 let up_to = self.visit_live(
@@ -258,9 +265,9 @@ impl Frozen for View<'_> {
                     Amount::heads(wanted),
                     &mut collect,
                 )?;
-                let mut overlay = Overlay::new(view, first, up_to, after, wanted)?;
+                let mut overlay = SnapshotOverlay::new(view, first, up_to, after, wanted)?;
                 for (token, key, digest) in &rows {
-                    if overlay.live(*token, key, *digest).is_break() {
+                    if overlay.push_live(*token, key, *digest).is_break() {
                         break;
                     }
                 }
@@ -281,14 +288,14 @@ impl Frozen for View<'_> {
         after: Option<(u64, &[u8])>,
         limit: usize,
         visit: &mut dyn FnMut(u64, &[u8], u128),
-    ) -> Result<(), ViewLost> {
+    ) -> Result<(), SnapshotError> {
         let mut after = after.filter(|(token, _)| *token >= first);
         let mut first = after.map_or(first, |(token, _)| token);
         let mut left = limit;
         while left > 0 && first <= last {
             let up_to = self.with(|state, view| {
                 view.root()?;
-                if view.changed_in(first, last).next().is_some() {
+                if view.changed_keys_in(first, last).next().is_some() {
                     return Ok(None);
                 }
                 let mut visit_some = |Live { token, key, digest, .. }: Live<'_>| {
@@ -313,8 +320,8 @@ impl Frozen for View<'_> {
     }
 
     /// What has changed since the freezing is taken back outside of the critical section.
-    fn cells(&self, from: usize, to: usize) -> Result<Cells, ViewLost> {
-        Ok(self.with(|state, view| view.cells(&state.tree, from, to))?.undo())
+    fn cells(&self, from: usize, to: usize) -> Result<SketchCells, SnapshotError> {
+        Ok(self.with(|state, view| view.cells(&state.tree, from, to))?.roll_back())
     }
 
     fn scan_many(
@@ -323,11 +330,11 @@ impl Frozen for View<'_> {
         after: Option<(u64, &[u8])>,
         limit: usize,
         visit: &mut dyn FnMut(usize, u64, &[u8], u128),
-    ) -> Result<(), ViewLost> {
+    ) -> Result<(), SnapshotError> {
         self.visit_many(spans, after, limit, visit)
     }
 
-    fn digest_of(&self, token: u64, key: &[u8]) -> Result<Option<u128>, ViewLost> {
+    fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
         self.with(|state, view| {
             let at = record::entry_key(token, key);
             // Most keys that are asked for are not there, which a read of one key tells soonest.
@@ -337,7 +344,7 @@ impl Frozen for View<'_> {
                 .map(|record| record::read_head(&record).ok_or_else(|| self.cut_short()))
                 .transpose()?;
             let now = head.filter(|head| !head.has_left(&at, &state.purged)).map(|head| head.digest);
-            view.digest_now_to_then(token, key, now)
+            view.digest_at_snapshot(token, key, now)
         })
     }
 }
@@ -363,18 +370,18 @@ struct Reading<'a> {
     /// Entries that may still be visited, and rows that may still be read.
     visits_left: usize,
     rows_left: usize,
-    visit: VisitMany<'a>,
+    visit: SpanVisitor<'a>,
 }
 
 impl View<'_> {
-    /// What [`Frozen::scan_many`] asks for. A span in which something has changed since the freezing is read alone.
+    /// What [`SnapshotReader::scan_many`] asks for. A span in which something has changed since the freezing is read alone.
     fn visit_many(
         &self,
         spans: &[(u64, u64)],
         after: Option<(u64, &[u8])>,
         limit: usize,
-        visit: VisitMany<'_>,
-    ) -> Result<(), ViewLost> {
+        visit: SpanVisitor<'_>,
+    ) -> Result<(), SnapshotError> {
         let mut at = Place { span: 0, after: after.map(|(token, key)| (token, key.into())) };
         let mut left = limit;
         while left > 0 && at.span < spans.len() {
@@ -403,8 +410,8 @@ impl View<'_> {
         &self,
         reading: &mut Reading<'_>,
         state: &State,
-        view: &FrozenView,
-    ) -> Result<bool, ViewLost> {
+        view: &TreeSnapshot,
+    ) -> Result<bool, SnapshotError> {
         let gap_max =
             (u64::MAX / state.tree.root().count.max(1)).saturating_mul(self.store.engine.rows_a_seek());
         let spans_end = reading.spans.len().min(reading.at.span + SPANS_A_LOCK);
@@ -424,7 +431,7 @@ impl View<'_> {
         reading: &mut Reading<'_>,
         end: usize,
         purged: &Purged,
-    ) -> Result<(), ViewLost> {
+    ) -> Result<(), SnapshotError> {
         let ends =
             (reading.spans.get(reading.at.span), end.checked_sub(1).and_then(|e| reading.spans.get(e)));
         let (Some((first, _)), Some((_, last))) = ends else { return Ok(()) };
@@ -463,12 +470,12 @@ impl View<'_> {
 
 impl Reading<'_> {
     /// The number behind the last of the spans from the current one on that are unchanged and lie close together.
-    fn neighbours_end(&self, spans_end: usize, gap_max: u64, view: &FrozenView) -> usize {
+    fn neighbours_end(&self, spans_end: usize, gap_max: u64, view: &TreeSnapshot) -> usize {
         let mut end = self.at.span;
         let mut last_before: Option<u64> = None;
         for (first, last) in self.spans.get(end..spans_end).unwrap_or(&[]) {
             let is_near = last_before.is_none_or(|before| first.saturating_sub(before) <= gap_max);
-            if !is_near || (view.changes() > 0 && view.changed_in(*first, *last).next().is_some()) {
+            if !is_near || (view.change_count() > 0 && view.changed_keys_in(*first, *last).next().is_some()) {
                 break;
             }
             last_before = Some(*last);

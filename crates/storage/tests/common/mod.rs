@@ -117,9 +117,9 @@ pub fn delete(store: &Store, key: &Key, dot: Dot) -> storage::Updated {
 }
 
 pub fn root_of<'a>(entries: impl IntoIterator<Item = (&'a Key, &'a Entry)>) -> RangeDigest {
-    entries
-        .into_iter()
-        .fold(RangeDigest::ZERO, |sum, (key, entry)| sum.add(RangeDigest::of(entry.digest(key, &DIGEST_KEY))))
+    entries.into_iter().fold(RangeDigest::ZERO, |sum, (key, entry)| {
+        sum.add(RangeDigest::from_entry(entry.digest(key, &DIGEST_KEY)))
+    })
 }
 
 pub fn counts_of(map: &Map) -> Counts {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::{Bound, ControlFlow};
 
-use merkle::{Cells, Field, Frozen, SizeHint};
+use merkle::{DiffEstimator, SketchCells, SketchField, SnapshotReader};
 use model::{Entry, Key};
 use storage::{Part, Space, Waiting};
 
@@ -46,7 +46,7 @@ impl World {
         for i in 0..12 {
             let key = name(i);
             let digest = then.get(&key).map(|entry| entry.digest(&key, &DIGEST_KEY));
-            assert_eq!(view.digest_of(key.token().0, key.as_bytes()).unwrap(), digest);
+            assert_eq!(view.entry_digest(key.token().0, key.as_bytes()).unwrap(), digest);
         }
     }
 
@@ -87,16 +87,16 @@ impl World {
     fn check_sketch(&self, visible: &Map) {
         let (id, _) = self.store().freeze().unwrap();
         let view = self.store().view(id);
-        let opening = view.opening().unwrap();
+        let opening = view.tree_summary().unwrap();
         let len = 3 << opening.leaf_bits;
-        let mut cells = Cells::empty(Field::of_leaves(opening.leaf_bits), 0, len);
-        let mut hint = SizeHint::default();
+        let mut cells = SketchCells::empty(SketchField::for_leaf_bits(opening.leaf_bits), 0, len);
+        let mut hint = DiffEstimator::default();
         for (key, entry) in visible {
             let digest = Some(entry.digest(key, &DIGEST_KEY));
-            cells.change(key.token().0, None, digest);
-            hint.change(key.token().0, None, digest);
+            cells.update(key.token().0, None, digest);
+            hint.update(key.token().0, None, digest);
         }
-        assert_eq!((view.cells(0, len).unwrap(), opening.hint), (cells, hint));
+        assert_eq!((view.cells(0, len).unwrap(), opening.estimator), (cells, hint));
         self.store().release(id);
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use merkle::{Frozen, RangeDigest, Remainder};
+use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{EntrySummary, Key};
 use storage::{Stored, View};
 
@@ -45,7 +45,7 @@ pub struct Joiner {
     /// Keys sent by themselves: so many may come back.
     returns_left: u64,
     outbox: Outbox,
-    remainder: Remainder,
+    remainder: RootRemainder,
     closed: bool,
 }
 
@@ -67,14 +67,14 @@ impl Joiner {
             asked: VecDeque::new(),
             returns_left: 0,
             outbox: Outbox::default(),
-            remainder: Remainder::of(frozen_root),
+            remainder: RootRemainder::new(frozen_root),
             closed: false,
         }
     }
 
     pub fn close(&self) -> Option<Close> {
         let cut = self.own.is_cut() || self.names_cut;
-        self.closed.then_some(Close { remainder: self.remainder.left(), cut })
+        self.closed.then_some(Close { remainder: self.remainder.digest(), cut })
     }
 
     pub fn left(&self) -> Option<u64> {
@@ -120,7 +120,7 @@ impl Joiner {
                 }
                 Place::Key(key) => {
                     let held =
-                        view.digest_of(key.token().0, key.as_bytes()).map_err(|_| Failure::ViewLost)?;
+                        view.entry_digest(key.token().0, key.as_bytes()).map_err(|_| Failure::ViewLost)?;
                     let left = self.returns_left.checked_sub(1).filter(|_| held.is_some());
                     self.returns_left = left.ok_or(Failure::Protocol("data that was not asked for"))?;
                     key
@@ -186,7 +186,8 @@ impl Joiner {
                 });
             } else if let Some((token, name)) = name {
                 // Named by the other side alone: it may be here too, unseen by a truncated digest.
-                let digest = env.view.digest_of(token, name.key.as_bytes()).map_err(|_| Failure::ViewLost)?;
+                let digest =
+                    env.view.entry_digest(token, name.key.as_bytes()).map_err(|_| Failure::ViewLost)?;
                 let index = self.take_index(env.flow);
                 self.joined.push_back(Joined {
                     token,
@@ -224,7 +225,7 @@ impl Joiner {
             let Some(Joined { key, digest, name, stored, .. }) = self.joined.pop_front() else { break };
             let read = stored.or_else(|| entries.next().flatten());
             env.rows -= 1;
-            self.remainder.name(digest);
+            self.remainder.exclude(digest);
             env.tally.named += 1;
             let entry = env.entry(digest, read).unwrap_or_default();
             let Some((index, theirs)) = name else {

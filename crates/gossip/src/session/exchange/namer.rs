@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use merkle::{Frozen, RangeDigest, Remainder};
+use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{Delta, Entry, EntrySummary, Key};
 use storage::View;
 
@@ -46,7 +46,7 @@ pub struct Namer {
     /// Keys that the joiner may send by themselves.
     unnamed_left: u64,
     outbox: Outbox,
-    remainder: Remainder,
+    remainder: RootRemainder,
     peer_closed: bool,
     closed: bool,
 }
@@ -68,7 +68,7 @@ impl Namer {
             data_last: None,
             unnamed_left: theirs,
             outbox: Outbox::default(),
-            remainder: Remainder::of(frozen_root),
+            remainder: RootRemainder::new(frozen_root),
             peer_closed: false,
             closed: false,
         }
@@ -81,7 +81,7 @@ impl Namer {
     }
 
     pub fn close(&self) -> Option<Close> {
-        self.closed.then_some(Close { remainder: self.remainder.left(), cut: self.cut })
+        self.closed.then_some(Close { remainder: self.remainder.digest(), cut: self.cut })
     }
 
     pub fn left(&self) -> Option<u64> {
@@ -169,9 +169,9 @@ impl Namer {
         }
         let digest = match self.is_whole {
             true => None,
-            false => view.digest_of(token, key.as_bytes()).map_err(|_| Failure::ViewLost)?,
+            false => view.entry_digest(token, key.as_bytes()).map_err(|_| Failure::ViewLost)?,
         };
-        self.remainder.name(digest);
+        self.remainder.exclude(digest);
         if digest.is_some() || whole {
             // It was here as well, unseen by a truncated digest: what the joiner lacks of it must go back.
             let held = delta.summary(&Entry::default());
@@ -225,7 +225,7 @@ impl Namer {
             }
             let names = std::mem::take(&mut self.gathered);
             let said = self.own.get(self.named..self.named + names.len()).into_iter().flatten();
-            said.for_each(|found| self.remainder.name(Some(found.digest)));
+            said.for_each(|found| self.remainder.exclude(Some(found.digest)));
             self.named += names.len();
             env.tally.named += names.len() as u64;
             self.named_last = last;

@@ -18,21 +18,21 @@
 //! |---|---|
 //! | `finder` | the state machine, its list of open ranges, and reading entries in bounded steps |
 //! | `plan` | which way, why, and how much of it |
-//! | `by_tree` | by the tree: sending digests and tags, and receiving them |
+//! | `tree_walk` | by the tree: sending digests and tags, and receiving them |
 //! | `by_sketch` | by the sketch: sending cells, and receiving them |
 //! | `message` | what is sent, its bounds, and what can be wrong with it |
 
-mod by_sketch;
-mod by_tree;
-mod finder;
 mod message;
 mod plan;
+mod search;
+mod sketch_exchange;
+mod tree_walk;
 
-pub use self::finder::{FindStep, Finder, Next};
-pub use self::message::{FindError, FindMessage};
+pub use self::message::{DiffError, DiffMessage};
+pub use self::search::{DiffSearch, DiffStep, NextAction};
 
-pub use crate::find::message::MESSAGE_BYTES_MAX;
-pub use crate::find::plan::{Choice, Method, Prefer, Reason, Width};
+pub use crate::diff::message::MESSAGE_BYTES_MAX;
+pub use crate::diff::plan::{ChoiceReason, DiffMethod, DigestWidth, MethodChoice, MethodPreference};
 
 #[cfg(test)]
 mod frozen;

@@ -1,0 +1,643 @@
+//! A search by the sketch, both sides. The responder sends cells. The initiator subtracts its own, peels, asks for more until every
+//! cell is empty, and tells which units differ. Also here: how units are written on the wire, and how their entries are named.
+
+use super::message::{
+    Blob, CELL_REQUESTS_MAX, DiffError, DiffMessage, HEADER_BYTES, MESSAGE_BYTES_MAX, MESSAGES_PER_TURN_MAX,
+    MessageBody, PEELS_PER_STEP, STEP_DIFFERING_LIMIT, STEP_SCAN_LIMIT, UNIT_LIMIT_SLACK,
+};
+use super::plan::{ChoiceReason, DiffMethod, next_cell_count};
+use super::search::{DiffSearch, PageReader, ScanJob, SearchMode, StepOutput, TokenSpan, TurnState};
+use crate::estimator::ESTIMATOR_COUNTERS;
+use crate::sketch::{
+    DecodeStatus, Prior, SketchDecoder, SketchField, pack_cells, unit_token_range, unpack_cells,
+};
+use crate::snapshot::{SnapshotError, SnapshotReader};
+
+/// How far decoding has come.
+#[derive(Debug)]
+pub(super) struct SketchReceiver {
+    field: SketchField,
+    cells_max: usize,
+    estimate: u64,
+    decoder: SketchDecoder,
+    /// The number of cells that the current turn must end at; `None` while the peer chooses it.
+    requested_end: Option<usize>,
+    request_count: u32,
+    reply: SketchReply,
+}
+
+/// What is to be said next.
+#[derive(Debug)]
+enum SketchReply {
+    /// Not known yet.
+    Undecided,
+    RequestCells(usize),
+    /// The units that differ, and how many have been told.
+    SendUnits(Vec<u32>, usize),
+    FallBack(ChoiceReason),
+}
+
+impl SketchReceiver {
+    /// `estimate` is of the units that differ, from the openings.
+    pub(super) fn new(field: SketchField, cells_max: usize, estimate: u64) -> SketchReceiver {
+        let decoder = SketchDecoder::new(field);
+        SketchReceiver {
+            field,
+            cells_max,
+            estimate,
+            decoder,
+            requested_end: None,
+            request_count: 0,
+            reply: SketchReply::Undecided,
+        }
+    }
+
+    /// Takes in cells of the peer. They are read from the own view at once, 2 MiB of them at most in a turn.
+    fn add_cells(
+        &mut self,
+        snapshot: &impl SnapshotReader,
+        has_more: bool,
+        bytes: &Blob,
+    ) -> Result<(), DiffError> {
+        let error = || DiffError::InvalidCells { bytes: bytes.0.len() };
+        let remote_cells = unpack_cells(self.field, &bytes.0).ok_or_else(error)?;
+        let start = self.decoder.cell_count();
+        let end = start + remote_cells.len();
+        let end_max = self.requested_end.unwrap_or(self.cells_max);
+        // A part that is not the last is a full one.
+        let is_undersized = has_more && remote_cells.len() != cells_per_message(self.field);
+        let ends_early = !has_more && self.requested_end.is_some_and(|requested_end| end != requested_end);
+        if remote_cells.is_empty() || end > end_max || is_undersized || ends_early {
+            return Err(error());
+        }
+        if matches!(self.reply, SketchReply::FallBack(_)) {
+            return Ok(());
+        }
+        match snapshot.cells(start, end) {
+            Err(SnapshotError::FieldChanged) => {
+                self.reply = SketchReply::FallBack(ChoiceReason::FieldMismatch)
+            }
+            Err(snapshot_error) => return Err(snapshot_error.into()),
+            Ok(local_cells)
+                if local_cells.field() == self.field
+                    && (local_cells.start(), local_cells.end()) == (start, end) =>
+            {
+                self.decoder.push(&local_cells.subtract(&remote_cells));
+            }
+            Ok(_) => return Err(DiffError::SnapshotChanged),
+        }
+        Ok(())
+    }
+
+    /// Peels for one step's time. False when that was not enough to know what comes next.
+    fn decode_step(&mut self) -> bool {
+        if !matches!(self.reply, SketchReply::Undecided) {
+            return true;
+        }
+        self.reply = match self.decoder.step(PEELS_PER_STEP) {
+            DecodeStatus::InProgress => return false,
+            DecodeStatus::Decoded => SketchReply::SendUnits(self.decoder.differing_units(), 0),
+            DecodeStatus::PeelLimitExceeded => SketchReply::FallBack(ChoiceReason::DecodeFailed),
+            DecodeStatus::NeedsMoreCells => self.request_more_cells(),
+        };
+        true
+    }
+
+    fn request_more_cells(&mut self) -> SketchReply {
+        let received_count = self.decoder.cell_count();
+        self.request_count += 1;
+        let prior = Prior { units: self.estimate as f64, counters: ESTIMATOR_COUNTERS as f64 };
+        let unit_estimate = self.decoder.estimate_with_prior(Some(prior));
+        let next_end = next_cell_count(unit_estimate, received_count, self.cells_max, self.request_count)
+            .filter(|_| self.request_count <= CELL_REQUESTS_MAX);
+        match next_end {
+            Some(end) => SketchReply::RequestCells(end.min(received_count + cells_per_turn(self.field))),
+            None => SketchReply::FallBack(ChoiceReason::DecodeFailed),
+        }
+    }
+}
+
+impl DiffSearch {
+    /// The peer's first message has cells: the search goes by the sketch.
+    pub(super) fn handle_cells(
+        &mut self,
+        snapshot: &impl SnapshotReader,
+        has_more: bool,
+        cells: &Blob,
+        turn_messages: u32,
+    ) -> Result<(), DiffError> {
+        let SearchMode::ReceiveSketch(receiver) = &mut self.mode else {
+            return Err(DiffError::UnexpectedMessage);
+        };
+        receiver.add_cells(snapshot, has_more, cells)?;
+        self.state = if has_more {
+            TurnState::Receiving { turn_messages: turn_messages + 1 }
+        } else {
+            TurnState::Processing
+        };
+        Ok(())
+    }
+
+    /// Goes on decoding once the peer's turn is over. False while there is more to do.
+    pub(super) fn decode_step(&mut self, output: &mut StepOutput) -> bool {
+        let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return true };
+        let is_decided = receiver.decode_step();
+        if !is_decided {
+            output.scanned += STEP_SCAN_LIMIT;
+        }
+        is_decided
+    }
+
+    /// Asks for more cells, tells the units, or gives the sketch up.
+    pub(super) fn next_sketch_reply(&mut self, turn_messages: u32) -> Result<DiffMessage, DiffError> {
+        let SearchMode::ReceiveSketch(receiver) = &mut self.mode else { return Err(DiffError::Finished) };
+        match std::mem::replace(&mut receiver.reply, SketchReply::Undecided) {
+            SketchReply::Undecided => Err(DiffError::Finished),
+            SketchReply::RequestCells(end) => {
+                receiver.requested_end = Some(end);
+                self.state = TurnState::Receiving { turn_messages: 0 };
+                Ok(DiffMessage(MessageBody::CellsRequest { end: end as u64 }))
+            }
+            SketchReply::SendUnits(units, unit_index) => {
+                let mut bytes = Vec::new();
+                let next_index =
+                    encode_units(&units, unit_index, MESSAGE_BYTES_MAX - HEADER_BYTES, &mut bytes);
+                let has_more = next_index < units.len();
+                if has_more {
+                    receiver.reply = SketchReply::SendUnits(units, next_index);
+                    self.state = TurnState::Sending { turn_messages: turn_messages + 1 };
+                } else {
+                    self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(receiver.field, units)));
+                    self.state = TurnState::Finishing;
+                }
+                Ok(DiffMessage(MessageBody::Units { has_more, units: Blob(bytes) }))
+            }
+            SketchReply::FallBack(reason) => {
+                self.fall_back_to_tree(reason);
+                self.state = TurnState::Receiving { turn_messages: 0 };
+                Ok(DiffMessage(MessageBody::TreeFallback))
+            }
+        }
+    }
+}
+
+// The responder's side of a search by the sketch: it gives cells until the other side has decoded them, and hears
+// which units differ.
+
+/// How far the cells have been given, and the units have been told.
+#[derive(Debug)]
+pub(super) struct SketchSender {
+    field: SketchField,
+    /// Cells that both sides keep.
+    cells_max: usize,
+    sent_count: usize,
+    /// The end of the current turn.
+    turn_end: usize,
+    request_count: u32,
+    unit_count: usize,
+    /// The least unit that may come next.
+    next_unit_min: u64,
+}
+
+impl SketchSender {
+    pub(super) fn new(field: SketchField, cells_max: usize, initial_cells: usize) -> SketchSender {
+        let turn_end = initial_cells.min(cells_max).min(cells_per_turn(field));
+        SketchSender {
+            field,
+            cells_max,
+            sent_count: 0,
+            turn_end,
+            request_count: 0,
+            unit_count: 0,
+            next_unit_min: 0,
+        }
+    }
+
+    /// Takes in that cells up to `upto` are wanted.
+    fn handle_cells_request(&mut self, end: u64) -> Result<(), DiffError> {
+        self.request_count += 1;
+        let end_max = self.cells_max.min(self.sent_count + cells_per_turn(self.field)) as u64;
+        if end <= self.sent_count as u64 || end > end_max || self.request_count > CELL_REQUESTS_MAX {
+            return Err(DiffError::InvalidCellsRequest { cells: end });
+        }
+        self.turn_end = end as usize;
+        Ok(())
+    }
+
+    /// Takes in some of the units that differ.
+    fn handle_units(&mut self, bytes: &Blob, has_more: bool) -> Result<Vec<u32>, DiffError> {
+        let error = DiffError::InvalidUnits { bytes: bytes.0.len() };
+        let units = decode_units(&bytes.0, self.next_unit_min, self.field.prime()).ok_or(error.clone())?;
+        self.unit_count += units.len();
+        // No cells hold more units than there are cells; and a part that is not the last is no small one.
+        let is_undersized = has_more && bytes.0.len() < MESSAGE_BYTES_MAX / 2;
+        if self.unit_count > self.sent_count + UNIT_LIMIT_SLACK || is_undersized {
+            return Err(error);
+        }
+        self.next_unit_min = units.last().map_or(self.next_unit_min, |last| u64::from(*last) + 1);
+        Ok(units)
+    }
+}
+
+/// Cells that fit into one message.
+fn cells_per_message(field: SketchField) -> usize {
+    (MESSAGE_BYTES_MAX - HEADER_BYTES) / field.cell_bytes()
+}
+
+/// Cells that fit into one turn.
+fn cells_per_turn(field: SketchField) -> usize {
+    cells_per_message(field) * MESSAGES_PER_TURN_MAX as usize
+}
+
+impl DiffSearch {
+    /// The next cells. Where they cannot be read any more, because the store has outgrown their field, the search goes
+    /// on by the tree.
+    pub(super) fn next_cells_message(
+        &mut self,
+        snapshot: &impl SnapshotReader,
+        turn_messages: u32,
+    ) -> Result<DiffMessage, DiffError> {
+        let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::Finished) };
+        let end = sender.turn_end.min(sender.sent_count + cells_per_message(sender.field));
+        let cells = match snapshot.cells(sender.sent_count, end) {
+            Err(SnapshotError::FieldChanged) => {
+                self.fall_back_to_tree(ChoiceReason::FieldMismatch);
+                return self.next_message(snapshot, 0);
+            }
+            cells => cells?,
+        };
+        if cells.field() != sender.field || (cells.start(), cells.end()) != (sender.sent_count, end) {
+            return Err(DiffError::SnapshotChanged);
+        }
+        let mut bytes = Vec::new();
+        pack_cells(sender.field, cells.as_slice(), &mut bytes);
+        sender.sent_count = end;
+        let has_more = end < sender.turn_end;
+        self.state = if has_more {
+            TurnState::Sending { turn_messages: turn_messages + 1 }
+        } else {
+            TurnState::Receiving { turn_messages: 0 }
+        };
+        Ok(DiffMessage(MessageBody::Cells { has_more, cells: Blob(bytes) }))
+    }
+
+    /// Takes in an answer to cells.
+    pub(super) fn handle_sketch_reply(&mut self, body: MessageBody) -> Result<(), DiffError> {
+        let SearchMode::SendSketch(sender) = &mut self.mode else { return Err(DiffError::UnexpectedMessage) };
+        self.state = match body {
+            MessageBody::CellsRequest { end } if sender.unit_count == 0 => {
+                sender.handle_cells_request(end)?;
+                TurnState::Processing
+            }
+            MessageBody::Units { has_more, units } => {
+                let units = sender.handle_units(&units, has_more)?;
+                self.jobs.push_back(ScanJob::CollectUnits(CollectUnitsJob::new(sender.field, units)));
+                if has_more { TurnState::Receiving { turn_messages: 0 } } else { TurnState::Finishing }
+            }
+            MessageBody::TreeFallback if sender.unit_count == 0 => {
+                self.fall_back_to_tree(ChoiceReason::DecodeFailed);
+                TurnState::Processing
+            }
+            _ => return Err(DiffError::UnexpectedMessage),
+        };
+        Ok(())
+    }
+
+    /// Goes on by the tree, as if nothing had been said.
+    pub(super) fn fall_back_to_tree(&mut self, reason: ChoiceReason) {
+        self.mode = SearchMode::TreeWalk;
+        if let Some(choice) = &mut self.choice {
+            (choice.method, choice.reason) = (DiffMethod::Tree, reason);
+        }
+    }
+}
+
+// Units on the wire, and the entries of units.
+
+/// The most bytes that one gap takes.
+const GAP_BYTES_MAX: usize = 5;
+
+/// Appends ascending units from `at` on, each as its gap to the one before, seven bits a byte, until `room` bytes are
+/// nearly used up. Gives where to go on.
+fn encode_units(units: &[u32], unit_index: usize, byte_budget: usize, bytes: &mut Vec<u8>) -> usize {
+    let mut min_unit =
+        unit_index.checked_sub(1).and_then(|previous| units.get(previous)).map_or(0, |unit| unit + 1);
+    let mut next_index = unit_index;
+    for unit in units.iter().skip(unit_index) {
+        if bytes.len() + GAP_BYTES_MAX > byte_budget {
+            break;
+        }
+        let mut gap = unit.wrapping_sub(min_unit);
+        while gap >= 0x80 {
+            bytes.push(gap as u8 | 0x80);
+            gap >>= 7;
+        }
+        bytes.push(gap as u8);
+        min_unit = unit + 1;
+        next_index += 1;
+    }
+    next_index
+}
+
+/// Reads units that [`encode_units`] wrote, of which the first may be `least`. `None` when one is not under `end`, or
+/// the last is cut short.
+fn decode_units(bytes: &[u8], mut min_unit: u64, end: u64) -> Option<Vec<u32>> {
+    let mut units = Vec::with_capacity(bytes.len() / 2);
+    let (mut gap, mut shift) = (0_u64, 0_u32);
+    for byte in bytes {
+        gap |= u64::from(byte & 0x7F) << shift;
+        shift += 7;
+        if byte & 0x80 == 0 {
+            let unit = min_unit.checked_add(gap).filter(|unit| *unit < end)?;
+            units.push(unit as u32);
+            (min_unit, gap, shift) = (unit + 1, 0, 0);
+        } else if shift > 7 * (GAP_BYTES_MAX as u32 - 1) {
+            return None;
+        }
+    }
+    (shift == 0).then_some(units)
+}
+
+/// Names all own entries of some units.
+#[derive(Debug)]
+pub(super) struct CollectUnitsJob {
+    field: SketchField,
+    units: Vec<u32>,
+    unit_index: usize,
+    reader: PageReader,
+}
+
+impl CollectUnitsJob {
+    /// `units` ascend.
+    pub(super) fn new(field: SketchField, units: Vec<u32>) -> CollectUnitsJob {
+        CollectUnitsJob { field, units, unit_index: 0, reader: PageReader::default() }
+    }
+
+    pub(super) fn step(
+        &mut self,
+        snapshot: &impl SnapshotReader,
+        output: &mut StepOutput,
+    ) -> Result<bool, DiffError> {
+        let field = self.field;
+        // About one entry a unit: growing step by step would copy them all several times.
+        output
+            .differing
+            .reserve((self.units.len() - self.unit_index.min(self.units.len())).min(STEP_DIFFERING_LIMIT));
+        let spans = self.units.iter().skip(self.unit_index).map(|unit| {
+            let (first, last) = unit_token_range(*unit, field);
+            TokenSpan { first, last }
+        });
+        let mut last_span = 0;
+        let page = self.reader.read_page(snapshot, spans, |span_index, (token, key, digest)| {
+            last_span = span_index;
+            output.differing.push((token, key.into(), digest));
+        })?;
+        output.scanned += page.entries + page.spans;
+        self.unit_index += if page.is_complete { page.spans } else { last_span };
+        Ok(self.unit_index >= self.units.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diff::{DiffStep, DigestWidth, MethodPreference, NextAction};
+    use crate::support::{StaticStore, digest, token};
+    use crate::{RangeDigest, TreeSummary};
+
+    #[test]
+    fn units_round_trip_in_chunks() {
+        let prime = SketchField::Large.prime();
+        let units = [0, 1, 127, 128, 300, 1 << 20, (prime - 2) as u32, (prime - 1) as u32];
+        for byte_budget in 5..40 {
+            let (mut unit_index, mut decoded, mut min_unit) = (0, Vec::new(), 0);
+            while unit_index < units.len() {
+                let mut bytes = Vec::new();
+                unit_index = encode_units(&units, unit_index, byte_budget, &mut bytes);
+                assert!(bytes.len() <= byte_budget);
+                decoded.extend(decode_units(&bytes, min_unit, prime).unwrap());
+                min_unit = u64::from(*decoded.last().unwrap()) + 1;
+            }
+            assert_eq!(decoded, units);
+        }
+    }
+
+    #[test]
+    fn rejects_out_of_range_or_truncated_units() {
+        assert_eq!(decode_units(&[5], 0, 5), None);
+        assert_eq!(decode_units(&[5], 0, 6), Some(vec![5]));
+        assert_eq!(decode_units(&[0, 0], 5, 6), None);
+        assert_eq!(decode_units(&[0x80], 0, 99), None);
+        assert_eq!(decode_units(&[0x80, 0x80, 0x80, 0x80, 0x80, 0], 0, 99), None);
+        assert_eq!(decode_units(&[0xFF, 0xFF, 0xFF, 0xFF, 0x7F], 0, 1 << 30), None);
+        assert_eq!(decode_units(&[], 7, 8), Some(Vec::new()));
+    }
+
+    // A peer that breaks the rules of a search by the sketch.
+
+    /// A store of 3,000 keys: leaves of 8 bits, so 768 cells.
+    fn local_store() -> StaticStore {
+        let entry = |number: u64| {
+            let key: Box<[u8]> = number.to_be_bytes().into();
+            ((token(&key), key.clone()), digest(&key, 0))
+        };
+        StaticStore::new(&(0..3_000).map(entry).collect(), 3_000)
+    }
+
+    /// What a peer says of which next to nothing differs.
+    fn remote_summary(local: &StaticStore) -> TreeSummary {
+        TreeSummary { root: RangeDigest { count: 3_000, sum: 1 }, ..local.tree_summary().unwrap() }
+    }
+
+    fn started_initiator(local: &StaticStore) -> DiffSearch {
+        let mut search = DiffSearch::initiator(
+            &local.tree_summary().unwrap(),
+            &remote_summary(local),
+            DigestWidth::Truncated,
+        );
+        assert_eq!(search.start(local).unwrap().next, NextAction::Wait);
+        search
+    }
+
+    /// A finder that has given its first cells, with what it has said.
+    fn started_responder(local: &StaticStore) -> (DiffSearch, usize) {
+        let mut search = DiffSearch::responder(
+            &local.tree_summary().unwrap(),
+            &remote_summary(local),
+            DigestWidth::Truncated,
+            MethodPreference::Sketch,
+        );
+        let step = search.start(local).unwrap();
+        assert_eq!(step.next, NextAction::Wait);
+        let Some(DiffMessage(MessageBody::Cells { has_more: false, cells })) = step.message else { panic!() };
+        (search, cells.0.len() / 9)
+    }
+
+    fn deliver(
+        search: &mut DiffSearch,
+        local: &StaticStore,
+        body: MessageBody,
+    ) -> Result<Vec<DiffStep>, DiffError> {
+        let mut steps = vec![search.handle_message(local, DiffMessage(body))?];
+        while steps.last().unwrap().next == NextAction::Resume {
+            steps.push(search.resume(local)?);
+        }
+        Ok(steps)
+    }
+
+    fn cells_body(has_more: bool, bytes: Vec<u8>) -> MessageBody {
+        MessageBody::Cells { has_more, cells: Blob(bytes) }
+    }
+
+    fn units_body(has_more: bool, bytes: Vec<u8>) -> MessageBody {
+        MessageBody::Units { has_more, units: Blob(bytes) }
+    }
+
+    fn first_sent_body(steps: &[DiffStep]) -> Option<MessageBody> {
+        steps.iter().find_map(|step| step.message.clone()).map(|message| message.0)
+    }
+
+    #[test]
+    fn initiator_rejects_invalid_cells() {
+        let error = |bytes| DiffError::InvalidCells { bytes };
+        let cases = [
+            (cells_body(false, vec![0; 8]), error(8)),
+            (cells_body(false, vec![]), error(0)),
+            (cells_body(false, vec![0xFF; 9]), error(9)),
+            (cells_body(false, vec![0; 769 * 9]), error(769 * 9)),
+            (cells_body(true, vec![0; 18]), error(18)),
+            (MessageBody::CellsRequest { end: 9 }, DiffError::UnexpectedMessage),
+            (units_body(false, vec![]), DiffError::UnexpectedMessage),
+            (MessageBody::TreeFallback, DiffError::UnexpectedMessage),
+            (
+                cells_body(false, vec![0; MESSAGE_BYTES_MAX]),
+                DiffError::MessageTooLong { bytes: MESSAGE_BYTES_MAX + 7 },
+            ),
+        ];
+        for (body, error) in cases {
+            let local = local_store();
+            let mut search = started_initiator(&local);
+            assert_eq!(deliver(&mut search, &local, body.clone()).unwrap_err(), error);
+            assert_eq!(deliver(&mut search, &local, body).unwrap_err(), DiffError::Finished);
+        }
+    }
+
+    #[test]
+    fn responder_rejects_invalid_requests_and_units() {
+        let local = local_store();
+        let sent_count = started_responder(&local).1;
+        let cases = [
+            (
+                MessageBody::CellsRequest { end: sent_count as u64 },
+                DiffError::InvalidCellsRequest { cells: sent_count as u64 },
+            ),
+            (MessageBody::CellsRequest { end: 769 }, DiffError::InvalidCellsRequest { cells: 769 }),
+            (MessageBody::CellsRequest { end: u64::MAX }, DiffError::InvalidCellsRequest { cells: u64::MAX }),
+            (cells_body(false, vec![0; 9]), DiffError::UnexpectedMessage),
+            (MessageBody::Mismatches { mismatches: Blob(vec![]) }, DiffError::UnexpectedMessage),
+            (units_body(true, vec![1; 10]), DiffError::InvalidUnits { bytes: 10 }),
+            (units_body(false, vec![0x80]), DiffError::InvalidUnits { bytes: 1 }),
+            (units_body(false, vec![0xFF, 0xFF, 0xFF, 0x7F]), DiffError::InvalidUnits { bytes: 4 }),
+            (units_body(false, vec![0; sent_count + 65]), DiffError::InvalidUnits { bytes: sent_count + 65 }),
+        ];
+        for (body, error) in cases {
+            let mut search = started_responder(&local).0;
+            assert_eq!(deliver(&mut search, &local, body.clone()).unwrap_err(), error, "{body:?}");
+            assert_eq!(deliver(&mut search, &local, body).unwrap_err(), DiffError::Finished);
+        }
+    }
+
+    #[test]
+    fn aborts_when_peer_requests_one_cell_at_a_time() {
+        let local = local_store();
+        let (mut search, sent_count) = started_responder(&local);
+        for request_number in 1..=u64::from(CELL_REQUESTS_MAX) {
+            let steps = deliver(
+                &mut search,
+                &local,
+                MessageBody::CellsRequest { end: sent_count as u64 + request_number },
+            )
+            .unwrap();
+            assert!(
+                matches!(first_sent_body(&steps), Some(MessageBody::Cells { cells, .. }) if cells.0.len() == 9)
+            );
+        }
+        let end = sent_count as u64 + u64::from(CELL_REQUESTS_MAX) + 1;
+        assert_eq!(
+            deliver(&mut search, &local, MessageBody::CellsRequest { end }).unwrap_err(),
+            DiffError::InvalidCellsRequest { cells: end }
+        );
+    }
+
+    #[test]
+    fn rejects_fewer_cells_than_requested() {
+        let local = local_store();
+        let mut search = started_initiator(&local);
+        let steps = deliver(&mut search, &local, cells_body(false, vec![3; 90])).unwrap();
+        let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) else { panic!("{steps:?}") };
+        assert!((11..=768).contains(&end));
+        let bytes = 9 * (end as usize - 10) - 9;
+        assert_eq!(
+            deliver(&mut search, &local, cells_body(false, vec![3; bytes])).unwrap_err(),
+            DiffError::InvalidCells { bytes }
+        );
+    }
+
+    /// Cells that are none of any store: asked for until they are used up or plainly too many differ, then the tree.
+    #[test]
+    fn undecodable_cells_fall_back_to_tree() {
+        let local = local_store();
+        for byte in [1, 0x5A, 0xEE] {
+            let mut search = started_initiator(&local);
+            let mut received_count = 4;
+            let mut steps = deliver(&mut search, &local, cells_body(false, vec![byte; 36])).unwrap();
+            let mut request_count = 0;
+            while let Some(MessageBody::CellsRequest { end }) = first_sent_body(&steps) {
+                request_count += 1;
+                let byte_count = (end as usize - received_count) * 9;
+                received_count = end as usize;
+                steps = deliver(&mut search, &local, cells_body(false, vec![byte; byte_count])).unwrap();
+            }
+            assert_eq!(first_sent_body(&steps), Some(MessageBody::TreeFallback));
+            assert!(request_count < CELL_REQUESTS_MAX && received_count <= 768);
+            let choice = search.choice().unwrap();
+            assert_eq!((choice.method, choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
+            assert!(steps.iter().all(|step| step.differing.is_empty()));
+            // Cells once more are out of place, digests are not.
+            let digests = MessageBody::Digests {
+                depth: crate::diff::message::Depth::new(8, false),
+                mismatches: Blob(Vec::new()),
+                digests: Blob(vec![0; 3 * 256]),
+            };
+            let steps = deliver(&mut search, &local, digests).unwrap();
+            assert!(matches!(first_sent_body(&steps), Some(MessageBody::Fingerprints { .. })));
+        }
+    }
+
+    /// The other side gives up: this one walks, and says why.
+    #[test]
+    fn responder_falls_back_to_tree_on_request() {
+        let local = local_store();
+        let (mut search, _) = started_responder(&local);
+        let steps = deliver(&mut search, &local, MessageBody::TreeFallback).unwrap();
+        assert!(matches!(first_sent_body(&steps), Some(MessageBody::Digests { .. })));
+        assert_eq!(search.choice().unwrap().reason, ChoiceReason::DecodeFailed);
+        assert_eq!(
+            deliver(&mut search, &local, MessageBody::TreeFallback).unwrap_err(),
+            DiffError::UnexpectedMessage
+        );
+    }
+
+    /// Units that were never decoded from anything name own entries, in order, and no more of them than there are.
+    #[test]
+    fn arbitrary_units_report_each_local_entry_at_most_once() {
+        let local = local_store();
+        let (mut search, sent_count) = started_responder(&local);
+        let bytes = std::iter::repeat_n([0xFF, 0xFF, 0x03], sent_count + 60).flatten().collect();
+        let steps = deliver(&mut search, &local, units_body(false, bytes)).unwrap();
+        assert_eq!(steps.last().unwrap().next, NextAction::Done);
+        let differing: Vec<_> = steps.into_iter().flat_map(|step| step.differing).collect();
+        assert!(differing.iter().all(|entry| local.entries.contains(entry)));
+        assert!(differing.windows(2).all(|pair| pair[0] < pair[1]));
+    }
+}

@@ -1,0 +1,134 @@
+//! A few signed counters from which two sides can tell about how many keys differ between them.
+
+use serde::{Deserialize, Serialize};
+
+/// How many counters there are. More sharpen the estimate (with 16 it is off by a third on average) and make every
+/// opening longer by seven bytes for each four.
+pub(crate) const ESTIMATOR_COUNTERS: usize = 16;
+/// Bits of a counter. When the difference of two wraps it is as good as random, and the estimate about 45 million: a
+/// search begins at the leaves then, which is right, or by the sketch, which gives up after its first cells.
+const COUNTER_BITS: u32 = 14;
+/// Counters packed together.
+const COUNTERS_PER_GROUP: usize = 4;
+const GROUP_BYTES: usize = COUNTERS_PER_GROUP * COUNTER_BITS as usize / 8;
+/// Bytes of all counters.
+const ENCODED_BYTES: usize = ESTIMATOR_COUNTERS * COUNTER_BITS as usize / 8;
+
+/// Counter j is the sum over all entries of sign_j(token) * bit_j(digest), modulo 2^14.
+///
+/// The mean square of the difference of two hints is half the number of keys that differ, for any mix of changed and
+/// missing keys. It decides only where a search starts, so a wrong or hostile hint costs bytes and nothing else.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "[u8; 28]", into = "[u8; 28]")]
+pub struct DiffEstimator {
+    counters: [i16; ESTIMATOR_COUNTERS],
+}
+
+impl DiffEstimator {
+    /// Takes in that the entry at `token` went from `old` to `new`; `None` stands for no entry.
+    pub fn update(&mut self, token: u64, old: Option<u128>, new: Option<u128>) {
+        let (old, new) = (top_bits(old), top_bits(new));
+        for (j, counter) in self.counters.iter_mut().enumerate() {
+            let bit = |bits: u16| (bits >> j & 1) as i16;
+            let sign = 1 - 2 * ((token >> j & 1) as i16);
+            *counter = wrap_counter(*counter + sign * (bit(new) - bit(old)));
+        }
+    }
+
+    /// About how many keys differ between the two stores these hints were taken from.
+    pub fn estimate_diff(&self, other: &DiffEstimator) -> u64 {
+        let squares = self.counters.iter().zip(&other.counters).map(|(local, remote)| {
+            let difference = u64::from(wrap_counter(local - remote).unsigned_abs());
+            difference * difference
+        });
+        2 * squares.sum::<u64>() / ESTIMATOR_COUNTERS as u64
+    }
+}
+
+/// The bits of a digest that the counters look at: its top ones, which no truncated digest shows.
+fn top_bits(digest: Option<u128>) -> u16 {
+    digest.map_or(0, |digest| (digest >> 112) as u16)
+}
+
+/// A number of a few more bits as a counter: its low bits, the top one of them the sign.
+fn wrap_counter(counter: i16) -> i16 {
+    let unused_bits = i16::BITS - COUNTER_BITS;
+    (counter << unused_bits) >> unused_bits
+}
+
+/// Four counters to seven bytes.
+impl From<[u8; ENCODED_BYTES]> for DiffEstimator {
+    fn from(bytes: [u8; ENCODED_BYTES]) -> DiffEstimator {
+        let mut estimator = DiffEstimator::default();
+        for (group, group_bytes) in
+            estimator.counters.chunks_exact_mut(COUNTERS_PER_GROUP).zip(bytes.chunks_exact(GROUP_BYTES))
+        {
+            let packed = group_bytes.iter().rev().fold(0, |packed, byte| packed << 8 | u64::from(*byte));
+            for (index, counter) in (0..).zip(group) {
+                *counter = wrap_counter((packed >> (index * COUNTER_BITS)) as i16);
+            }
+        }
+        estimator
+    }
+}
+
+impl From<DiffEstimator> for [u8; ENCODED_BYTES] {
+    fn from(estimator: DiffEstimator) -> [u8; ENCODED_BYTES] {
+        let mut bytes = [0; ENCODED_BYTES];
+        for (group_bytes, group) in
+            bytes.chunks_exact_mut(GROUP_BYTES).zip(estimator.counters.chunks_exact(COUNTERS_PER_GROUP))
+        {
+            let packed = (0..).zip(group).fold(0, |packed, (index, counter)| {
+                packed | (u64::from(*counter as u16) & ((1 << COUNTER_BITS) - 1)) << (index * COUNTER_BITS)
+            });
+            group_bytes.copy_from_slice(packed.to_le_bytes().get(..GROUP_BYTES).unwrap_or(&[0; GROUP_BYTES]));
+        }
+        bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
+
+    use super::*;
+
+    #[test]
+    fn updates_are_reversible_and_encoding_round_trips() {
+        let mut estimator = DiffEstimator::default();
+        estimator.update(7, None, Some(u128::MAX));
+        estimator.update(9, None, Some(u128::MAX / 3));
+        let before = estimator;
+        estimator.update(7, Some(u128::MAX), Some(1));
+        estimator.update(7, Some(1), Some(u128::MAX));
+        assert_eq!(estimator, before);
+        for token in 0..40_000 {
+            estimator.update(token & 0x5555, None, Some(u128::MAX));
+            estimator.update(!token, Some(u128::from(token) << 112), None);
+        }
+        assert!(estimator.counters.iter().any(|counter| *counter < 0));
+        assert!(estimator.counters.iter().all(|counter| (-8192..8192).contains(counter)));
+        assert_eq!(DiffEstimator::from(<[u8; ENCODED_BYTES]>::from(estimator)), estimator);
+    }
+
+    #[test]
+    fn estimate_is_close_to_number_of_differing_keys() {
+        for diff_count in [10_u64, 1_000, 20_000] {
+            let mut rng = StdRng::seed_from_u64(diff_count);
+            let mut close_count = 0;
+            for _ in 0..20 {
+                let (mut a, mut b) = (DiffEstimator::default(), DiffEstimator::default());
+                for _ in 0..diff_count {
+                    let token = rng.random();
+                    a.update(token, None, Some(rng.random()));
+                    if rng.random() {
+                        b.update(token, None, Some(rng.random()));
+                    }
+                }
+                let estimate = a.estimate_diff(&b);
+                close_count += u32::from(estimate >= diff_count / 3 && estimate <= diff_count * 3);
+            }
+            assert!(close_count >= 18, "{close_count} of 20 near {diff_count}");
+        }
+    }
+}

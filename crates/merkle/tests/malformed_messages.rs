@@ -1,0 +1,142 @@
+//! Bytes from a peer that are not what a peer would send: the search ends with an error or goes on, and that is all.
+
+use merkle::{DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotReader};
+use proptest::{collection::vec, prelude::*, sample::Index};
+
+use crate::support::{SearchDriver, StaticStore, StoreData, decode, digest, token};
+
+fn build_store(keys: std::ops::Range<u32>, version_of: impl Fn(u32) -> u64) -> StaticStore {
+    let entry = |number: u32| {
+        let key: Box<[u8]> = number.to_le_bytes().into();
+        ((token(&key), key.clone()), digest(&key, version_of(number)))
+    };
+    let expected_keys = keys.len() as u64;
+    StaticStore::new(&keys.map(entry).collect::<StoreData>(), expected_keys)
+}
+
+#[derive(Clone, Debug)]
+enum Corruption {
+    FlipBit(Index, u8),
+    SetByte(Index, u8),
+    Truncate(Index),
+    Insert(Index, Vec<u8>),
+    Drop,
+    Duplicate,
+}
+
+fn any_corruption() -> impl Strategy<Value = Corruption> {
+    prop_oneof![
+        4 => (any::<Index>(), 0..8_u8).prop_map(|(position, bit)| Corruption::FlipBit(position, bit)),
+        2 => (any::<Index>(), any::<u8>()).prop_map(|(position, byte)| Corruption::SetByte(position, byte)),
+        1 => any::<Index>().prop_map(Corruption::Truncate),
+        1 => (any::<Index>(), vec(any::<u8>(), 1..9)).prop_map(|(position, bytes)| Corruption::Insert(position, bytes)),
+        1 => Just(Corruption::Drop),
+        1 => Just(Corruption::Duplicate),
+    ]
+}
+
+/// What arrives in place of a message.
+fn corrupt(mut bytes: Vec<u8>, corruption: &Corruption) -> Vec<Vec<u8>> {
+    match corruption {
+        Corruption::FlipBit(position, bit) => *position.get_mut(&mut bytes) ^= 1 << bit,
+        Corruption::SetByte(position, byte) => *position.get_mut(&mut bytes) = *byte,
+        Corruption::Truncate(position) => bytes.truncate(position.index(bytes.len())),
+        Corruption::Insert(position, extra) => {
+            let offset = position.index(bytes.len());
+            bytes.splice(offset..offset, extra.iter().copied());
+        }
+        Corruption::Drop => return Vec::new(),
+        Corruption::Duplicate => return vec![bytes.clone(), bytes],
+    }
+    vec![bytes]
+}
+
+/// Delivers what one side has sent; each message whose turn it is is damaged. Gives the number delivered.
+fn deliver(
+    sender: &mut SearchDriver<'_, StaticStore>,
+    receiver: &mut SearchDriver<'_, StaticStore>,
+    message_index: &mut usize,
+    corruptions: &[(usize, Corruption)],
+) -> Result<usize, DiffError> {
+    let sent = std::mem::take(&mut sender.sent);
+    let mut delivered = 0;
+    for bytes in sent {
+        let corruption = corruptions.iter().find(|(target_index, _)| target_index == message_index);
+        *message_index += 1;
+        let received = match corruption {
+            Some((_, corruption)) => corrupt(bytes, corruption),
+            None => vec![bytes],
+        };
+        for message in received.iter().filter_map(|bytes| decode(bytes)) {
+            if receiver.done {
+                return Ok(0);
+            }
+            delivered += 1;
+            receiver.step(Some(message))?;
+        }
+    }
+    Ok(delivered)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(500))]
+
+    #[test]
+    fn corrupted_messages_never_yield_invalid_entries(
+        corruptions in vec((0..9_usize, any_corruption()), 1..4),
+        is_small in any::<bool>(),
+        width in prop_oneof![Just(DigestWidth::Truncated), Just(DigestWidth::Full)],
+    ) {
+        let a = build_store(0..400, |number| u64::from(number % 50 == 0));
+        let b = if is_small { build_store(0..90, |_| 0) } else { build_store(20..420, |_| 0) };
+        let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+        let mut initiator = SearchDriver::new(&a, DiffSearch::initiator(&initiator_summary, &responder_summary, width));
+        let mut responder = SearchDriver::new(&b, DiffSearch::responder(&responder_summary, &initiator_summary, width, MethodPreference::Tree));
+        initiator.step(None).unwrap();
+        responder.step(None).unwrap();
+        let mut message_index = 0;
+        let mut rounds = 0;
+        let mut to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
+        let mut to_responder = Ok(1);
+        while matches!((&to_initiator, &to_responder), (Ok(_), Ok(_))) && (to_initiator != Ok(0) || to_responder != Ok(0)) {
+            rounds += 1;
+            prop_assert!(rounds < 200);
+            to_responder = deliver(&mut initiator, &mut responder, &mut message_index, &corruptions);
+            if to_responder.is_ok() {
+                to_initiator = deliver(&mut responder, &mut initiator, &mut message_index, &corruptions);
+            }
+        }
+        for (side, store) in [(&initiator, &a), (&responder, &b)] {
+            prop_assert!(side.differing.windows(2).all(|pair| (pair[0].0, &pair[0].1) < (pair[1].0, &pair[1].1)));
+            prop_assert!(side.differing.iter().all(|entry| store.entries.contains(entry)));
+        }
+    }
+
+    #[test]
+    fn random_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..200), kind in 0..3_u8) {
+        let a = build_store(0..400, |_| 0);
+        let b = build_store(20..420, |_| 0);
+        let (initiator_summary, responder_summary) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+        // As they are, and behind the number of a kind of message.
+        for bytes in [bytes.clone(), [&[kind][..], &bytes].concat()] {
+            let Some(message) = decode(&bytes) else { continue };
+            let mut search = DiffSearch::initiator(&initiator_summary, &responder_summary, DigestWidth::Truncated);
+            prop_assert_eq!(search.start(&a).unwrap().next, NextAction::Wait);
+            let _ = search.handle_message(&a, message);
+        }
+    }
+}
+
+#[test]
+fn rejects_oversized_lengths_before_allocating() {
+    for kind in 0..3_u8 {
+        // Lengths of 2^63 bytes in each place where a length can stand.
+        for offset in 1..6 {
+            let mut bytes = vec![kind];
+            bytes.resize(offset, 0);
+            bytes.push(253);
+            bytes.extend((1_u64 << 63).to_le_bytes());
+            assert!(decode(&bytes).is_none());
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A search by the sketch names every entry of every unit that differs, on both sides; where it cannot, the tree does.
+
+use std::collections::BTreeSet;
+
+use merkle::{
+    ChoiceReason, DiffMethod, DigestWidth, MethodPreference, RangeDigest, SketchCells, SketchField,
+    SnapshotEntry, SnapshotError, SnapshotReader, TokenPrefix, TreeSummary,
+};
+use proptest::prelude::*;
+
+use crate::support::{self, StaticStore, any_store_pair, difference, digest, search_with_preference, token};
+
+fn token_to_unit(token: u64) -> u64 {
+    ((u128::from(token) * u128::from(SketchField::Small.prime())) >> 64) as u64
+}
+
+/// The entries of `mine` in units in which anything differs between the two.
+fn entries_in_differing_units(local: &StaticStore, remote: &StaticStore) -> Vec<SnapshotEntry> {
+    let differences =
+        [difference(&local.entries, &remote.entries), difference(&remote.entries, &local.entries)];
+    let units: BTreeSet<u64> =
+        differences.iter().flatten().map(|(token, _, _)| token_to_unit(*token)).collect();
+    local.entries.iter().filter(|(token, _, _)| units.contains(&token_to_unit(*token))).cloned().collect()
+}
+
+fn assert_exact_diff(
+    a: &StaticStore,
+    b: &StaticStore,
+    preference: MethodPreference,
+) -> support::SearchResult {
+    let result = search_with_preference(a, b, DigestWidth::Truncated, preference).unwrap();
+    match result.choice {
+        Some(choice) if choice.method == DiffMethod::Sketch => {
+            assert_eq!(result.initiator, entries_in_differing_units(a, b));
+            assert_eq!(result.responder, entries_in_differing_units(b, a));
+        }
+        _ => {
+            assert_eq!(result.initiator, difference(&a.entries, &b.entries));
+            assert_eq!(result.responder, difference(&b.entries, &a.entries));
+        }
+    }
+    result
+}
+
+fn build_store(keys: impl IntoIterator<Item = (u32, u64)>, expected_keys: u64) -> StaticStore {
+    let entry = |(number, version): (u32, u64)| {
+        let key: Box<[u8]> = number.to_le_bytes().into();
+        ((token(&key), key.clone()), digest(&key, version))
+    };
+    StaticStore::new(&keys.into_iter().map(entry).collect(), expected_keys)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn finds_exact_diff_of_any_two_stores(
+        (a, b) in any_store_pair(400, 40),
+        sizes in (0..3_000_u64, 0..3_000_u64),
+        preference in prop_oneof![Just(MethodPreference::Auto), Just(MethodPreference::Sketch)],
+    ) {
+        assert_exact_diff(&StaticStore::new(&a, sizes.0), &StaticStore::new(&b, sizes.1), preference);
+    }
+}
+
+#[test]
+fn single_difference_takes_two_round_trips_and_four_cells() {
+    let (a, b) =
+        (build_store((0..5_000).map(|n| (n, 0)), 5_000), build_store((1..5_000).map(|n| (n, 0)), 5_000));
+    for (a, b) in [(&a, &b), (&b, &a)] {
+        let result = assert_exact_diff(a, b, MethodPreference::Auto);
+        assert_eq!(
+            result.choice.unwrap().reason,
+            ChoiceReason::Cheapest { estimate: result.choice.unwrap().estimate }
+        );
+        assert_eq!((result.round_trips(), result.turns.len()), (2, 2));
+        assert!(result.total_bytes() <= 300, "{} bytes", result.total_bytes());
+    }
+}
+
+#[test]
+fn large_difference_uses_tree_unless_sketch_is_configured() {
+    let (a, b) = (
+        build_store((0..3_000).map(|n| (n, 0)), 3_000),
+        build_store((0..3_000).map(|n| (n, u64::from(n % 3 != 0))), 3_000),
+    );
+    let auto_choice = assert_exact_diff(&a, &b, MethodPreference::Auto).choice.unwrap();
+    assert_eq!((auto_choice.method, auto_choice.reason), (DiffMethod::Tree, ChoiceReason::LargeDifference));
+    let forced_choice = assert_exact_diff(&a, &b, MethodPreference::Sketch).choice.unwrap();
+    // Two thousand units and 768 cells: they do not decode.
+    assert_eq!((forced_choice.method, forced_choice.reason), (DiffMethod::Tree, ChoiceReason::DecodeFailed));
+    let slightly_different = build_store((0..3_000).map(|n| (n, u64::from(n % 9 == 0))), 3_000);
+    let forced_choice = assert_exact_diff(&a, &slightly_different, MethodPreference::Sketch).choice.unwrap();
+    assert_eq!((forced_choice.method, forced_choice.reason), (DiffMethod::Sketch, ChoiceReason::Configured));
+}
+
+#[test]
+fn stores_of_different_sizes_use_shared_cell_prefix() {
+    let (a, b) =
+        (build_store((0..2_000).map(|n| (n, 0)), 20_000), build_store((5..2_000).map(|n| (n, 0)), 200));
+    assert_exact_diff(&a, &b, MethodPreference::Auto);
+    assert_exact_diff(&b, &a, MethodPreference::Auto);
+    let large = TreeSummary { leaf_bits: 19, ..a.tree_summary().unwrap() };
+    assert_ne!(SketchField::for_leaf_bits(large.leaf_bits), SketchField::for_leaf_bits(8));
+}
+
+/// H7: the sketch decodes to nothing though the roots differ. The search ends; the session's closing check is unequal,
+/// and its second search, at full width, walks the tree.
+#[test]
+fn h7_difference_invisible_to_sketch_is_found_at_full_width() {
+    let mut a = build_store((0..1_000).map(|n| (n, 0)), 1_000);
+    let mut b = a.clone();
+    let (token, key, old) = a.entries[500].clone();
+    // The value rests on the top bits of the low half alone.
+    let new = old ^ 1 << 127;
+    a.entries[500] = (token, key.clone(), old);
+    b.entries[500] = (token, key, new);
+    b.tree.update(token, Some(old), Some(new));
+    let truncated = search_with_preference(&a, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap();
+    assert_eq!(truncated.choice.unwrap().method, DiffMethod::Sketch);
+    assert_eq!((truncated.initiator.len(), truncated.responder.len()), (0, 0));
+    let full = search_with_preference(&a, &b, DigestWidth::Full, MethodPreference::Sketch).unwrap();
+    assert_eq!(full.choice.unwrap().reason, ChoiceReason::FullWidth);
+    assert_eq!(
+        (full.initiator, full.responder),
+        (vec![a.entries[500].clone()], vec![b.entries[500].clone()])
+    );
+}
+
+/// A store that has outgrown the field of its view's sketch.
+struct FieldChangedStore(StaticStore);
+
+impl SnapshotReader for FieldChangedStore {
+    fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
+        self.0.tree_summary()
+    }
+
+    fn range(&self, prefix: TokenPrefix) -> Result<RangeDigest, SnapshotError> {
+        self.0.range(prefix)
+    }
+
+    fn cells(&self, _from: usize, _to: usize) -> Result<SketchCells, SnapshotError> {
+        Err(SnapshotError::FieldChanged)
+    }
+
+    fn entries(
+        &self,
+        first: u64,
+        last: u64,
+        after: Option<(u64, &[u8])>,
+        limit: usize,
+    ) -> Result<Vec<SnapshotEntry>, SnapshotError> {
+        self.0.entries(first, last, after, limit)
+    }
+
+    fn entry_digest(&self, token: u64, key: &[u8]) -> Result<Option<u128>, SnapshotError> {
+        self.0.entry_digest(token, key)
+    }
+}
+
+#[test]
+fn unreadable_sketch_falls_back_to_tree() {
+    let (a, b) =
+        (build_store((0..3_000).map(|n| (n, 0)), 3_000), build_store((7..3_000).map(|n| (n, 0)), 3_000));
+    let field_changed = FieldChangedStore(a.clone());
+    for result in [
+        search_with_preference(&field_changed, &b, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
+        search_with_preference(&b, &field_changed, DigestWidth::Truncated, MethodPreference::Auto).unwrap(),
+    ] {
+        assert_eq!(result.choice.unwrap().method, DiffMethod::Tree);
+        assert_eq!(result.initiator.len() + result.responder.len(), 7);
+    }
+}

@@ -1,0 +1,189 @@
+//! A search finds exactly what comparing everything finds.
+
+use merkle::{
+    DiffError, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader,
+};
+use proptest::prelude::*;
+
+use crate::support::{self, StaticStore, any_store_pair, difference, digest, search_by_tree, token};
+
+fn assert_exact_diff(a: &StaticStore, b: &StaticStore, width: DigestWidth) -> support::SearchResult {
+    let result = search_by_tree(a, b, width).unwrap();
+    assert_eq!(result.initiator, difference(&a.entries, &b.entries));
+    assert_eq!(result.responder, difference(&b.entries, &a.entries));
+    result
+}
+
+fn build_store(keys: impl IntoIterator<Item = (u32, u64)>, expected_keys: u64) -> StaticStore {
+    let entry = |(number, version): (u32, u64)| {
+        let key: Box<[u8]> = number.to_le_bytes().into();
+        ((token(&key), key.clone()), digest(&key, version))
+    };
+    StaticStore::new(&keys.into_iter().map(entry).collect(), expected_keys)
+}
+
+/// `len` entries with tokens of the top four bits `top`, at even distances.
+fn entries_in_one_leaf(top_bits: u64, len: u64) -> Vec<SnapshotEntry> {
+    let entry = |index: u64| {
+        let token = (top_bits << 60) + index * ((1 << 60) / len);
+        (token, Box::from(index.to_le_bytes()), digest(&index.to_le_bytes(), 0))
+    };
+    (0..len).map(entry).collect()
+}
+
+/// Sizes that give leaves of 4 to 12 bits.
+fn any_size() -> impl Strategy<Value = u64> {
+    (0..9_u32).prop_map(|shift| 192 << shift)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    #[test]
+    fn full_width_finds_every_difference((a, b) in any_store_pair(300, 6), sizes in (any_size(), any_size())) {
+        assert_exact_diff(&StaticStore::new(&a, sizes.0), &StaticStore::new(&b, sizes.1), DigestWidth::Full);
+    }
+
+    #[test]
+    fn truncated_width_reports_no_equal_entries((a, b) in any_store_pair(300, 6), sizes in (any_size(), any_size())) {
+        let (a, b) = (StaticStore::new(&a, sizes.0), StaticStore::new(&b, sizes.1));
+        let result = search_by_tree(&a, &b, DigestWidth::Truncated).unwrap();
+        for (reported, differing) in [
+            (result.initiator, difference(&a.entries, &b.entries)),
+            (result.responder, difference(&b.entries, &a.entries)),
+        ] {
+            prop_assert!(reported.iter().all(|entry| differing.contains(entry)));
+            // One range in 16 million goes unseen; the cases are always the same ones unless one fails.
+            prop_assert_eq!(reported.len(), differing.len());
+        }
+    }
+}
+
+#[test]
+fn equal_or_empty_stores_need_no_messages() {
+    let full = build_store((0..3_000).map(|number| (number, 0)), 3_000);
+    let empty = build_store([], 0);
+    for width in [DigestWidth::Truncated, DigestWidth::Full] {
+        for (a, b) in [(&full, &full), (&full, &empty), (&empty, &full), (&empty, &empty)] {
+            assert_eq!(assert_exact_diff(a, b, width).message_count(), 0);
+        }
+    }
+}
+
+#[test]
+fn equal_data_matches_at_any_tree_depth() {
+    let shallow = build_store((0..500).map(|number| (number, 0)), 10);
+    let deep = build_store((0..500).map(|number| (number, 0)), 1 << 20);
+    assert_ne!(shallow.tree.leaf_bits(), deep.tree.leaf_bits());
+    assert_eq!(assert_exact_diff(&shallow, &deep, DigestWidth::Truncated).message_count(), 0);
+}
+
+#[test]
+fn small_store_against_large_store_costs_few_bytes() {
+    let large = build_store((0..50_000).map(|number| (number, 0)), 50_000);
+    for small_count in [1_u32, 10, 1_000] {
+        let small = build_store(
+            (0..small_count).map(|number| (number, u64::from(number % 2))),
+            u64::from(small_count),
+        );
+        for width in [DigestWidth::Truncated, DigestWidth::Full] {
+            for result in [assert_exact_diff(&small, &large, width), assert_exact_diff(&large, &small, width)]
+            {
+                // The side with few shows its tags; the many are never shown.
+                assert!(result.total_bytes() < 1_000 + 80 * small.entries.len(), "{}", result.total_bytes());
+            }
+        }
+    }
+}
+
+#[test]
+fn large_leaf_spans_multiple_messages() {
+    let mut local = entries_in_one_leaf(5, 300_000);
+    let mut remote = local.clone();
+    local.retain(|(token, ..)| token % 7 != 0 || token % 64 != 0);
+    remote.retain(|(token, ..)| token % 1_001 != 1);
+    remote[200_000].2 += 1 << 64;
+    let (a, b) = (StaticStore::from_entries(local, 0), StaticStore::from_entries(remote, 0));
+    assert_eq!(a.tree.leaf_bits(), 4);
+    let result = assert_exact_diff(&a, &b, DigestWidth::Truncated);
+    assert!(result.turns.iter().any(|turn| turn.len() > 1));
+    assert_exact_diff(&b, &a, DigestWidth::Full);
+}
+
+#[test]
+fn finds_diff_when_every_key_differs() {
+    let a = build_store((0..60_000).map(|number| (number, 1)), 60_000);
+    let b = build_store((0..60_000).map(|number| (number, 2)), 60_000);
+    assert_exact_diff(&a, &b, DigestWidth::Truncated);
+    assert_exact_diff(&a, &b, DigestWidth::Full);
+}
+
+#[test]
+fn token_collisions_are_handled_or_rejected() {
+    let colliding_entries = |len: u32, version| {
+        let entry =
+            |number: u32| (77, Box::from(number.to_be_bytes()), digest(&number.to_be_bytes(), version));
+        (0..len).map(entry).collect::<Vec<_>>()
+    };
+    let (a, b) = (
+        StaticStore::from_entries(colliding_entries(9_000, 0), 0),
+        StaticStore::from_entries(colliding_entries(8_500, 0), 0),
+    );
+    assert_exact_diff(&a, &b, DigestWidth::Full);
+    let (a, b) = (
+        StaticStore::from_entries(colliding_entries(40_000, 0), 0),
+        StaticStore::from_entries(colliding_entries(39_999, 0), 0),
+    );
+    assert_exact_diff(&a, &b, DigestWidth::Truncated);
+    assert_eq!(
+        search_by_tree(&a, &b, DigestWidth::Full).unwrap_err(),
+        DiffError::TooManyTokenCollisions { token: 77 }
+    );
+}
+
+#[test]
+fn message_while_busy_is_rejected_without_effect() {
+    let a = build_store((0..5_000).map(|number| (number, 0)), 5_000);
+    let b = build_store([(1, 0), (9_999, 0)], 0);
+    let (local, remote) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+    let mut responder =
+        DiffSearch::responder(&remote, &local, DigestWidth::Truncated, MethodPreference::Tree);
+    let message = responder.start(&b).unwrap().message.unwrap();
+    let mut busy_search =
+        DiffSearch::responder(&local, &remote, DigestWidth::Truncated, MethodPreference::Tree);
+    assert_eq!(busy_search.handle_message(&a, message.clone()).unwrap_err(), DiffError::Busy);
+    assert!(busy_search.start(&a).unwrap().message.is_some());
+    let mut initiator = DiffSearch::initiator(&local, &remote, DigestWidth::Truncated);
+    assert_eq!(initiator.start(&a).unwrap().next, NextAction::Wait);
+    assert!(initiator.handle_message(&a, message).unwrap().message.is_some());
+}
+
+#[test]
+fn search_is_deterministic() {
+    let run = || {
+        let a = build_store((0..9_000).map(|number| (number, 0)), 9_000);
+        let b = build_store((50..9_050).map(|number| (number, u64::from(number % 500 == 0))), 9_000);
+        let (local, remote) = (a.tree_summary().unwrap(), b.tree_summary().unwrap());
+        let mut initiator =
+            support::SearchDriver::new(&a, DiffSearch::initiator(&local, &remote, DigestWidth::Truncated));
+        let mut responder = support::SearchDriver::new(
+            &b,
+            DiffSearch::responder(&remote, &local, DigestWidth::Truncated, MethodPreference::Tree),
+        );
+        initiator.step(None).unwrap();
+        responder.step(None).unwrap();
+        let mut sent = Vec::new();
+        while !(initiator.done && responder.done) {
+            for bytes in std::mem::take(&mut responder.sent) {
+                initiator.step(support::decode(&bytes)).unwrap();
+                sent.push(bytes);
+            }
+            for bytes in std::mem::take(&mut initiator.sent) {
+                responder.step(support::decode(&bytes)).unwrap();
+                sent.push(bytes);
+            }
+        }
+        sent
+    };
+    assert_eq!(run(), run());
+}
