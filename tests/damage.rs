@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::support::{Cluster, Node, QUICK, SOON, ask, json, noise, until};
 use jiff::Timestamp;
-use storage::{Batch, DAMAGED_TAKEN_OUT_MAX, Engine, EngineOptions, SledEngine, Space};
+use storage::{Batch, DAMAGED_REMOVED_MAX, Engine, EngineOptions, SledEngine, Space};
 
 const KEYS: usize = 400;
 
@@ -217,7 +217,7 @@ fn a_store_full_of_damaged_records_is_moved_aside_once() {
     let dir = cluster.nodes[1].data_dir.clone();
     let opened = SledEngine::open(&dir.join("engine"), &EngineOptions::default()).unwrap();
     let mut batch = Batch::new();
-    for number in 0..=DAMAGED_TAKEN_OUT_MAX {
+    for number in 0..=DAMAGED_REMOVED_MAX {
         batch.put(Space::Entries, [&number.to_be_bytes()[..], b"key"].concat(), &b"no record"[..]);
     }
     opened.engine.apply(&batch).unwrap();

@@ -12,7 +12,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use mangrove_benches::{Disk, EngineUnderTest, key, value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use storage::{Batch, Engine, Part, Space};
+use storage::{Batch, Engine, Space, ValuePart};
 
 const KEYS: u64 = 100_000;
 const RECORD_BYTES: usize = 200;
@@ -105,7 +105,7 @@ fn digests(engine: &dyn Engine, from: &[u8], rows: u64) -> usize {
         left -= 1;
         if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
-    let (from, part) = (Bound::Included(from), Part::First(DIGEST_BYTES));
+    let (from, part) = (Bound::Included(from), ValuePart::Prefix(DIGEST_BYTES));
     engine.range(Space::Entries, from, Bound::Unbounded, part, &mut visit).unwrap();
     bytes
 }

@@ -89,7 +89,7 @@ impl<'a> Side<'a> {
             let more = match step {
                 Step::Send { frame, after } => {
                     // It may leave only once what it rests on is durable.
-                    if after > self.store.durable() {
+                    if after > self.store.durable_seq() {
                         self.store.flush().unwrap();
                     }
                     sent.push_back(wire::encode(&Frame::Session { id: ID, body: frame }).unwrap());

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use merkle::MethodPreference;
 use model::{Entry, Key};
-use storage::{Engine, Marks, MemoryEngine, Store, ViewId};
+use storage::{Engine, GcBounds, MemoryEngine, SnapshotId, Store};
 
 use crate::{Cost, DIGEST_KEY, Differs, Pair, dot, entry, key, overwritten, search, value};
 
@@ -15,7 +15,7 @@ use crate::{Cost, DIGEST_KEY, Differs, Pair, dot, entry, key, overwritten, searc
 /// # Panics
 /// When the engine fails.
 pub fn open_store(engine: Arc<dyn Engine>) -> Store {
-    Store::open(engine, DIGEST_KEY, Marks::default(), &mut |_| {}).unwrap()
+    Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap()
 }
 
 /// Fills a store with keys numbered from 0 on and one value, which is durable afterwards.
@@ -47,7 +47,7 @@ pub fn overwrite(store: &Store, key: &Key, millis: u64, value: &Bytes) {
 pub struct StorePair {
     first: Store,
     second: Store,
-    views: (ViewId, ViewId),
+    views: (SnapshotId, SnapshotId),
     differing: u64,
 }
 
@@ -59,7 +59,7 @@ impl Pair for StorePair {
             store
         };
         let (first, second) = (filled(), filled());
-        let views = (first.freeze().unwrap().0, second.freeze().unwrap().0);
+        let views = (first.take_snapshot().unwrap().0, second.take_snapshot().unwrap().0);
         StorePair { first, second, views, differing: 0 }
     }
 
@@ -76,13 +76,13 @@ impl Pair for StorePair {
         self.differing = self.differing.max(differing);
         for (store, view) in [(&self.first, &mut self.views.0), (&self.second, &mut self.views.1)] {
             store.flush().unwrap();
-            store.release(*view);
-            *view = store.freeze().unwrap().0;
+            store.release_snapshot(*view);
+            *view = store.take_snapshot().unwrap().0;
         }
     }
 
     fn search(&self, prefer: MethodPreference) -> Cost {
-        search(&self.first.view(self.views.0), &self.second.view(self.views.1), prefer).unwrap()
+        search(&self.first.snapshot(self.views.0), &self.second.snapshot(self.views.1), prefer).unwrap()
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use jiff::Timestamp;
 use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 use serde_json::{Deserializer, Value};
-use storage::Quarantine;
+use storage::QuarantineWriter;
 
 use crate::support::{Cluster, Killed, SOON, by, mangrove, operators_token, run, until};
 
@@ -145,5 +145,5 @@ fn put_aside(file: &Path, cluster: &str) {
     let mut entry = Entry::default();
     entry.write(&Context::default(), dot, Some(Sibling::new(dot, "value".into(), None, Expiry::NEVER)));
     let rows = [(Key::new("a/put-aside").unwrap(), entry)];
-    Quarantine::open(file, cluster.parse().unwrap()).unwrap().append(1, &rows).unwrap();
+    QuarantineWriter::open(file, cluster.parse().unwrap()).unwrap().append(1, &rows).unwrap();
 }

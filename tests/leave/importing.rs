@@ -15,7 +15,7 @@ fn a_quarantine_file_of_another_cluster_is_imported_only_by_force() {
     entry.write(&model::Context::default(), dot, Some(sibling));
     let row = (model::Key::new("k").unwrap(), entry);
     let other = model::ClusterId([7; 16]);
-    storage::Quarantine::open(&file, other).unwrap().append(1, &[row]).unwrap();
+    storage::QuarantineWriter::open(&file, other).unwrap().append(1, &[row]).unwrap();
     let import = |more: &[&str]| {
         let mut command = mangrove();
         command.args(["quarantine", "import", "--yes", "--json"]).arg(&file).args(more);
@@ -46,7 +46,7 @@ fn an_import_goes_on_behind_a_value_that_is_refused() {
         (model::Key::new(key.to_owned()).unwrap(), entry)
     };
     let rows = [row("a", 1), row("large", 2_000), row("z", 2)];
-    storage::Quarantine::open(&file, model::ClusterId([7; 16])).unwrap().append(1, &rows).unwrap();
+    storage::QuarantineWriter::open(&file, model::ClusterId([7; 16])).unwrap().append(1, &rows).unwrap();
     let import = |more: &[&str]| {
         let mut command = mangrove();
         command.args(["quarantine", "import", "--yes", "--force"]).arg(&file).args(more);

@@ -94,7 +94,7 @@ async fn write(State(plain): State<Arc<Plain>>, Captured(key): Captured<String>,
     let version = u128::from(plain.writes.fetch_add(1, Ordering::Relaxed)).to_be_bytes();
     let mut batch = Batch::new();
     if held.is_none() {
-        batch.put(Space::Names, key.as_bytes(), Bytes::new());
+        batch.put(Space::KeyIndex, key.as_bytes(), Bytes::new());
     }
     batch.put(Space::Entries, place, [&version[..], &value].concat());
     plain.engine.apply(&batch).unwrap();

@@ -21,7 +21,7 @@ use mangrove_benches::{Disk, EngineUnderTest, dot, fill, key, open_store, overwr
 use model::{Entry, Key};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use storage::{LIST_BYTES_MAX, Listing, Store};
+use storage::{LIST_BYTES_MAX, ListingQuery, Store};
 
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 128;
@@ -94,7 +94,7 @@ fn reads(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
             || key(filled.rng.borrow_mut().random_range(0..KEYS - PAGE_KEYS)),
             |start| {
                 let start = Some(start.as_bytes().to_vec());
-                let listing = Listing { start, entries: true, ..Listing::default() };
+                let listing = ListingQuery { start, include_entries: true, ..ListingQuery::default() };
                 store.list(&listing, PAGE_KEYS as usize, LIST_BYTES_MAX).unwrap()
             },
             BatchSize::PerIteration,

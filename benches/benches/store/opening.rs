@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mangrove_benches::{DIGEST_KEY, dot, entry, key, value};
-use storage::{EngineOptions, Marks, SledEngine, Store};
+use storage::{EngineOptions, GcBounds, SledEngine, Store};
 
 /// How many keys, if the environment does not say.
 const KEYS: u64 = 1_000_000;
@@ -37,7 +37,7 @@ pub fn print() {
             "opening: {what}: {:.1} s, of which the engine alone {:.1} s (records verified: {})",
             all.as_secs_f64(),
             engine_took.as_secs_f64(),
-            store.opened().verified
+            store.open_report().verified
         );
         stop(store);
     }
@@ -47,12 +47,12 @@ fn open(dir: &Path) -> (Store, Duration, Duration) {
     let began = Instant::now();
     let engine = SledEngine::open(dir, &EngineOptions::default()).unwrap().engine;
     let engine_took = began.elapsed();
-    let store = Store::open(Arc::new(engine), DIGEST_KEY, Marks::default(), &mut |_| {}).unwrap();
+    let store = Store::open(Arc::new(engine), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
     (store, engine_took, began.elapsed() - engine_took)
 }
 
 fn stop(store: Store) {
-    store.note_clean_stop().unwrap();
+    store.record_clean_stop().unwrap();
 }
 
 fn fill(store: &Store, keys: u64) {

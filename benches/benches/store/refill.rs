@@ -64,7 +64,7 @@ fn engine_batch(rows: &[(Key, Entry)]) -> Batch {
     let mut names: Vec<&[u8]> = rows.iter().map(|(key, _)| key.as_bytes()).collect();
     names.sort_unstable();
     for name in names {
-        batch.put(Space::Names, name, Bytes::new());
+        batch.put(Space::KeyIndex, name, Bytes::new());
     }
     for (key, entry) in rows {
         let at = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
@@ -113,7 +113,7 @@ fn merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> Run {
             while !done.load(Ordering::Relaxed) {
                 let began = Instant::now();
                 // Waits for whoever is writing, as an update does.
-                let _number = store.written();
+                let _number = store.last_seq();
                 waits.push(began.elapsed());
                 std::thread::sleep(CLIENT_PAUSE);
             }
@@ -121,7 +121,7 @@ fn merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> Run {
         });
         for batch in rows.chunks(BATCH_KEYS) {
             let seq = store.merge(batch).unwrap().seq;
-            flusher.when_durable(seq, Box::new(|durable| durable.unwrap()));
+            flusher.on_durable(seq, Box::new(|durable| durable.unwrap()));
         }
         done.store(true, Ordering::Relaxed);
         client.join().unwrap()

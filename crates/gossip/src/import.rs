@@ -6,7 +6,7 @@
 //! deleted (H18).
 
 use model::{Entry, Expiry, Hlc, Sibling};
-use storage::Marks;
+use storage::GcBounds;
 
 use crate::coordinator::shown;
 
@@ -32,7 +32,7 @@ pub struct Circumstances {
     /// cluster's writes nothing here can know; what was written here later than they were counts as newer.
     pub is_ours: bool,
     /// Watermark and horizon.
-    pub marks: Marks,
+    pub marks: GcBounds,
     /// The time by which values expire at this node, in milliseconds since 1970.
     pub wall_ms: u64,
 }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     fn at(is_ours: bool, watermark: u64) -> Circumstances {
-        let marks = Marks { watermark: Hlc::new(watermark, 0), horizon: Hlc::ZERO };
+        let marks = GcBounds { watermark: Hlc::new(watermark, 0), horizon: Hlc::ZERO };
         Circumstances { is_ours, marks, wall_ms: 1_000 }
     }
 

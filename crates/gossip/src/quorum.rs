@@ -68,7 +68,7 @@ impl Alike {
         let held = store.get(&self.key)?;
         let same = held_digest(&self.key, held.as_ref(), digest_key) == self.digest;
         // Asked after the entry was read.
-        Ok((same, store.written()))
+        Ok((same, store.last_seq()))
     }
 
     /// The bytes of the answer.

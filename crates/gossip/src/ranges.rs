@@ -43,7 +43,7 @@ pub fn read(view: &impl SnapshotReader, range: TokenPrefix, names_max: u64) -> R
 /// How many entries of a range may be named, where `most` are the limit: none where a scan would have to pass too many that
 /// are forgotten.
 pub fn names_max(store: &Store, range: TokenPrefix, most: u64) -> u64 {
-    let forgotten = store.waiting().purged.checked_shr(range.bits().into()).unwrap_or(0);
+    let forgotten = store.tombstone_stats().collected.checked_shr(range.bits().into()).unwrap_or(0);
     if forgotten > FORGOTTEN_MAX { 0 } else { most }
 }
 

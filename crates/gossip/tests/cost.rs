@@ -203,7 +203,7 @@ fn a_member_that_lost_everything_is_filled_by_one_session_for_less_than_150_byte
 #[test]
 #[ignore = "large: .ci/run large runs it"]
 fn a_fill_is_one_session_however_much_there_is() {
-    let rows = rows(storage::VIEW_CHANGES_MAX + 1_000, "v");
+    let rows = rows(storage::SNAPSHOT_CHANGES_MAX + 1_000, "v");
     let mut cluster = two(&rows, 100);
     // Nothing but the session itself may end with this outcome: an earlier one would have ended in a failure.
     let report = session(&mut cluster);

@@ -9,7 +9,7 @@ use gossip::membership::MembershipVersion;
 use gossip::session::{Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Step};
 use merkle::MethodPreference;
 use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
-use storage::{Marks, MemoryEngine, Seq, Store};
+use storage::{GcBounds, MemoryEngine, Seq, Store};
 
 fn key(n: u64) -> Key {
     Key::new(format!("key {n}")).unwrap()
@@ -28,8 +28,9 @@ fn entry(n: u64, versions: u64) -> Entry {
 }
 
 fn store(rows: impl Iterator<Item = (u64, u64)>) -> Store {
-    let store = Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {})
-        .unwrap();
+    let store =
+        Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
+            .unwrap();
     let rows: Vec<(Key, Entry)> = rows.map(|(n, version)| (key(n), entry(n, version))).collect();
     store.merge(&rows).unwrap();
     store
@@ -119,11 +120,11 @@ fn two() -> [Store; 2] {
 #[test]
 fn what_the_frozen_view_held_waits_for_no_later_write() {
     let stores = two();
-    let frozen = [stores[0].written(), stores[1].written()];
+    let frozen = [stores[0].last_seq(), stores[1].last_seq()];
     let sent = run(&stores, None, || {});
     assert_eq!(stores[0].root(), stores[1].root());
     for side in 0..2 {
-        assert!(stores[side].written() > frozen[side], "it took something in");
+        assert!(stores[side].last_seq() > frozen[side], "it took something in");
         assert!(sent.0[side].iter().any(|(kind, _)| *kind == "data"), "{:?}", sent.0[side]);
         assert!(sent.0[side].iter().all(|(_, after)| *after == frozen[side]), "{:?}", sent.0[side]);
     }
@@ -135,7 +136,7 @@ fn what_was_written_since_is_told_once_it_is_durable() {
     for (side, keys) in [(0, [5, 16, 24, 1_026, 2_995]), (1, [5, 16, 23, 1_026, 2_995])] {
         for n in keys {
             let stores = two();
-            let frozen = stores[side].written();
+            let frozen = stores[side].last_seq();
             let newer = entry(n, 9);
             let dot = newer.siblings()[0].dot();
             let sent =

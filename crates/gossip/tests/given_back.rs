@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gossip::core::CoreConfig;
 use model::Key;
-use storage::{Engine, Part, Space, Waiting};
+use storage::{Engine, Space, TombstoneStats, ValuePart};
 
 use crate::support::{Cluster, id, key};
 
@@ -25,12 +25,14 @@ fn rows(cluster: &Cluster) -> Vec<usize> {
     let up = cluster.nodes.values().filter(|node| node.up);
     up.map(|node| {
         let mut rows = 0;
-        for space in Space::ALL.into_iter().filter(|space| *space != Space::Notes) {
+        for space in Space::ALL.into_iter().filter(|space| *space != Space::Metadata) {
             let mut count = |_: &[u8], _: &[u8]| {
                 rows += 1;
                 ControlFlow::Continue(())
             };
-            node.engine.range(space, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut count).unwrap();
+            node.engine
+                .range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut count)
+                .unwrap();
         }
         rows
     })
@@ -60,13 +62,13 @@ fn deletes_give_back_tree_and_sketch_within_a_minute_and_the_rows_after_the_grac
     let deleted = cluster.now;
     cluster.run(secs(60));
     for node in cluster.nodes.values() {
-        let Waiting { tombstones, purged, .. } = node.store.waiting();
+        let TombstoneStats { tombstones, collected: purged, .. } = node.store.tombstone_stats();
         assert_eq!((tombstones, purged, node.store.root().count), (0, KEYS, 0));
     }
     cluster.run(deleted + CoreConfig::default().grace + secs(60) - cluster.now);
     assert_eq!(rows(&cluster), [0; 3]);
     for node in cluster.nodes.values() {
-        assert_eq!(node.store.waiting(), Waiting::default());
+        assert_eq!(node.store.tombstone_stats(), TombstoneStats::default());
     }
     let left = tree_bytes(&cluster);
     assert!(left.iter().zip(&empty).all(|(left, empty)| left <= empty), "{empty:?} {full:?} {left:?}");
@@ -88,7 +90,7 @@ fn keys_with_a_ttl_vanish_although_a_member_is_down() {
     cluster.run(written + secs(30) + secs(60) - cluster.now);
     assert_eq!(rows(&cluster), [0; 2]);
     for node in cluster.nodes.values().filter(|node| node.up) {
-        assert_eq!((node.store.root().count, node.store.waiting()), (0, Waiting::default()));
+        assert_eq!((node.store.root().count, node.store.tombstone_stats()), (0, TombstoneStats::default()));
     }
     // The tree shrinks by a step whenever the horizon moves.
     cluster.run(secs(60));

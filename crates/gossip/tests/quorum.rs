@@ -384,7 +384,7 @@ fn members_that_hold_the_same_say_so() {
         }
         let store = &cluster.nodes[&id(2)].store;
         let (is_held, after) = asked.is_held(store, &digest_key).unwrap();
-        assert_eq!((after, Alike::is_yes(&Alike::answer(is_held))), (store.written(), is_held));
+        assert_eq!((after, Alike::is_yes(&Alike::answer(is_held))), (store.last_seq(), is_held));
         is_held
     };
     assert!(alike(&cluster), "neither has anything");

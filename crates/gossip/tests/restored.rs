@@ -11,7 +11,7 @@ use gossip::quorum::Unmet;
 use gossip::stability::Cause;
 use model::{Context, Hlc, HowMany, Key, NodeId};
 use rand::RngExt;
-use storage::{Batch, Engine, MemoryEngine, Part, Space};
+use storage::{Batch, Engine, MemoryEngine, Space, ValuePart};
 
 use crate::support::{Cluster, id, key, sessions_only};
 
@@ -47,7 +47,7 @@ fn backup(cluster: &Cluster, member: NodeId) -> Backup {
             rows.push((space, at.to_vec(), value.to_vec()));
             ControlFlow::Continue(())
         };
-        node.engine.range(space, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut visit).unwrap();
+        node.engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut visit).unwrap();
     }
     Backup(node.meta.clone(), rows)
 }

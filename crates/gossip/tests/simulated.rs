@@ -100,12 +100,12 @@ fn what_expires_under_a_watermark_that_stands_still_leaves_the_disk() {
     cluster.run(Duration::from_secs(40));
     assert!(cluster.nodes[&id(1)].meta.stability.watermark >= newest);
     cluster.kill(id(3));
-    let waiting = |cluster: &Cluster| cluster.nodes[&id(1)].store.waiting();
-    while waiting(&cluster).purged == 0 {
+    let waiting = |cluster: &Cluster| cluster.nodes[&id(1)].store.tombstone_stats();
+    while waiting(&cluster).collected == 0 {
         cluster.run(Duration::from_millis(200));
         assert!(cluster.now < Duration::from_secs(120), "the value does not expire");
     }
     cluster.run(Duration::from_secs(60));
-    assert_eq!(waiting(&cluster).purged, 0);
+    assert_eq!(waiting(&cluster).collected, 0);
     assert_eq!(cluster.get(id(1), &key("k")), None);
 }

@@ -9,7 +9,7 @@ use gossip::membership::Add;
 use gossip::stability::Cause;
 use gossip::wire::{Frame, Rumor};
 use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
-use storage::{Batch, Engine, MemoryEngine, Part, Space};
+use storage::{Batch, Engine, MemoryEngine, Space, ValuePart};
 
 use crate::support::{Cluster, id, key, sessions_only};
 
@@ -284,7 +284,7 @@ fn where_every_member_is_behind_they_go_on_together() {
             ControlFlow::Continue(())
         };
         node.engine
-            .range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut visit)
+            .range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut visit)
             .unwrap();
         let mut batch = Batch::new();
         for (n, (at, value)) in rows.into_iter().enumerate().filter(|(n, _)| *n as u64 % 3 + 1 != member) {

@@ -14,7 +14,7 @@ use gossip::quorum::Unmet;
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
 };
-use storage::{UpdateError, Updated};
+use storage::{UpdateError, UpdateOutcome};
 
 use crate::checks::Kept;
 use crate::host::{HostId, Waiter};
@@ -264,7 +264,7 @@ impl World {
                 self.ledger.pending.insert(self.writes_made, claim);
             }
         }
-        let Updated { seq, changed, entry } = updated;
+        let UpdateOutcome { seq, changed, entry } = updated;
         let several = members > 1 && !entry.is_blank();
         let members = options.map(|options| options.members).unwrap_or_default();
         let (until, losses) = (self.now + timeout(options), self.ledger.losses);
@@ -297,17 +297,17 @@ impl World {
         loop {
             match taker.write(key, change, seen, conditions) {
                 Ok(made) => return Ok((made, held)),
-                Err(UpdateError::Decision(Unwritten::Refused(refusal))) => {
+                Err(UpdateError::Rejected(Unwritten::Refused(refusal))) => {
                     return refused(refusal.to_string());
                 }
-                Err(UpdateError::Decision(Unwritten::Condition(_))) => {
+                Err(UpdateError::Rejected(Unwritten::Condition(_))) => {
                     return Err(Box::new(Answer::Unmet("a condition does not hold".into())));
                 }
                 Err(UpdateError::Store(error)) => {
                     self.disk_failed(host, &error.to_string());
                     return refused(error.to_string());
                 }
-                Err(UpdateError::Decision(Unwritten::Clock(need))) => {
+                Err(UpdateError::Rejected(Unwritten::Clock(need))) => {
                     if !time.reserve(need.at_least, now.wall_ms) {
                         return refused("the clock's reservation cannot be written".into());
                     }

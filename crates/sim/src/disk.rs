@@ -12,7 +12,7 @@ use gossip::meta::Meta;
 use model::{DigestKey, Entry, Hlc, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use storage::{Engine, EngineError, MemoryEngine, Part, Space, read_all};
+use storage::{Engine, EngineError, MemoryEngine, Space, ValuePart, read_all};
 
 /// The small files: each is replaced whole, and durable once that is done.
 #[derive(Clone, Debug, Default)]
@@ -108,7 +108,7 @@ pub(crate) fn places(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>, EngineErro
         places.push(at.into());
         ControlFlow::Continue(())
     };
-    engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut visit)?;
+    engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut visit)?;
     Ok(places)
 }
 
@@ -119,7 +119,7 @@ impl Disk {
         match kept {
             Kept::Nothing => engine.crash(),
             Kept::Prefix(thousandths) => {
-                engine.crash_keeping(engine.unflushed() * usize::from(thousandths) / 1_000);
+                engine.crash_keeping(engine.unflushed_count() * usize::from(thousandths) / 1_000);
             }
             Kept::Torn(seed) => {
                 let mut rng = StdRng::seed_from_u64(seed);
@@ -130,14 +130,14 @@ impl Disk {
 
     /// Puts aside what is on the disk, as a backup that is taken of a running machine sees it.
     pub(crate) fn back_up(&mut self) {
-        let engine = self.engine.as_ref().map(|engine| engine.durable());
+        let engine = self.engine.as_ref().map(|engine| engine.durable_copy());
         self.backup = Some(Backup { engine, small: self.small.borrow().clone() });
     }
 
     /// Replaces everything by the backup, if there is one.
     pub(crate) fn restore(&mut self) {
         let Some(Backup { engine, small }) = &self.backup else { return };
-        self.engine = engine.as_ref().map(|engine| Arc::new(engine.durable()));
+        self.engine = engine.as_ref().map(|engine| Arc::new(engine.durable_copy()));
         *self.small.borrow_mut() = small.clone();
     }
 
@@ -159,7 +159,7 @@ impl Disk {
             *byte ^= 1 << (place % 8);
         }
         let bytes = Bytes::from(bytes);
-        engine.damage(Space::Entries, at, Some(bytes.clone()));
+        engine.corrupt(Space::Entries, at, Some(bytes.clone()));
         self.rotten.insert((at.into(), bytes));
     }
 
@@ -180,7 +180,7 @@ impl Disk {
             return Ok(entry.clone());
         }
         let alone = MemoryEngine::new();
-        alone.damage(Space::Entries, at, Some(record.clone()));
+        alone.corrupt(Space::Entries, at, Some(record.clone()));
         let rows = read_all(&alone, digest_key).map_err(|error| error.to_string())?;
         let (_, entry) = rows.into_iter().next().ok_or("there is no record")?;
         self.read.borrow_mut().insert(at.into(), (record.clone(), entry.clone()));

@@ -14,7 +14,7 @@ use gossip::meta::Meta;
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
 use rand::RngExt;
-use storage::{FLUSH_AT_LATEST, Seq, Store};
+use storage::{FLUSH_DELAY_MAX, Seq, Store};
 
 use crate::disk::Record;
 use crate::host::{Death, HostId, Member, Out, State, Waiter};
@@ -304,7 +304,7 @@ impl World {
     /// Somebody waits until a write is durable.
     pub(crate) fn await_durable(&mut self, id: HostId, seq: Seq, waiter: Waiter) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        if let Some(reason) = member.store.failure() {
+        if let Some(reason) = member.store.stop_reason() {
             return self.tell_stopped(id, &reason);
         }
         if member.is_durable(seq) {
@@ -371,8 +371,11 @@ impl World {
         let Some(member) = host.member_mut() else { return };
         let flusher = &mut member.flusher;
         flusher.wanted = flusher.wanted.max(seq);
-        if flusher.running.is_none() && flusher.wanted > flusher.durable && member.store.failure().is_none() {
-            member.flusher.running = Some((member.store.written(), member.engine.unflushed()));
+        if flusher.running.is_none()
+            && flusher.wanted > flusher.durable
+            && member.store.stop_reason().is_none()
+        {
+            member.flusher.running = Some((member.store.last_seq(), member.engine.unflushed_count()));
             self.event_queue.push(now + Duration::from_micros(micros), Due::Flushed { host: id, run });
         }
     }
@@ -381,14 +384,14 @@ impl World {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         if !std::mem::replace(&mut member.flusher.idle, true) {
-            self.event_queue.push(now + FLUSH_AT_LATEST, Due::IdleFlush { host: id, run });
+            self.event_queue.push(now + FLUSH_DELAY_MAX, Due::IdleFlush { host: id, run });
         }
     }
 
     pub(crate) fn idle_flush(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.flusher.idle = false;
-        let written = member.store.written();
+        let written = member.store.last_seq();
         self.want_flush(id, written);
     }
 

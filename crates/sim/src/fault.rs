@@ -520,9 +520,9 @@ impl World {
         host.disk.flush_fails = false;
         host.disk.small.borrow_mut().full = false;
         if let Some(engine) = &host.disk.engine {
-            engine.allow_applies();
+            engine.clear_apply_fault();
         }
-        let stopped = host.member().is_some_and(|member| member.store.failure().is_some());
+        let stopped = host.member().is_some_and(|member| member.store.stop_reason().is_some());
         if stopped {
             self.crash(id, Kept::Prefix(1_000), false);
         }

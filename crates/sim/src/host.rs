@@ -14,7 +14,7 @@ use gossip::driver::outgoing::{Backoff, Queue};
 use gossip::meta::Meta;
 use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
-use storage::{MemoryEngine, Seq, Store, Waiters};
+use storage::{DurabilityWaiters, MemoryEngine, Seq, Store};
 
 use crate::client::Copies;
 use crate::clock::{NodeClock, WallClock};
@@ -137,7 +137,7 @@ pub(crate) struct Flusher {
     /// The flush under way: up to where, and how many single writes.
     pub(crate) running: Option<(Seq, usize)>,
     pub(crate) wanted: Seq,
-    pub(crate) waiting: Waiters<Waiter>,
+    pub(crate) waiting: DurabilityWaiters<Waiter>,
     /// A flush that nobody waits for is on its way.
     pub(crate) idle: bool,
 }

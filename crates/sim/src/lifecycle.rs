@@ -18,7 +18,7 @@ use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
 use rand::RngExt;
-use storage::{Loss, MemoryEngine, Store};
+use storage::{DataLoss, MemoryEngine, Store};
 
 use crate::clock::NodeClock;
 use crate::disk::Kept;
@@ -122,8 +122,8 @@ impl World {
         let full = self.hosts.get(&id).is_some_and(|host| host.disk.small.borrow().full);
         let (mut damaged, rules) = (0, self.config.rules);
         let mut lost = |record: &mut Meta| note_lost(record, rules, |record| self.save(id, record));
-        let mut set_aside = |loss: Loss<'_>| {
-            if let Loss::Damaged(records) = loss {
+        let mut set_aside = |loss: DataLoss<'_>| {
+            if let DataLoss::Damaged(records) = loss {
                 damaged += records.len();
             }
             if full { Err("nothing more can be written".to_owned()) } else { Ok(()) }
@@ -148,7 +148,8 @@ impl World {
         if !self.store_stopped.swap(false, Ordering::Relaxed) {
             return;
         }
-        let is_damaged = |host: &Host| host.member().is_some_and(|member| member.store.give_up().is_some());
+        let is_damaged =
+            |host: &Host| host.member().is_some_and(|member| member.store.engine_for_recovery().is_some());
         let damaged = self.hosts.iter().filter(|(_, host)| is_damaged(host)).map(|(id, _)| *id);
         for id in damaged.collect::<Vec<_>>() {
             self.trace.say(self.now, || format!("{id} has found a damaged record"));
@@ -165,7 +166,7 @@ impl World {
     }
 
     fn begin(&mut self, id: HostId, member: Member, first: Vec<gossip::core::Action>, behind: bool) {
-        let (now, failure) = (self.now, member.store.failure());
+        let (now, failure) = (self.now, member.store.stop_reason());
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.run += 1;
         host.state = State::Member(Box::new(member));
@@ -205,7 +206,7 @@ impl World {
         self.pump_all(id);
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
             // What cannot be noted is read in full at the next start.
-            let _ = member.store.note_clean_stop();
+            let _ = member.store.record_clean_stop();
         }
         self.process_ends(id, false);
     }
@@ -229,8 +230,8 @@ impl World {
     /// As if the flush under way ended now.
     fn flush_now(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|host| host.member_mut()) else { return };
-        if member.store.failure().is_none() {
-            member.flusher.running = Some((member.store.written(), member.engine.unflushed()));
+        if member.store.stop_reason().is_none() {
+            member.flusher.running = Some((member.store.last_seq(), member.engine.unflushed_count()));
             self.flushed(id);
         }
     }

@@ -60,7 +60,7 @@ impl World {
             Err(error) => return Answer::Refused(error.to_string()),
         };
         let watermark = member.status.as_ref().map(|status| status.forgetting.watermark).unwrap_or_default();
-        let (horizon, now_ms) = (member.store.marks().horizon, self.expiry_ms(host));
+        let (horizon, now_ms) = (member.store.gc_bounds().horizon, self.expiry_ms(host));
         let knows = |seen: &ClientContext| seen.is_satisfied_by(held.as_ref(), watermark, horizon, now_ms);
         let waits = self.config.rules.hold(Rule::H43);
         if members == 1 && (!waits || seen.as_ref().is_none_or(knows)) {
@@ -110,7 +110,7 @@ impl World {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall.ms(self.now) };
         let now = member.now(self.now, &host.wall);
-        member.clock.expiry(member.store.marks().horizon, now, self.config.rules).now_ms
+        member.clock.expiry(member.store.gc_bounds().horizon, now, self.config.rules).now_ms
     }
 
     fn show(&self, host: HostId, key: &Key, held: Option<&Entry>, all: bool) -> Answer {

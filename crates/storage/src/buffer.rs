@@ -17,17 +17,18 @@ use bytes::Bytes;
 
 use crate::checksum;
 use crate::engine::{
-    Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, guarded, range_is_empty,
+    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
+    WriteOp, catch_panic, is_empty_range,
 };
 use crate::reserve::Reserve;
 
 /// So many writes, or bytes of values, are a run.
-const RUN_FROM: usize = 64;
-const RUN_FROM_BYTES: usize = 64 << 10;
+const SEAL_WRITES_MIN: usize = 64;
+const SEAL_BYTES_MIN: usize = 64 << 10;
 /// Once so many runs wait, or writes, or bytes of values, no more are taken until half of them are left: else whoever merges would
 /// take each place that is free before anybody else does. A flush waits for all that came before it: for some milliseconds, and for the
 /// disk if that is slower.
-const RUNS_MAX: usize = 64;
+const SEALED_BATCHES_MAX: usize = 64;
 const WRITES_MAX: usize = 1024;
 const BYTES_MAX: usize = 4 << 20;
 
@@ -40,38 +41,38 @@ pub(crate) struct WriteBuffer<E: Engine + 'static> {
 
 struct Shared<E> {
     engine: E,
-    waiting: Mutex<Waiting>,
-    /// The spaces for which anything waits, each by its [`bit`]. Reads of the others take no lock.
-    spaces: AtomicU8,
+    state: Mutex<BufferState>,
+    /// The spaces for which anything waits, each by its [`space_bit`]. Reads of the others take no lock.
+    pending_spaces: AtomicU8,
     /// There was too much, and half of that is not written yet. Never once the engine has failed. It changes under the lock of `waiting`.
     full: AtomicBool,
     /// Rung for the thread: there is a run, or it is to end.
-    work: Condvar,
+    work_available: Condvar,
     /// Rung when the engine has taken a run, or has failed.
-    written: Condvar,
+    batch_written: Condvar,
     reserve: OnceLock<Arc<Reserve>>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct BufferState {
     /// Oldest first.
-    runs: VecDeque<Arc<Run>>,
+    sealed: VecDeque<Arc<SealedBatch>>,
     /// Somebody writes the first.
     writing: bool,
     /// Newer than all runs.
-    gathered: Gathered,
+    active: ActiveBatches,
     /// How many runs there have been.
-    come: u64,
+    sealed_count: u64,
     /// Why the engine takes no more writes. What waits stays here, where reads find it.
-    failed: Option<EngineError>,
-    ending: bool,
+    failure: Option<EngineError>,
+    shutdown: bool,
 }
 
 impl<E: Engine + 'static> WriteBuffer<E> {
     pub(crate) fn start(engine: E) -> Result<WriteBuffer<E>, EngineError> {
         let mut buffer = WriteBuffer::new(engine);
-        let of_thread = Arc::clone(&buffer.shared);
-        let thread = std::thread::Builder::new().name("writes".into()).spawn(move || of_thread.run());
+        let thread_shared = Arc::clone(&buffer.shared);
+        let thread = std::thread::Builder::new().name("writes".into()).spawn(move || thread_shared.run());
         buffer.thread = Some(thread.map_err(|error| EngineError::io("start a thread for writes", &error))?);
         Ok(buffer)
     }
@@ -80,11 +81,11 @@ impl<E: Engine + 'static> WriteBuffer<E> {
     fn new(engine: E) -> WriteBuffer<E> {
         let shared = Arc::new(Shared {
             engine,
-            waiting: Mutex::default(),
-            spaces: AtomicU8::new(0),
+            state: Mutex::default(),
+            pending_spaces: AtomicU8::new(0),
             full: AtomicBool::new(false),
-            work: Condvar::new(),
-            written: Condvar::new(),
+            work_available: Condvar::new(),
+            batch_written: Condvar::new(),
             reserve: OnceLock::new(),
         });
         WriteBuffer { shared, thread: None }
@@ -94,113 +95,120 @@ impl<E: Engine + 'static> WriteBuffer<E> {
 impl<E: Engine + 'static> Drop for WriteBuffer<E> {
     /// Ends the thread, so that the engine closes with this buffer, and others may then open its folder.
     fn drop(&mut self) {
-        let mut waiting = self.shared.lock();
-        waiting.end_gathering();
-        waiting.ending = true;
-        drop(waiting);
-        self.shared.work.notify_one();
-        let _panicked = self.thread.take().map(JoinHandle::join);
+        let mut state = self.shared.lock();
+        state.seal_active();
+        state.shutdown = true;
+        drop(state);
+        self.shared.work_available.notify_one();
+        let _result = self.thread.take().map(JoinHandle::join);
     }
 }
 
-impl Waiting {
-    fn push(&mut self, run: Run) {
-        self.runs.push_back(Arc::new(run));
-        self.come += 1;
+impl BufferState {
+    fn push(&mut self, sealed_batch: SealedBatch) {
+        self.sealed.push_back(Arc::new(sealed_batch));
+        self.sealed_count += 1;
     }
 
     /// Makes a run of what was gathered, if anything was.
-    fn end_gathering(&mut self) {
-        if !self.gathered.batches.is_empty() {
-            let batch = self.gathered.take();
-            self.push(Run::new(batch));
+    fn seal_active(&mut self) {
+        if !self.active.batches.is_empty() {
+            let batch = self.active.take();
+            self.push(SealedBatch::new(batch));
         }
     }
 
     /// Whether at least such a part waits of what may: the whole, or a half.
-    fn has_a_part(&self, of: usize) -> bool {
-        let writes: usize = self.runs.iter().map(|run| run.batch.writes().len()).sum();
-        let bytes: usize = self.runs.iter().map(|run| run.bytes).sum();
-        self.runs.len() * of >= RUNS_MAX || writes * of >= WRITES_MAX || bytes * of >= BYTES_MAX
+    fn is_filled_to(&self, divisor: usize) -> bool {
+        let writes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.batch.writes().len()).sum();
+        let bytes: usize = self.sealed.iter().map(|sealed_batch| sealed_batch.bytes).sum();
+        self.sealed.len() * divisor >= SEALED_BATCHES_MAX
+            || writes * divisor >= WRITES_MAX
+            || bytes * divisor >= BYTES_MAX
     }
 
     /// The bits of the spaces for which anything waits.
-    fn spaces(&self) -> u8 {
-        let in_runs = |space: &Space| self.runs.iter().any(|run| !run.places(*space).is_empty());
-        let gathered = spaces(self.gathered.writes());
-        Space::ALL.into_iter().filter(in_runs).fold(gathered, |all, space| all | bit(space))
+    fn pending_spaces(&self) -> u8 {
+        let is_in_sealed =
+            |space: &Space| self.sealed.iter().any(|sealed_batch| !sealed_batch.indexes(*space).is_empty());
+        let active_spaces = space_mask(self.active.writes());
+        Space::ALL.into_iter().filter(is_in_sealed).fold(active_spaces, |mask, space| mask | space_bit(space))
     }
 
     /// How many runs the engine has.
-    fn gone(&self) -> u64 {
-        self.come - self.runs.len() as u64
+    fn written_count(&self) -> u64 {
+        self.sealed_count - self.sealed.len() as u64
     }
 
-    fn refuse_if_failed(&self) -> Result<(), EngineError> {
-        self.failed.clone().map_or(Ok(()), Err)
+    fn ensure_not_failed(&self) -> Result<(), EngineError> {
+        self.failure.clone().map_or(Ok(()), Err)
     }
 }
 
 impl<E: Engine> Shared<E> {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, BufferState> {
         // Nothing under this lock can leave it half changed.
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The lock, once there is room for more.
-    fn lock_with_room(&self) -> MutexGuard<'_, Waiting> {
-        let full = |_: &mut Waiting| self.full.load(Ordering::Relaxed);
-        self.written.wait_while(self.lock(), full).unwrap_or_else(PoisonError::into_inner)
+    fn lock_when_not_full(&self) -> MutexGuard<'_, BufferState> {
+        let is_full = |_: &mut BufferState| self.full.load(Ordering::Relaxed);
+        self.batch_written.wait_while(self.lock(), is_full).unwrap_or_else(PoisonError::into_inner)
     }
 
     fn run(&self) {
         loop {
-            let idle = |waiting: &mut Waiting| waiting.runs.is_empty() && !waiting.ending;
-            let waiting = self.work.wait_while(self.lock(), idle).unwrap_or_else(PoisonError::into_inner);
-            let (upto, ending) = (waiting.come, waiting.ending);
-            drop(waiting);
-            if self.write_upto(upto).is_err() || ending {
+            let is_idle = |state: &mut BufferState| state.sealed.is_empty() && !state.shutdown;
+            let state =
+                self.work_available.wait_while(self.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
+            let (up_to, shutdown) = (state.sealed_count, state.shutdown);
+            drop(state);
+            if self.write_up_to(up_to).is_err() || shutdown {
                 return;
             }
         }
     }
 
     /// Returns once the engine has the first so many runs. It writes those that nobody else does.
-    fn write_upto(&self, runs: u64) -> Result<(), EngineError> {
-        while self.write_first(runs)? {}
+    fn write_up_to(&self, count: u64) -> Result<(), EngineError> {
+        while self.write_oldest(count)? {}
         Ok(())
     }
 
     /// Has the engine take the oldest run, if that is among the first so many. Says whether it was.
-    fn write_first(&self, runs: u64) -> Result<bool, EngineError> {
-        let is_taken = |waiting: &mut Waiting| waiting.writing && waiting.gone() < runs;
-        let mut waiting =
-            self.written.wait_while(self.lock(), is_taken).unwrap_or_else(PoisonError::into_inner);
-        waiting.refuse_if_failed()?;
-        let Some(run) = waiting.runs.front().filter(|_| waiting.gone() < runs).cloned() else {
+    fn write_oldest(&self, count: u64) -> Result<bool, EngineError> {
+        let other_writer_active = |state: &mut BufferState| state.writing && state.written_count() < count;
+        let mut state = self
+            .batch_written
+            .wait_while(self.lock(), other_writer_active)
+            .unwrap_or_else(PoisonError::into_inner);
+        state.ensure_not_failed()?;
+        let Some(sealed_batch) = state.sealed.front().filter(|_| state.written_count() < count).cloned()
+        else {
             return Ok(false);
         };
-        waiting.writing = true;
-        drop(waiting);
-        self.make_space_for(run.bytes);
-        let written = guarded("write", || self.engine.apply(&run.batch));
-        let mut waiting = self.lock();
-        waiting.writing = false;
-        match &written {
+        state.writing = true;
+        drop(state);
+        self.make_space_for(sealed_batch.bytes);
+        let result = catch_panic("write", || self.engine.apply(&sealed_batch.batch));
+        let mut state = self.lock();
+        state.writing = false;
+        match &result {
             Ok(()) => {
-                waiting.runs.pop_front();
-                self.spaces.store(waiting.spaces(), Ordering::Release);
-                self.full.fetch_and(waiting.has_a_part(2), Ordering::Relaxed);
-                drop(waiting);
-                self.written.notify_all();
+                state.sealed.pop_front();
+                self.pending_spaces.store(state.pending_spaces(), Ordering::Release);
+                self.full.fetch_and(state.is_filled_to(2), Ordering::Relaxed);
+                drop(state);
+                self.batch_written.notify_all();
             }
             Err(error) => {
-                self.fail(waiting, error);
+                self.fail(state, error);
                 // The next write or flush says so, too, but there may be none.
                 tracing::error!(%error, "the engine took no more writes");
             }
         }
-        written.map(|()| true)
+        result.map(|()| true)
     }
 
     /// A single failed write stops the store, so the reserve has to be released before it.
@@ -211,61 +219,67 @@ impl<E: Engine> Shared<E> {
     }
 
     /// Nothing more is given to the engine, and nobody waits for it.
-    fn fail(&self, mut waiting: MutexGuard<'_, Waiting>, error: &EngineError) {
-        waiting.failed = Some(error.clone());
+    fn fail(&self, mut state: MutexGuard<'_, BufferState>, error: &EngineError) {
+        state.failure = Some(error.clone());
         self.full.store(false, Ordering::Relaxed);
-        drop(waiting);
-        self.written.notify_all();
+        drop(state);
+        self.batch_written.notify_all();
     }
 
-    fn waits_for(&self, space: Space) -> bool {
-        self.spaces.load(Ordering::Acquire) & bit(space) != 0
+    fn has_pending(&self, space: Space) -> bool {
+        self.pending_spaces.load(Ordering::Acquire) & space_bit(space) != 0
     }
 
     /// What the newest waiting write to a key leaves there, if one waits.
-    fn newest(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
-        if !self.waits_for(space) {
+    fn get_pending(&self, space: Space, key: &[u8]) -> Option<Option<Bytes>> {
+        if !self.has_pending(space) {
             return None;
         }
-        let waiting = self.lock();
-        let in_runs = || waiting.runs.iter().rev().find_map(|run| run.get(space, key));
-        waiting.gathered.get(space, key).or_else(in_runs).map(Option::<&Bytes>::cloned)
+        let state = self.lock();
+        let find_in_sealed =
+            || state.sealed.iter().rev().find_map(|sealed_batch| sealed_batch.get(space, key));
+        state.active.get(space, key).or_else(find_in_sealed).map(Option::<&Bytes>::cloned)
     }
 
     /// What waits for these keys, as runs, newest first. All other writes to them are in the engine.
-    fn runs(&self, space: Space, range: Range<'_>) -> Vec<Arc<Run>> {
-        if !self.waits_for(space) {
+    fn overlapping_batches(&self, space: Space, range: KeyRange<'_>) -> Vec<Arc<SealedBatch>> {
+        if !self.has_pending(space) {
             return Vec::new();
         }
-        let waiting = self.lock();
-        let gathered = Some(waiting.gathered.between(space, range)).filter(|batch| !batch.is_empty());
-        gathered.map(Run::new).map(Arc::new).into_iter().chain(waiting.runs.iter().rev().cloned()).collect()
+        let state = self.lock();
+        let active = Some(state.active.writes_in_range(space, range)).filter(|batch| !batch.is_empty());
+        active
+            .map(SealedBatch::new)
+            .map(Arc::new)
+            .into_iter()
+            .chain(state.sealed.iter().rev().cloned())
+            .collect()
     }
 
     /// Visits what the engine does in this `scan` of it, and what waits in its place.
-    fn visit(
+    fn scan_merged(
         &self,
-        (space, range, back): (Space, Range<'_>, bool),
-        visit: Visit<'_>,
-        scan: impl FnOnce(Visit<'_>) -> Result<(), EngineError>,
+        (space, range, reverse): (Space, KeyRange<'_>, bool),
+        visit: Visitor<'_>,
+        scan: impl FnOnce(Visitor<'_>) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
-        let runs = self.runs(space, range);
-        if runs.is_empty() || range_is_empty(range.0, range.1) {
+        let sealed = self.overlapping_batches(space, range);
+        if sealed.is_empty() || is_empty_range(range.0, range.1) {
             return scan(visit);
         }
-        let (mut rows, mut ended) = (Rows::new(&runs, space, range, back), false);
+        let (mut overlay, mut stopped) = (OverlayCursor::new(&sealed, space, range, reverse), false);
         scan(&mut |key, value| {
-            let step = rows.before(Some(key), visit);
-            let step = match (step, rows.take(key)) {
+            let flow = overlay.visit_before(Some(key), visit);
+            let flow = match (flow, overlay.take_if_next(key)) {
                 (ControlFlow::Continue(()), None) => visit(key, value),
                 (ControlFlow::Continue(()), Some(Some(newer))) => visit(key, newer),
-                (step, _) => step,
+                (flow, _) => flow,
             };
-            ended = step.is_break();
-            step
+            stopped = flow.is_break();
+            flow
         })?;
-        if !ended {
-            let _ = rows.before(None, visit);
+        if !stopped {
+            let _ = overlay.visit_before(None, visit);
         }
         Ok(())
     }
@@ -273,11 +287,11 @@ impl<E: Engine> Shared<E> {
 
 impl<E: Engine + 'static> Engine for WriteBuffer<E> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
+        self.shared.get_pending(space, key).map_or_else(|| self.shared.engine.get(space, key), Ok)
     }
 
     fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.shared.newest(space, key).map_or_else(|| self.shared.engine.get_small(space, key), Ok)
+        self.shared.get_pending(space, key).map_or_else(|| self.shared.engine.get_small(space, key), Ok)
     }
 
     fn range(
@@ -285,287 +299,313 @@ impl<E: Engine + 'static> Engine for WriteBuffer<E> {
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        part: Part,
-        visit: Visit<'_>,
+        part: ValuePart,
+        visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
-        let scan = |visit: Visit<'_>| self.shared.engine.range(space, from, to, part, visit);
-        self.shared.visit((space, (from, to), false), visit, scan)
+        let scan = |visit: Visitor<'_>| self.shared.engine.range(space, from, to, part, visit);
+        self.shared.scan_merged((space, (from, to), false), visit, scan)
     }
 
-    fn keys_back(
+    fn range_keys_rev(
         &self,
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        visit: VisitKey<'_>,
+        visit: KeyVisitor<'_>,
     ) -> Result<(), EngineError> {
-        let scan =
-            |visit: Visit<'_>| self.shared.engine.keys_back(space, from, to, &mut |key| visit(key, &[]));
-        self.shared.visit((space, (from, to), true), &mut |key, _| visit(key), scan)
+        let scan = |visit: Visitor<'_>| {
+            self.shared.engine.range_keys_rev(space, from, to, &mut |key| visit(key, &[]))
+        };
+        self.shared.scan_merged((space, (from, to), true), &mut |key, _| visit(key), scan)
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        let bytes = bytes(batch);
-        let run = is_a_run(batch.writes().len(), bytes).then(|| Run::new(batch.clone()));
-        let mut waiting = self.shared.lock_with_room();
-        waiting.refuse_if_failed()?;
+        let bytes = value_bytes(batch);
+        let sealed_batch =
+            is_large_enough_to_seal(batch.writes().len(), bytes).then(|| SealedBatch::new(batch.clone()));
+        let mut state = self.shared.lock_when_not_full();
+        state.ensure_not_failed()?;
         if batch.is_empty() {
             return Ok(());
         }
-        self.shared.spaces.fetch_or(spaces(batch.writes().iter()), Ordering::Release);
-        if run.is_none() && !waiting.gathered.add(batch, bytes) {
+        self.shared.pending_spaces.fetch_or(space_mask(batch.writes().iter()), Ordering::Release);
+        if sealed_batch.is_none() && !state.active.add(batch, bytes) {
             return Ok(());
         }
-        waiting.end_gathering();
-        run.into_iter().for_each(|run| waiting.push(run));
-        self.shared.full.store(waiting.has_a_part(1), Ordering::Relaxed);
-        drop(waiting);
-        self.shared.work.notify_one();
+        state.seal_active();
+        sealed_batch.into_iter().for_each(|sealed_batch| state.push(sealed_batch));
+        self.shared.full.store(state.is_filled_to(1), Ordering::Relaxed);
+        drop(state);
+        self.shared.work_available.notify_one();
         Ok(())
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        let mut waiting = self.shared.lock();
-        waiting.end_gathering();
-        let upto = waiting.come;
-        drop(waiting);
-        self.shared.write_upto(upto)?;
+        let mut state = self.shared.lock();
+        state.seal_active();
+        let up_to = state.sealed_count;
+        drop(state);
+        self.shared.write_up_to(up_to)?;
         self.shared.make_space_for(0);
         self.shared.engine.flush().inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
-    fn keeps_up(&self) -> bool {
-        !self.shared.full.load(Ordering::Relaxed) && self.shared.engine.keeps_up()
+    fn has_write_capacity(&self) -> bool {
+        !self.shared.full.load(Ordering::Relaxed) && self.shared.engine.has_write_capacity()
     }
 
-    fn catch_up(&self) {
+    fn wait_for_write_capacity(&self) {
         if self.shared.full.load(Ordering::Relaxed) {
-            drop(self.shared.lock_with_room());
+            drop(self.shared.lock_when_not_full());
         }
-        self.shared.engine.catch_up();
+        self.shared.engine.wait_for_write_capacity();
     }
 
     fn may_leave_gaps(&self) -> bool {
         self.shared.engine.may_leave_gaps()
     }
 
-    fn rows_a_seek(&self) -> u64 {
-        self.shared.engine.rows_a_seek()
+    fn seek_cost_in_rows(&self) -> u64 {
+        self.shared.engine.seek_cost_in_rows()
     }
 
-    fn readers_max(&self) -> usize {
-        self.shared.engine.readers_max()
+    fn max_reader_threads(&self) -> usize {
+        self.shared.engine.max_reader_threads()
     }
 
-    fn disk_use(&self) -> DiskUse {
-        self.shared.engine.disk_use()
+    fn disk_usage(&self) -> DiskUsage {
+        self.shared.engine.disk_usage()
     }
 
-    fn tidy(&self, upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
-        self.shared.engine.tidy(upkeep).inspect_err(|error| self.shared.fail(self.shared.lock(), error))
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        self.shared
+            .engine
+            .run_maintenance(maintenance)
+            .inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
-    fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
-        self.shared.engine.compact(upkeep).inspect_err(|error| self.shared.fail(self.shared.lock(), error))
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        self.shared
+            .engine
+            .compact(maintenance)
+            .inspect_err(|error| self.shared.fail(self.shared.lock(), error))
     }
 
-    fn use_reserve(&self, reserve: Arc<Reserve>) {
+    fn set_reserve(&self, reserve: Arc<Reserve>) {
         let _ = self.shared.reserve.set(reserve);
     }
 }
 
-fn is_a_run(writes: usize, bytes: usize) -> bool {
-    writes >= RUN_FROM || bytes >= RUN_FROM_BYTES
+fn is_large_enough_to_seal(writes: usize, bytes: usize) -> bool {
+    writes >= SEAL_WRITES_MIN || bytes >= SEAL_BYTES_MIN
 }
 
 /// Small batches, oldest first, that are not yet enough for a run.
 #[derive(Default)]
-struct Gathered {
+struct ActiveBatches {
     batches: Vec<Batch>,
     /// The [`start`] of each write's key. Most reads are of other keys, and follow no pointer to learn that.
-    starts: Vec<u64>,
+    key_prefixes: Vec<u64>,
     bytes: usize,
 }
 
 /// The first bytes of a key: of a record, its token.
-fn start(key: &[u8]) -> u64 {
-    key.first_chunk().map_or(0, |start| u64::from_ne_bytes(*start))
+fn key_prefix(key: &[u8]) -> u64 {
+    key.first_chunk().map_or(0, |prefix| u64::from_ne_bytes(*prefix))
 }
 
-impl Gathered {
+impl ActiveBatches {
     /// Adds a batch whose values have so many bytes. Says whether it is enough now.
     fn add(&mut self, batch: &Batch, bytes: usize) -> bool {
-        self.starts.extend(batch.writes().iter().map(|write| start(write.parts().1)));
+        self.key_prefixes.extend(batch.writes().iter().map(|write| key_prefix(write.as_parts().1)));
         self.batches.push(batch.clone());
         self.bytes += bytes;
-        is_a_run(self.starts.len(), self.bytes)
+        is_large_enough_to_seal(self.key_prefixes.len(), self.bytes)
     }
 
     /// All of it, as one batch.
     fn take(&mut self) -> Batch {
-        self.starts.clear();
+        self.key_prefixes.clear();
         self.bytes = 0;
-        checksum::join(self.batches.drain(..))
+        checksum::join_batches(self.batches.drain(..))
     }
 
-    fn writes(&self) -> impl DoubleEndedIterator<Item = &Write> {
+    fn writes(&self) -> impl DoubleEndedIterator<Item = &WriteOp> {
         self.batches.iter().flat_map(Batch::writes)
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Option<Value<'_>> {
-        if !self.starts.contains(&start(key)) {
+    fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
+        if !self.key_prefixes.contains(&key_prefix(key)) {
             return None;
         }
-        let mut newest_first = self.writes().rev().map(Write::parts);
-        newest_first.find(|(at, own, _)| (*at, *own) == (space, key)).map(|(.., value)| value)
+        let mut newest_first = self.writes().rev().map(WriteOp::as_parts);
+        newest_first
+            .find(|(write_space, write_key, _)| (*write_space, *write_key) == (space, key))
+            .map(|(.., value)| value)
     }
 
     /// A copy of the writes to keys between the bounds.
-    fn between(&self, space: Space, range: Range<'_>) -> Batch {
-        let is_there = |write: &&Write| {
-            write.parts().0 == space && RangeBounds::<[u8]>::contains(&range, write.parts().1)
+    fn writes_in_range(&self, space: Space, range: KeyRange<'_>) -> Batch {
+        let is_in_range = |write: &&WriteOp| {
+            write.as_parts().0 == space && RangeBounds::<[u8]>::contains(&range, write.as_parts().1)
         };
-        self.writes().filter(is_there).cloned().collect::<Vec<_>>().into()
+        self.writes().filter(is_in_range).cloned().collect::<Vec<_>>().into()
     }
 }
 
 /// A batch, with an index of its keys.
-struct Run {
+struct SealedBatch {
     batch: Batch,
     /// For each space, where in the batch the last write to each key is, sorted by key.
-    sorted: [Vec<u32>; Space::ALL.len()],
+    sorted_indexes: [Vec<u32>; Space::ALL.len()],
     bytes: usize,
 }
 
 /// None where a key is removed.
-type Value<'a> = Option<&'a Bytes>;
-type Range<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
+type PendingValue<'a> = Option<&'a Bytes>;
+type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 
-impl Run {
-    fn new(batch: Batch) -> Run {
+impl SealedBatch {
+    fn new(batch: Batch) -> SealedBatch {
         let writes = batch.writes();
-        let write = |place: &u32| writes.get(*place as usize).map(Write::parts);
-        let sorted = Space::ALL.map(|space| {
-            let is_here = |place: &u32| write(place).is_some_and(|(at, ..)| at == space);
-            let mut places: Vec<u32> = (0..writes.len() as u32).rev().filter(is_here).collect();
-            let key = |place: &u32| write(place).map(|(_, key, _)| key);
+        let write = |index: &u32| writes.get(*index as usize).map(WriteOp::as_parts);
+        let sorted_indexes = Space::ALL.map(|space| {
+            let is_in_space =
+                |index: &u32| write(index).is_some_and(|(write_space, ..)| write_space == space);
+            let mut indexes: Vec<u32> = (0..writes.len() as u32).rev().filter(is_in_space).collect();
+            let key = |index: &u32| write(index).map(|(_, key, _)| key);
             // The sort is stable and starts from the last write, so that is the one that stays.
-            places.sort_by(|a, b| key(a).cmp(&key(b)));
-            places.dedup_by(|a, b| key(a) == key(b));
-            places
+            indexes.sort_by(|a, b| key(a).cmp(&key(b)));
+            indexes.dedup_by(|a, b| key(a) == key(b));
+            indexes
         });
-        let bytes = bytes(&batch);
-        Run { batch, sorted, bytes }
+        let bytes = value_bytes(&batch);
+        SealedBatch { batch, sorted_indexes, bytes }
     }
 
-    fn places(&self, space: Space) -> &[u32] {
-        self.sorted.get(space.index()).map_or(&[], Vec::as_slice)
+    fn indexes(&self, space: Space) -> &[u32] {
+        self.sorted_indexes.get(space.index()).map_or(&[], Vec::as_slice)
     }
 
-    fn at(&self, place: u32) -> Option<(&[u8], Value<'_>)> {
-        self.batch.writes().get(place as usize).map(Write::parts).map(|(_, key, value)| (key, value))
+    fn write_at(&self, index: u32) -> Option<(&[u8], PendingValue<'_>)> {
+        self.batch.writes().get(index as usize).map(WriteOp::as_parts).map(|(_, key, value)| (key, value))
     }
 
-    fn get(&self, space: Space, key: &[u8]) -> Option<Value<'_>> {
-        let places = self.places(space);
+    fn get(&self, space: Space, key: &[u8]) -> Option<PendingValue<'_>> {
+        let indexes = self.indexes(space);
         // Merges go up through the keys: most often all that waits is in front.
-        let (last, _) = self.at(*places.last()?)?;
+        let (last, _) = self.write_at(*indexes.last()?)?;
         if last < key {
             return None;
         }
-        let found = places.binary_search_by(|place| self.at(*place).map(|(at, _)| at).cmp(&Some(key)));
-        self.at(*places.get(found.ok()?)?).map(|(_, value)| value)
+        let position = indexes
+            .binary_search_by(|index| self.write_at(*index).map(|(write_key, _)| write_key).cmp(&Some(key)));
+        self.write_at(*indexes.get(position.ok()?)?).map(|(_, value)| value)
     }
 
     /// The writes to keys between the bounds.
-    fn between(&self, space: Space, (from, to): Range<'_>) -> &[u32] {
-        let places = self.places(space);
-        let before =
-            |key: &[u8]| places.partition_point(|place| self.at(*place).is_some_and(|(at, _)| at < key));
-        let upto =
-            |key: &[u8]| places.partition_point(|place| self.at(*place).is_some_and(|(at, _)| at <= key));
+    fn writes_in_range(&self, space: Space, (from, to): KeyRange<'_>) -> &[u32] {
+        let indexes = self.indexes(space);
+        let lower_bound = |key: &[u8]| {
+            indexes
+                .partition_point(|index| self.write_at(*index).is_some_and(|(write_key, _)| write_key < key))
+        };
+        let upper_bound = |key: &[u8]| {
+            indexes
+                .partition_point(|index| self.write_at(*index).is_some_and(|(write_key, _)| write_key <= key))
+        };
         let start = match from {
             Bound::Unbounded => 0,
-            Bound::Included(key) => before(key),
-            Bound::Excluded(key) => upto(key),
+            Bound::Included(key) => lower_bound(key),
+            Bound::Excluded(key) => upper_bound(key),
         };
         let end = match to {
-            Bound::Unbounded => places.len(),
-            Bound::Included(key) => upto(key),
-            Bound::Excluded(key) => before(key),
+            Bound::Unbounded => indexes.len(),
+            Bound::Included(key) => upper_bound(key),
+            Bound::Excluded(key) => lower_bound(key),
         };
-        places.get(start..end).unwrap_or_default()
+        indexes.get(start..end).unwrap_or_default()
     }
 }
 
-fn bit(space: Space) -> u8 {
+fn space_bit(space: Space) -> u8 {
     1 << space.index()
 }
 
 /// The bits of the spaces that these write to.
-fn spaces<'a>(writes: impl Iterator<Item = &'a Write>) -> u8 {
-    writes.fold(0, |all, write| all | bit(write.parts().0))
+fn space_mask<'a>(writes: impl Iterator<Item = &'a WriteOp>) -> u8 {
+    writes.fold(0, |mask, write| mask | space_bit(write.as_parts().0))
 }
 
 /// Of all values.
-fn bytes(batch: &Batch) -> usize {
-    batch.writes().iter().map(|write| write.parts().2.map_or(0, Bytes::len)).sum()
+fn value_bytes(batch: &Batch) -> usize {
+    batch.writes().iter().map(|write| write.as_parts().2.map_or(0, Bytes::len)).sum()
 }
 
 /// The newest writes to keys in a range, in the order of keys or against it.
-struct Rows<'a> {
+struct OverlayCursor<'a> {
     /// Newest first.
-    runs: Vec<(&'a Run, &'a [u32])>,
-    back: bool,
+    batches: Vec<(&'a SealedBatch, &'a [u32])>,
+    reverse: bool,
 }
 
-impl<'a> Rows<'a> {
-    fn new(runs: &'a [Arc<Run>], space: Space, range: Range<'_>, back: bool) -> Rows<'a> {
-        let runs = runs.iter().map(|run| (&**run, run.between(space, range)));
-        Rows { runs: runs.filter(|(_, places)| !places.is_empty()).collect(), back }
+impl<'a> OverlayCursor<'a> {
+    fn new(
+        sealed: &'a [Arc<SealedBatch>],
+        space: Space,
+        range: KeyRange<'_>,
+        reverse: bool,
+    ) -> OverlayCursor<'a> {
+        let batches =
+            sealed.iter().map(|sealed_batch| (&**sealed_batch, sealed_batch.writes_in_range(space, range)));
+        OverlayCursor { batches: batches.filter(|(_, indexes)| !indexes.is_empty()).collect(), reverse }
     }
 
-    fn next_of(&self, (run, places): &(&'a Run, &'a [u32])) -> Option<(&'a [u8], Value<'a>)> {
-        let place = if self.back { places.last() } else { places.first() };
-        run.at(*place?)
+    fn peek_batch(
+        &self,
+        (sealed_batch, indexes): &(&'a SealedBatch, &'a [u32]),
+    ) -> Option<(&'a [u8], PendingValue<'a>)> {
+        let index = if self.reverse { indexes.last() } else { indexes.first() };
+        sealed_batch.write_at(*index?)
     }
 
     /// The next key, and its newest write.
-    fn peek(&self) -> Option<(&'a [u8], Value<'a>)> {
-        let next = self.runs.iter().filter_map(|run| self.next_of(run));
+    fn peek(&self) -> Option<(&'a [u8], PendingValue<'a>)> {
+        let next = self.batches.iter().filter_map(|sealed_batch| self.peek_batch(sealed_batch));
         next.reduce(|first, other| if self.is_before(other.0, first.0) { other } else { first })
     }
 
-    fn is_before(&self, one: &[u8], other: &[u8]) -> bool {
-        if self.back { one > other } else { one < other }
+    fn is_before(&self, key: &[u8], other: &[u8]) -> bool {
+        if self.reverse { key > other } else { key < other }
     }
 
     /// Takes out the newest write to `key`, if there is one. Nothing in front of `key` may be left.
-    fn take(&mut self, key: &[u8]) -> Option<Value<'a>> {
+    fn take_if_next(&mut self, key: &[u8]) -> Option<PendingValue<'a>> {
         let (next, value) = self.peek()?;
         (next == key).then(|| {
-            self.pass(key);
+            self.skip(key);
             value
         })
     }
 
-    fn pass(&mut self, key: &[u8]) {
-        let mut runs = std::mem::take(&mut self.runs);
-        for run in &mut runs {
-            if self.next_of(run).is_some_and(|(next, _)| next == key) {
-                let rest = if self.back { run.1.split_last() } else { run.1.split_first() };
-                run.1 = rest.map_or(&[], |(_, rest)| rest);
+    fn skip(&mut self, key: &[u8]) {
+        let mut batches = std::mem::take(&mut self.batches);
+        for sealed_batch in &mut batches {
+            if self.peek_batch(sealed_batch).is_some_and(|(next, _)| next == key) {
+                let rest =
+                    if self.reverse { sealed_batch.1.split_last() } else { sealed_batch.1.split_first() };
+                sealed_batch.1 = rest.map_or(&[], |(_, rest)| rest);
             }
         }
-        self.runs = runs;
+        self.batches = batches;
     }
 
     /// Visits what is in front of a key, or all that is left.
-    fn before(&mut self, key: Option<&[u8]>, visit: Visit<'_>) -> ControlFlow<()> {
+    fn visit_before(&mut self, key: Option<&[u8]>, visit: Visitor<'_>) -> ControlFlow<()> {
         while let Some((next, value)) = self.peek()
             && key.is_none_or(|key| self.is_before(next, key))
         {
-            self.pass(next);
+            self.skip(next);
             value.map_or(ControlFlow::Continue(()), |value| visit(next, value))?;
         }
         ControlFlow::Continue(())
@@ -578,31 +618,36 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Marks, MemoryEngine, Store};
+    use crate::{GcBounds, MemoryEngine, Store};
 
     type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
     /// At most so many rows, and keys against their order.
-    fn rows(engine: &dyn Engine, space: Space, (from, to): Range<'_>, limit: usize) -> (Rows, Vec<Vec<u8>>) {
-        let (mut rows, mut back) = (Vec::new(), Vec::new());
-        let step = |len| if len < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
+    fn rows(
+        engine: &dyn Engine,
+        space: Space,
+        (from, to): KeyRange<'_>,
+        limit: usize,
+    ) -> (Rows, Vec<Vec<u8>>) {
+        let (mut rows, mut reversed_keys) = (Vec::new(), Vec::new());
+        let flow = |len| if len < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) };
         let mut visit = |key: &[u8], value: &[u8]| {
             rows.push((key.to_vec(), value.to_vec()));
-            step(rows.len())
+            flow(rows.len())
         };
-        engine.range(space, from, to, Part::Whole, &mut visit).unwrap();
+        engine.range(space, from, to, ValuePart::Full, &mut visit).unwrap();
         let mut visit = |key: &[u8]| {
-            back.push(key.to_vec());
-            step(back.len())
+            reversed_keys.push(key.to_vec());
+            flow(reversed_keys.len())
         };
-        engine.keys_back(space, from, to, &mut visit).unwrap();
-        (rows, back)
+        engine.range_keys_rev(space, from, to, &mut visit).unwrap();
+        (rows, reversed_keys)
     }
 
     fn key() -> impl Strategy<Value = Vec<u8>> {
         // Some have a start of their own.
-        let start = prop_oneof![Just(Vec::new()), (0..2_u8).prop_map(|byte| vec![byte; 7])];
-        (start, prop::collection::vec(0..3_u8, 0..4)).prop_map(|(start, rest)| [start, rest].concat())
+        let prefix = prop_oneof![Just(Vec::new()), (0..2_u8).prop_map(|byte| vec![byte; 7])];
+        (prefix, prop::collection::vec(0..3_u8, 0..4)).prop_map(|(prefix, rest)| [prefix, rest].concat())
     }
 
     fn bound() -> impl Strategy<Value = Bound<Vec<u8>>> {
@@ -611,13 +656,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_waits_is_read_as_if_it_were_written(
+        fn buffered_writes_are_visible_to_reads(
             batches in prop::collection::vec(
-                prop::collection::vec((0..2_usize, key(), prop::option::of(any::<u8>())), 1..RUN_FROM * 5 / 4), 1..6),
-            written in 0..6_u64,
+                prop::collection::vec((0..2_usize, key(), prop::option::of(any::<u8>())), 1..SEAL_WRITES_MIN * 5 / 4), 1..6),
+            written_count in 0..6_u64,
             ranges in prop::collection::vec((bound(), bound(), 1..20_usize), 8),
         ) {
-            let (buffer, plain) = (WriteBuffer::new(MemoryEngine::new()), MemoryEngine::new());
+            let (buffer, reference) = (WriteBuffer::new(MemoryEngine::new()), MemoryEngine::new());
             for writes in &batches {
                 let mut batch = Batch::new();
                 for (space, key, value) in writes {
@@ -627,28 +672,28 @@ mod tests {
                     };
                 }
                 buffer.apply(&batch).unwrap();
-                plain.apply(&batch).unwrap();
+                reference.apply(&batch).unwrap();
             }
             std::thread::scope(|scope| {
                 // Some are written meanwhile.
-                scope.spawn(|| buffer.shared.write_upto(written).unwrap());
+                scope.spawn(|| buffer.shared.write_up_to(written_count).unwrap());
                 for (from, to, limit) in &ranges {
                     let range = (from.as_ref().map(|key| &key[..]), to.as_ref().map(|key| &key[..]));
-                    for space in [Space::Entries, Space::Names] {
-                        prop_assert_eq!(rows(&buffer, space, range, *limit), rows(&plain, space, range, *limit));
+                    for space in [Space::Entries, Space::KeyIndex] {
+                        prop_assert_eq!(rows(&buffer, space, range, *limit), rows(&reference, space, range, *limit));
                     }
                 }
                 for (space, key, _) in batches.iter().flatten() {
                     let space = Space::ALL[*space];
-                    prop_assert_eq!(buffer.get(space, key).unwrap(), plain.get(space, key).unwrap());
+                    prop_assert_eq!(buffer.get(space, key).unwrap(), reference.get(space, key).unwrap());
                 }
                 Ok(())
             })?;
             buffer.flush().unwrap();
-            prop_assert_eq!(buffer.shared.spaces.load(Ordering::Acquire), 0);
+            prop_assert_eq!(buffer.shared.pending_spaces.load(Ordering::Acquire), 0);
             let all = (Bound::Unbounded, Bound::Unbounded);
-            let held = &buffer.shared.engine;
-            prop_assert_eq!(rows(held, Space::Names, all, 1_000), rows(&plain, Space::Names, all, 1_000));
+            let inner = &buffer.shared.engine;
+            prop_assert_eq!(rows(inner, Space::KeyIndex, all, 1_000), rows(&reference, Space::KeyIndex, all, 1_000));
         }
     }
 
@@ -659,8 +704,8 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_fails_later_takes_nothing_more_and_loses_nothing_that_was_read() {
-        for writes in [1, RUN_FROM, WRITES_MAX] {
+    fn failed_engine_rejects_writes_and_keeps_buffered_data_readable() {
+        for writes in [1, SEAL_WRITES_MIN, WRITES_MAX] {
             let (buffer, batch) = (WriteBuffer::start(MemoryEngine::new()).unwrap(), batch(0..writes));
             buffer.shared.engine.fail_next_apply(0);
             buffer.apply(&batch).unwrap();
@@ -671,12 +716,12 @@ mod tests {
                 buffer.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().as_deref(),
                 Some(&[1][..])
             );
-            buffer.catch_up();
+            buffer.wait_for_write_capacity();
         }
     }
 
     #[test]
-    fn nothing_is_written_after_a_flush_that_failed() {
+    fn rejects_writes_after_failed_flush() {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         buffer.shared.engine.fail_next_flush();
         assert!(buffer.flush().is_err());
@@ -684,8 +729,9 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_within_the_gathered_writes_of_a_store_is_no_gap() {
-        let open = |engine| Store::open(engine, DigestKey([7; 32]), Marks::default(), &mut |_| {}).unwrap();
+    fn crash_within_coalesced_writes_leaves_no_gap() {
+        let open =
+            |engine| Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap();
         for kept in 0.. {
             let buffer = Arc::new(WriteBuffer::new(MemoryEngine::with_gaps()));
             let (store, engine) = (open(buffer.clone()), &buffer.shared.engine);
@@ -699,34 +745,34 @@ mod tests {
                 };
                 store.update(&Key::new(vec![number as u8 % 4]).unwrap(), write).unwrap();
             }
-            buffer.shared.lock().end_gathering();
-            buffer.shared.write_upto(u64::MAX).unwrap();
-            let writes = engine.unflushed();
+            buffer.shared.lock().seal_active();
+            buffer.shared.write_up_to(u64::MAX).unwrap();
+            let writes = engine.unflushed_count();
             engine.crash_keeping(kept);
-            let again = open(Arc::new(engine.durable()));
-            assert_eq!((again.opened().gap, again.failure()), (None, None), "{kept} writes");
+            let reopened = open(Arc::new(engine.durable_copy()));
+            assert_eq!((reopened.open_report().gap, reopened.stop_reason()), (None, None), "{kept} writes");
             if kept == writes {
-                return assert_eq!(again.root(), store.root());
+                return assert_eq!(reopened.root(), store.root());
             }
         }
     }
 
     #[test]
-    fn what_was_gathered_is_written_when_the_buffer_is_dropped() {
+    fn drop_writes_active_batches() {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         let shared = Arc::clone(&buffer.shared);
-        let held = || shared.engine.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().is_some();
+        let is_written = || shared.engine.get(Space::Entries, &0_usize.to_be_bytes()).unwrap().is_some();
         buffer.apply(&batch(0..1)).unwrap();
-        assert!(!held());
+        assert!(!is_written());
         drop(buffer);
-        assert!(held());
+        assert!(is_written());
     }
 
     #[test]
-    fn a_flush_has_every_write_in_front_of_it_whoever_writes_them() {
+    fn flush_covers_all_earlier_writes() {
         let buffer = WriteBuffer::start(MemoryEngine::new()).unwrap();
         std::thread::scope(|scope| {
-            for (writer, writes) in [1, 3, RUN_FROM, WRITES_MAX].into_iter().enumerate() {
+            for (writer, writes) in [1, 3, SEAL_WRITES_MIN, WRITES_MAX].into_iter().enumerate() {
                 let buffer = &buffer;
                 scope.spawn(move || {
                     for first in (writer << 24..).step_by(writes).take(40) {
@@ -738,6 +784,6 @@ mod tests {
                 });
             }
         });
-        assert!(buffer.keeps_up());
+        assert!(buffer.has_write_capacity());
     }
 }

@@ -7,11 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::engine::{Batch, Engine, EngineError, Part, Space};
-use crate::mend::{inherit, link_or_mount, making, put_in_place, settle};
-use crate::opening::{EngineKind, EngineOptions};
+use crate::disk_engine::{EngineKind, EngineOptions};
+use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
+use crate::recovery::{
+    copy_attributes, find_link_or_mount, finish_replacement, install_staging_dir, prepare_staging_dir,
+};
 
-const DOING: &str = "convert the engine's folder";
+const OPERATION: &str = "convert the engine's folder";
 /// So much is read before it is written, in bytes, and so many rows.
 const BATCH_BYTES: usize = 1 << 20;
 const BATCH_ROWS: usize = 4_096;
@@ -21,11 +23,11 @@ type Row = (Box<[u8]>, Bytes);
 
 /// How far a conversion is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Converted {
+pub struct ConversionProgress {
     /// Rows copied: each key has two or three.
     pub rows: u64,
     /// Which part of all keys was copied, of 2^32.
-    pub part: u64,
+    pub token_fraction: u64,
 }
 
 /// Has another engine keep what the one in `dir` does, which is not open. Calls `progress` for each megabyte or so. If `to` is
@@ -38,31 +40,31 @@ pub fn convert(
     dir: &Path,
     to: EngineKind,
     options: &EngineOptions,
-    progress: &mut dyn FnMut(Converted),
-) -> Result<Converted, EngineError> {
-    let refused = |error: io::Error| EngineError::io(DOING, &error);
-    let from = EngineKind::of(dir).ok_or_else(|| refused(io::ErrorKind::NotFound.into()))?;
-    settle(dir).map_err(refused)?;
-    if let Some(what) = link_or_mount(dir).map_err(refused)? {
-        return Err(refused(io::Error::new(io::ErrorKind::Unsupported, what)));
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<ConversionProgress, EngineError> {
+    let to_error = |error: io::Error| EngineError::io(OPERATION, &error);
+    let from = EngineKind::detect(dir).ok_or_else(|| to_error(io::ErrorKind::NotFound.into()))?;
+    finish_replacement(dir).map_err(to_error)?;
+    if let Some(obstacle) = find_link_or_mount(dir).map_err(to_error)? {
+        return Err(to_error(io::Error::new(io::ErrorKind::Unsupported, obstacle)));
     }
     // Nothing of the old one may be given up for this.
-    let options = EngineOptions { may_begin_empty: false, cache_bytes: options.cache_bytes };
+    let options = EngineOptions { allow_empty_replacement: false, cache_bytes: options.cache_bytes };
     let old = from.open(dir, &options)?.engine;
-    let making = making(dir).map_err(refused)?;
+    let staging = prepare_staging_dir(dir).map_err(to_error)?;
     let copied = (|| {
-        let new = to.open(&making, &options)?.engine;
-        let done = copy(&*old, &*new, progress)?;
+        let new = to.open(&staging, &options)?.engine;
+        let totals = copy(&*old, &*new, progress)?;
         new.flush()?;
-        compare(&*old, &*new)?;
+        verify_copy(&*old, &*new)?;
         drop::<Arc<dyn Engine>>(new);
-        inherit(dir, &making).map_err(refused)?;
-        Ok(done)
+        copy_attributes(dir, &staging).map_err(to_error)?;
+        Ok(totals)
     })();
     drop::<Arc<dyn Engine>>(old);
     match copied {
-        Ok(_) => put_in_place(dir, &making).map_err(refused)?,
-        Err(_) => settle(dir).map_err(refused)?,
+        Ok(_) => install_staging_dir(dir, &staging).map_err(to_error)?,
+        Err(_) => finish_replacement(dir).map_err(to_error)?,
     }
     copied
 }
@@ -70,37 +72,37 @@ pub fn convert(
 fn copy(
     old: &dyn Engine,
     new: &dyn Engine,
-    progress: &mut dyn FnMut(Converted),
-) -> Result<Converted, EngineError> {
-    let mut done = Converted::default();
+    progress: &mut dyn FnMut(ConversionProgress),
+) -> Result<ConversionProgress, EngineError> {
+    let mut totals = ConversionProgress::default();
     // The entries last: they take longest, and their order tells how far they are.
     for space in Space::ALL.into_iter().rev() {
         let mut after: Option<Box<[u8]>> = None;
         loop {
-            let rows = rows(old, space, after.as_deref())?;
+            let rows = read_rows(old, space, after.as_deref())?;
             let Some((last, _)) = rows.last() else { break };
             if let (Space::Entries, Some((token, _))) = (space, last.split_first_chunk::<4>()) {
-                done.part = u64::from(u32::from_be_bytes(*token));
+                totals.token_fraction = u64::from(u32::from_be_bytes(*token));
             }
             after = Some(last.clone());
-            done.rows += rows.len() as u64;
-            let mut batch = Batch::with_room(rows.len());
+            totals.rows += rows.len() as u64;
+            let mut batch = Batch::with_capacity(rows.len());
             for (key, value) in rows {
                 batch.put(space, key, value);
             }
-            new.catch_up();
+            new.wait_for_write_capacity();
             new.apply(&batch)?;
-            progress(done);
+            progress(totals);
         }
     }
-    Ok(done)
+    Ok(totals)
 }
 
 /// Some rows behind this key.
-fn rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<Vec<Row>, EngineError> {
+fn read_rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<Vec<Row>, EngineError> {
     let (mut rows, mut bytes) = (Vec::new(), 0);
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    engine.range(space, from, Bound::Unbounded, Part::Whole, &mut |key, value| {
+    engine.range(space, from, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
         bytes += key.len() + value.len();
         rows.push((key.into(), Bytes::copy_from_slice(value)));
         if bytes < BATCH_BYTES && rows.len() < BATCH_ROWS {
@@ -113,16 +115,16 @@ fn rows(engine: &dyn Engine, space: Space, after: Option<&[u8]>) -> Result<Vec<R
 }
 
 /// Reads both, and says where they differ.
-fn compare(old: &dyn Engine, new: &dyn Engine) -> Result<(), EngineError> {
+fn verify_copy(old: &dyn Engine, new: &dyn Engine) -> Result<(), EngineError> {
     for space in Space::ALL {
         let mut after: Option<Box<[u8]>> = None;
         loop {
-            let held = rows(old, space, after.as_deref())?;
-            if held != rows(new, space, after.as_deref())? {
-                let why = "what was written is not what is read".to_owned();
-                return Err(EngineError::Damaged { doing: DOING, why });
+            let old_rows = read_rows(old, space, after.as_deref())?;
+            if old_rows != read_rows(new, space, after.as_deref())? {
+                let reason = "what was written is not what is read".to_owned();
+                return Err(EngineError::Damaged { operation: OPERATION, reason });
             }
-            let Some((last, _)) = held.last() else { break };
+            let Some((last, _)) = old_rows.last() else { break };
             after = Some(last.clone());
         }
     }

@@ -22,39 +22,39 @@ const LINES_BYTES_MAX: u64 = 1 << 20;
 ///
 /// # Errors
 /// The file system refused: a part may have been written.
-pub fn keep_damaged(path: &Path, when: &str, records: &[DamagedRecord]) -> io::Result<()> {
+pub fn save_damaged_records(path: &Path, timestamp: &str, records: &[DamagedRecord]) -> io::Result<()> {
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.append(true).create(true).open(path)?;
-    let mut end = file.metadata()?.len();
+    let mut file_len = file.metadata()?.len();
     for record in records {
-        let out = form(when, record, end);
-        if end + out.len() as u64 > DAMAGED_FILE_BYTES_MAX + LINES_BYTES_MAX {
+        let out = encode_record(timestamp, record, file_len);
+        if file_len + out.len() as u64 > DAMAGED_FILE_BYTES_MAX + LINES_BYTES_MAX {
             break;
         }
         file.write_all(&out)?;
-        end += out.len() as u64;
+        file_len += out.len() as u64;
     }
     file.sync_all()?;
     sync_parent(path)
 }
 
-fn form(when: &str, record: &DamagedRecord, end: u64) -> Vec<u8> {
-    let mut line = format!("mangrove: a damaged record, set aside {when}: ");
+fn encode_record(timestamp: &str, record: &DamagedRecord, file_len: u64) -> Vec<u8> {
+    let mut line = format!("mangrove: a damaged record, set aside {timestamp}: ");
     match &record.key {
         Some(key) => _ = write!(line, "key {key}"),
         None => {
             line.push_str("of no key, at ");
-            record.at.iter().for_each(|byte| _ = write!(line, "{byte:02x}"));
+            record.engine_key.iter().for_each(|byte| _ = write!(line, "{byte:02x}"));
         }
     }
-    let (bytes, why) = (record.bytes.len(), record.why.replace(char::is_control, " "));
-    let has_room = end + (line.len() + bytes) as u64 <= DAMAGED_FILE_BYTES_MAX;
-    let follow = if has_room { "follow" } else { "are not kept, for this file is full" };
-    _ = writeln!(line, ": {why}; its {bytes} bytes {follow}");
+    let (bytes, reason) = (record.bytes.len(), record.reason.replace(char::is_control, " "));
+    let fits = file_len + (line.len() + bytes) as u64 <= DAMAGED_FILE_BYTES_MAX;
+    let suffix = if fits { "follow" } else { "are not kept, for this file is full" };
+    _ = writeln!(line, ": {reason}; its {bytes} bytes {suffix}");
     let mut out = line.into_bytes();
-    if has_room {
+    if fits {
         out.extend_from_slice(&record.bytes);
         out.push(b'\n');
     }
@@ -71,40 +71,40 @@ mod tests {
 
     fn record(key: Option<&str>, bytes: &'static [u8]) -> DamagedRecord {
         DamagedRecord {
-            at: [0, 1, 0xfe].into(),
+            engine_key: [0, 1, 0xfe].into(),
             key: key.map(|key| Key::new(key.as_bytes().to_vec()).unwrap()),
-            why: "it does not\nmatch".into(),
+            reason: "it does not\nmatch".into(),
             bytes: bytes.into(),
         }
     }
 
     #[test]
-    fn each_record_says_what_it_is() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("damaged");
-        keep_damaged(&path, "today", &[record(Some("a b"), b"\x00raw\nbytes")]).unwrap();
-        keep_damaged(&path, "later", &[record(None, b"")]).unwrap();
-        let kept = fs::read(&path).unwrap();
+    fn writes_header_line_for_each_record() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("damaged");
+        save_damaged_records(&path, "today", &[record(Some("a b"), b"\x00raw\nbytes")]).unwrap();
+        save_damaged_records(&path, "later", &[record(None, b"")]).unwrap();
+        let contents = fs::read(&path).unwrap();
         let expected = "mangrove: a damaged record, set aside today: key a%20b: it does not match; its 10 bytes follow\n\
                         \0raw\nbytes\n\
                         mangrove: a damaged record, set aside later: of no key, at 0001fe: it does not match; its 0 \
                         bytes follow\n\n";
-        assert_eq!(String::from_utf8_lossy(&kept), expected);
+        assert_eq!(String::from_utf8_lossy(&contents), expected);
     }
 
     #[test]
-    fn a_full_file_gets_lines_only_and_then_nothing() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("damaged");
+    fn full_file_gets_only_header_lines_then_nothing() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("damaged");
         fs::File::create(&path).unwrap().set_len(DAMAGED_FILE_BYTES_MAX).unwrap();
-        let one = record(Some("k"), b"secret");
-        keep_damaged(&path, "now", std::slice::from_ref(&one)).unwrap();
-        let kept = fs::read(&path).unwrap();
-        let added = String::from_utf8_lossy(&kept[DAMAGED_FILE_BYTES_MAX as usize..]);
-        assert!(added.contains("its 6 bytes are not kept") && !added.contains("secret"), "{added}");
+        let damaged = record(Some("k"), b"secret");
+        save_damaged_records(&path, "now", std::slice::from_ref(&damaged)).unwrap();
+        let contents = fs::read(&path).unwrap();
+        let appended = String::from_utf8_lossy(&contents[DAMAGED_FILE_BYTES_MAX as usize..]);
+        assert!(appended.contains("its 6 bytes are not kept") && !appended.contains("secret"), "{appended}");
         let full = DAMAGED_FILE_BYTES_MAX + LINES_BYTES_MAX;
         fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(full).unwrap();
-        keep_damaged(&path, "now", &[one]).unwrap();
+        save_damaged_records(&path, "now", &[damaged]).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), full);
     }
 }

@@ -10,14 +10,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use thiserror::Error;
 
-pub(crate) use self::pinned::{PinnedDir, shown};
-use crate::opening::EngineKind;
-use crate::small_file::{create_dir_durably, gone, sync_dir, told};
+pub(crate) use self::pinned::{PinnedDir, display_path};
+use crate::disk_engine::EngineKind;
+use crate::small_file::{create_dir_durably, explain_inode_exhaustion, ignore_not_found, sync_dir};
 
-const ENGINE: &str = "engine";
+const ENGINE_DIR: &str = "engine";
 /// The owner of the first of these files that exists is the owner of the data.
-const OWNED_FILES: [&str; 2] = ["member", "node"];
-const ROOT: u32 = 0;
+const OWNERSHIP_FILES: [&str; 2] = ["member", "node"];
+const ROOT_UID: u32 = 0;
 
 /// A data directory that this process has to itself for as long as this lives. The paths that it hands out keep leading into the
 /// locked directory, even if a volume is mounted over it.
@@ -40,9 +40,9 @@ impl Drop for DataDir {
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, Error)]
-pub enum DirError {
+pub enum DataDirError {
     /// Another process has it.
-    #[error("the data directory {} is in use by another process{}", path.display(), by(*pid))]
+    #[error("the data directory {} is in use by another process{}", path.display(), format_pid(*pid))]
     InUse {
         /// Which directory.
         path: PathBuf,
@@ -69,7 +69,7 @@ pub enum DirError {
     },
 }
 
-fn by(pid: Option<u32>) -> String {
+fn format_pid(pid: Option<u32>) -> String {
     pid.map(|pid| format!(" ({pid})")).unwrap_or_default()
 }
 
@@ -82,53 +82,56 @@ impl DataDir {
     /// platforms may change the user and grant access through a group.
     ///
     /// # Errors
-    /// See [`DirError`].
-    pub fn lock(path: &Path) -> Result<DataDir, DirError> {
-        Self::lock_unless(path, |writer| writer == ROOT)
+    /// See [`DataDirError`].
+    pub fn lock(path: &Path) -> Result<DataDir, DataDirError> {
+        Self::lock_unless(path, |uid| uid == ROOT_UID)
     }
 
     /// Like [`DataDir::lock`], but refuses every user except the owner of the data.
     ///
     /// # Errors
-    /// See [`DirError`].
-    pub fn lock_as_owner(path: &Path) -> Result<DataDir, DirError> {
+    /// See [`DataDirError`].
+    pub fn lock_as_owner(path: &Path) -> Result<DataDir, DataDirError> {
         Self::lock_unless(path, |_| true)
     }
 
     /// `is_refused` is asked about a user who does not own the data.
-    fn lock_unless(path: &Path, is_refused: fn(u32) -> bool) -> Result<DataDir, DirError> {
-        let refused = |error| DirError::NotWritable { path: path.into(), source: told(path, error) };
-        create_dir_durably(path).map_err(refused)?;
-        let pinned = PinnedDir::open(path).map_err(refused)?;
+    fn lock_unless(path: &Path, is_refused: fn(u32) -> bool) -> Result<DataDir, DataDirError> {
+        let not_writable = |error| DataDirError::NotWritable {
+            path: path.into(),
+            source: explain_inode_exhaustion(path, error),
+        };
+        create_dir_durably(path).map_err(not_writable)?;
+        let pinned = PinnedDir::open(path).map_err(not_writable)?;
         let dir = pinned.path();
-        let data = OWNED_FILES.iter().find_map(|name| fs::metadata(dir.join(name)).ok());
-        let other_owner = data.filter(|data| {
-            let writer = writer(dir, data.uid());
-            writer != data.uid() && is_refused(writer)
+        let metadata = OWNERSHIP_FILES.iter().find_map(|name| fs::metadata(dir.join(name)).ok());
+        let other_owner = metadata.filter(|metadata| {
+            let creator_uid = file_creator_uid(dir, metadata.uid());
+            creator_uid != metadata.uid() && is_refused(creator_uid)
         });
         let lock_path = dir.join("lock");
         let take_lock = |create| {
             let lock =
                 OpenOptions::new().read(true).write(true).create(create).truncate(false).open(&lock_path);
-            let mut lock = lock.map_err(|error| refused(named(&lock_path, &error)))?;
+            let mut lock = lock.map_err(|error| not_writable(with_path(&lock_path, &error)))?;
             match lock.try_lock() {
                 Ok(()) => Ok(lock),
                 Err(TryLockError::WouldBlock) => {
-                    Err(DirError::InUse { path: path.into(), pid: read_pid(&mut lock) })
+                    Err(DataDirError::InUse { path: path.into(), pid: read_pid(&mut lock) })
                 }
-                Err(TryLockError::Error(source)) => Err(refused(source)),
+                Err(TryLockError::Error(source)) => Err(not_writable(source)),
             }
         };
-        if let Some(data) = other_owner {
+        if let Some(metadata) = other_owner {
             return Err(match take_lock(false) {
-                Err(in_use @ DirError::InUse { .. }) => in_use,
-                _ => DirError::OtherOwner { path: path.into(), uid: data.uid(), gid: data.gid() },
+                Err(in_use @ DataDirError::InUse { .. }) => in_use,
+                _ => DataDirError::OtherOwner { path: path.into(), uid: metadata.uid(), gid: metadata.gid() },
             });
         }
         let mut lock = take_lock(true)?;
         match write_pid(&mut lock).and_then(|()| probe(dir)) {
-            Err(error) if is_full(&error) && EngineKind::has_data(&dir.join(ENGINE)) => {}
-            probed => probed.map_err(refused)?,
+            Err(error) if is_disk_full(&error) && EngineKind::has_data(&dir.join(ENGINE_DIR)) => {}
+            result => result.map_err(not_writable)?,
         }
         Ok(DataDir { path: path.into(), pinned, watched_engine: Mutex::new(None), lock })
     }
@@ -138,7 +141,7 @@ impl DataDir {
     /// # Errors
     /// The operating system's error.
     pub fn probe(&self) -> io::Result<()> {
-        probe(self.pinned.path()).map_err(|error| told(self.pinned.path(), error))
+        probe(self.pinned.path()).map_err(|error| explain_inode_exhaustion(self.pinned.path(), error))
     }
 
     /// The path as it was configured. It is for messages only, because it may lead elsewhere by now.
@@ -149,22 +152,22 @@ impl DataDir {
 
     /// The path of the engine's folder, for file operations only.
     #[must_use]
-    pub fn engine(&self) -> PathBuf {
-        self.file(ENGINE)
+    pub fn engine_path(&self) -> PathBuf {
+        self.file_path(ENGINE_DIR)
     }
 
     /// The path of a small file, for file operations only.
     #[must_use]
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub fn file_path(&self, name: &str) -> PathBuf {
         self.pinned.path().join(name)
     }
 
-    /// Makes [`DataDir::displaced`] check the engine's folder, too, which may be a mount point of its own.
+    /// Makes [`DataDir::displacement_reason`] check the engine's folder, too, which may be a mount point of its own.
     ///
     /// # Errors
     /// The folder cannot be opened.
     pub fn watch_engine(&self) -> io::Result<()> {
-        let engine = PinnedDir::open(&self.engine())?;
+        let engine = PinnedDir::open(&self.engine_path())?;
         *self.watched_engine() = Some(engine);
         Ok(())
     }
@@ -176,12 +179,12 @@ impl DataDir {
 
     /// Explains why the configured path no longer leads to the files that this process uses, if that is so. It writes nothing.
     #[must_use]
-    pub fn displaced(&self) -> Option<String> {
-        if let Some(why) = self.pinned.displaced() {
-            return Some(format!("the path of the data directory, {}, {why}", self.path.display()));
+    pub fn displacement_reason(&self) -> Option<String> {
+        if let Some(reason) = self.pinned.displacement_reason() {
+            return Some(format!("the path of the data directory, {}, {reason}", self.path.display()));
         }
-        let why = self.watched_engine().as_ref()?.displaced()?;
-        Some(format!("the path of the engine's folder, {}, {why}", self.path.join(ENGINE).display()))
+        let reason = self.watched_engine().as_ref()?.displacement_reason()?;
+        Some(format!("the path of the engine's folder, {}, {reason}", self.path.join(ENGINE_DIR).display()))
     }
 
     fn watched_engine(&self) -> MutexGuard<'_, Option<PinnedDir>> {
@@ -190,29 +193,30 @@ impl DataDir {
 }
 
 /// Such an error does not name the file by itself.
-pub(crate) fn named(path: &Path, error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("{}: {error}", shown(path).display()))
+pub(crate) fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", display_path(path).display()))
 }
 
-fn is_full(error: &io::Error) -> bool {
+fn is_disk_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
 /// Returns the user who would own a file that this process creates in `dir`, or `unknown` if that cannot be determined.
-fn writer(dir: &Path, unknown: u32) -> u32 {
-    let owner = |file: File| file.metadata().map(|found| found.uid());
+fn file_creator_uid(dir: &Path, fallback_uid: u32) -> u32 {
+    let owner = |file: File| file.metadata().map(|metadata| metadata.uid());
     // A pipe belongs to the effective user of the process that creates it.
-    let process =
-        io::pipe().and_then(|(end, _)| owner(std::os::fd::OwnedFd::from(end).into())).unwrap_or(unknown);
-    if process == unknown {
-        return process;
+    let process_uid = io::pipe()
+        .and_then(|(pipe_end, _)| owner(std::os::fd::OwnedFd::from(pipe_end).into()))
+        .unwrap_or(fallback_uid);
+    if process_uid == fallback_uid {
+        return process_uid;
     }
     // Some file systems assign another owner, such as NFS with `root_squash`.
     let path = dir.join("lock.owner");
     let _ = fs::remove_file(&path);
-    let created = File::create_new(&path).and_then(owner);
+    let created_uid = File::create_new(&path).and_then(owner);
     let _ = fs::remove_file(&path);
-    created.unwrap_or(process)
+    created_uid.unwrap_or(process_uid)
 }
 
 /// For whoever finds the directory in use; of no use to the lock itself.
@@ -232,9 +236,9 @@ fn read_pid(lock: &mut File) -> Option<u32> {
 fn probe(dir: &Path) -> io::Result<()> {
     let path = dir.join("lock.probe");
     let mut file = File::create(&path)?;
-    let written = file.write_all(&[0; 4096]).and_then(|()| file.sync_all());
+    let result = file.write_all(&[0; 4096]).and_then(|()| file.sync_all());
     drop(file);
-    written.and(fs::remove_file(&path))?;
+    result.and(fs::remove_file(&path))?;
     sync_dir(dir)
 }
 
@@ -245,111 +249,118 @@ fn probe(dir: &Path) -> io::Result<()> {
 // moved away. Marks are left where they can be, and nothing else rests on them.
 
 /// What stands in the mark of a disk.
-const DISK: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
+const MOUNT_MARKER_TEXT: &[u8] = b"The data directory of a Mangrove node is on a disk that belongs here. Delete this file to begin an empty one.\n";
 
 /// Leaves marks beside a data directory that holds this file.
 ///
 /// # Errors
 /// A mark cannot be written, so a later start may take an unmounted volume for a new directory. The error names the mark.
-pub fn mark_beside(dir: &Path, file: &str) -> io::Result<()> {
-    let Some(places) = Places::of(dir) else { return Err(io::Error::other("it has no parent directory")) };
-    let disk_mark = |mark: &Path| if is_disk_mark(mark) { Ok(()) } else { put(mark, written) };
-    let near = if places.is_disk() {
-        disk_mark(&places.near)
-    } else {
-        put(&places.near, |near| fs::hard_link(dir.join(file), near))
+pub fn write_location_markers(dir: &Path, file_name: &str) -> io::Result<()> {
+    let Some(markers) = MarkerPaths::for_dir(dir) else {
+        return Err(io::Error::other("it has no parent directory"));
     };
-    match &places.far {
+    let ensure_mount_marker = |marker: &Path| {
+        if is_mount_marker(marker) { Ok(()) } else { recreate_marker(marker, write_mount_marker) }
+    };
+    let inner_result = if markers.is_mount_point() {
+        ensure_mount_marker(&markers.inner)
+    } else {
+        recreate_marker(&markers.inner, |inner| fs::hard_link(dir.join(file_name), inner))
+    };
+    match &markers.outer {
         // The near mark is on the volume itself, so only the far one can show that the volume is missing.
-        Some(far) if places.stands_in_disk() => {
-            disk_mark(far).and(if places.is_disk() { near } else { Ok(()) })
+        Some(outer) if markers.parent_is_mount_point() => {
+            ensure_mount_marker(outer).and(if markers.is_mount_point() { inner_result } else { Ok(()) })
         }
-        Some(far) => {
-            let _ = fs::remove_file(far);
-            near
+        Some(outer) => {
+            let _ = fs::remove_file(outer);
+            inner_result
         }
-        None => near,
+        None => inner_result,
     }
 }
 
-fn is_disk_mark(mark: &Path) -> bool {
-    let is_as_long = fs::metadata(mark).is_ok_and(|is| is.len() == DISK.len() as u64);
-    is_as_long && fs::read(mark).is_ok_and(|text| text == DISK)
+fn is_mount_marker(marker: &Path) -> bool {
+    let same_length =
+        fs::metadata(marker).is_ok_and(|metadata| metadata.len() == MOUNT_MARKER_TEXT.len() as u64);
+    same_length && fs::read(marker).is_ok_and(|text| text == MOUNT_MARKER_TEXT)
 }
 
 /// The mark that says that the data of this directory, which does not hold this file, is elsewhere: its disk is not there, or,
 /// where that counts, it was moved away.
-pub fn marked_elsewhere(dir: &Path, file: &str, moved_counts: bool) -> Option<PathBuf> {
-    let places = Places::of(dir).filter(|_| !dir.join(file).exists())?;
-    let far = places.far.clone().filter(|far| is_disk_mark(far) && !places.stands_in_disk());
-    let near = match is_disk_mark(&places.near) {
-        true => !places.is_disk(),
-        false => moved_counts && names(&places.near) > 1,
+pub fn find_missing_data_marker(dir: &Path, file_name: &str, detect_move: bool) -> Option<PathBuf> {
+    let markers = MarkerPaths::for_dir(dir).filter(|_| !dir.join(file_name).exists())?;
+    let outer =
+        markers.outer.clone().filter(|outer| is_mount_marker(outer) && !markers.parent_is_mount_point());
+    let inner_applies = match is_mount_marker(&markers.inner) {
+        true => !markers.is_mount_point(),
+        false => detect_move && link_count(&markers.inner) > 1,
     };
-    if near { Some(places.near) } else { far }
+    if inner_applies { Some(markers.inner) } else { outer }
 }
 
 /// Where the marks of a data directory stand, and which disks are there.
-struct Places {
-    near: PathBuf,
-    far: Option<PathBuf>,
+struct MarkerPaths {
+    inner: PathBuf,
+    outer: Option<PathBuf>,
     /// The disks of the directory, of the folder that it stands in, and of the one above.
-    disks: [Option<u64>; 3],
+    devices: [Option<u64>; 3],
 }
 
-impl Places {
-    fn of(dir: &Path) -> Option<Self> {
+impl MarkerPaths {
+    fn for_dir(dir: &Path) -> Option<Self> {
         let dir = std::path::absolute(dir).ok()?;
         let (name, parent) = (dir.file_name()?.to_string_lossy().into_owned(), dir.parent()?);
-        let far = parent
-            .parent()
-            .zip(parent.file_name())
-            .map(|(above, folder)| above.join(format!(".{}.{name}.mangrove", folder.to_string_lossy())));
-        let disks = [disk(&dir), disk(parent), parent.parent().and_then(disk)];
-        Some(Self { near: parent.join(format!(".{name}.mangrove")), far, disks })
+        let outer = parent.parent().zip(parent.file_name()).map(|(grandparent, parent_name)| {
+            grandparent.join(format!(".{}.{name}.mangrove", parent_name.to_string_lossy()))
+        });
+        let devices = [device_id(&dir), device_id(parent), parent.parent().and_then(device_id)];
+        Some(Self { inner: parent.join(format!(".{name}.mangrove")), outer, devices })
     }
 
     /// Whether another disk begins at the directory.
-    fn is_disk(&self) -> bool {
-        let [own, parent, _] = self.disks;
-        own.is_some() && own != parent
+    fn is_mount_point(&self) -> bool {
+        let [own_device, parent, _] = self.devices;
+        own_device.is_some() && own_device != parent
     }
 
     /// Whether one begins at the folder that it stands in.
-    fn stands_in_disk(&self) -> bool {
-        let [_, parent, above] = self.disks;
-        parent.is_some() && parent != above
+    fn parent_is_mount_point(&self) -> bool {
+        let [_, parent, grandparent] = self.devices;
+        parent.is_some() && parent != grandparent
     }
 }
 
 /// Makes a mark again: one that was there may be of an earlier directory.
-fn put(mark: &Path, make: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
-    gone(fs::remove_file(mark)).and_then(|()| make(mark)).map_err(|error| named(mark, &error))
+fn recreate_marker(marker: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(marker))
+        .and_then(|()| create(marker))
+        .map_err(|error| with_path(marker, &error))
 }
 
 /// Follows no link that somebody has put there.
-fn written(mark: &Path) -> io::Result<()> {
-    File::create_new(mark)?.write_all(DISK)
+fn write_mount_marker(marker: &Path) -> io::Result<()> {
+    File::create_new(marker)?.write_all(MOUNT_MARKER_TEXT)
 }
 
 #[cfg(unix)]
-fn disk(path: &Path) -> Option<u64> {
-    fs::metadata(path).ok().map(|is| is.dev())
+fn device_id(path: &Path) -> Option<u64> {
+    fs::metadata(path).ok().map(|metadata| metadata.dev())
 }
 
 #[cfg(not(unix))]
-fn disk(path: &Path) -> Option<u64> {
+fn device_id(path: &Path) -> Option<u64> {
     fs::metadata(path).ok().map(|_| 0)
 }
 
 /// How many names a file has; 0 where there is none.
 #[cfg(unix)]
-fn names(path: &Path) -> u64 {
-    fs::metadata(path).ok().filter(fs::Metadata::is_file).map_or(0, |is| is.nlink())
+fn link_count(path: &Path) -> u64 {
+    fs::metadata(path).ok().filter(fs::Metadata::is_file).map_or(0, |metadata| metadata.nlink())
 }
 
 #[cfg(not(unix))]
-fn names(path: &Path) -> u64 {
+fn link_count(path: &Path) -> u64 {
     u64::from(path.exists())
 }
 
@@ -360,13 +371,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_is_made_and_kept_for_one() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("a/b/data");
+    fn creates_dir_and_locks_it_exclusively() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("a/b/data");
         let dir = DataDir::lock(&path).unwrap();
-        assert_eq!((dir.path(), shown(&dir.engine())), (&*path, path.canonicalize().unwrap().join("engine")));
+        assert_eq!(
+            (dir.path(), display_path(&dir.engine_path())),
+            (&*path, path.canonicalize().unwrap().join("engine"))
+        );
         match DataDir::lock(&path) {
-            Err(error @ DirError::InUse { pid: Some(pid), .. }) => {
+            Err(error @ DataDirError::InUse { pid: Some(pid), .. }) => {
                 assert_eq!(pid, std::process::id());
                 assert!(error.to_string().contains("in use by another process"), "{error}");
             }
@@ -378,21 +392,21 @@ mod tests {
 
     #[test]
     #[cfg(target_os = "linux")]
-    fn files_and_engines_stay_in_the_locked_directory_when_its_path_leads_elsewhere() {
+    fn writes_stay_in_locked_dir_after_rename() {
         use crate::{Batch, EngineOptions, Space};
         for kind in EngineKind::ALL {
-            let home = tempfile::tempdir().unwrap();
-            let (path, moved) = (home.path().join("data"), home.path().join("moved"));
+            let temp_dir = tempfile::tempdir().unwrap();
+            let (path, moved) = (temp_dir.path().join("data"), temp_dir.path().join("moved"));
             let dir = DataDir::lock(&path).unwrap();
-            assert_eq!(dir.displaced(), None);
+            assert_eq!(dir.displacement_reason(), None);
             fs::rename(&path, &moved).unwrap();
-            assert!(dir.displaced().unwrap().contains("no longer exists"));
+            assert!(dir.displacement_reason().unwrap().contains("no longer exists"));
             fs::create_dir(&path).unwrap();
-            assert!(dir.displaced().unwrap().contains("leads to another directory"));
+            assert!(dir.displacement_reason().unwrap().contains("leads to another directory"));
 
-            crate::small_file::save(&dir.file("member"), 1, b"m").unwrap();
-            let options = EngineOptions { cache_bytes: 8 << 20, may_begin_empty: true };
-            let engine = kind.open(&dir.engine(), &options).unwrap().engine;
+            crate::small_file::save(&dir.file_path("member"), 1, b"m").unwrap();
+            let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: true };
+            let engine = kind.open(&dir.engine_path(), &options).unwrap().engine;
             // This is enough for fjall to write a table.
             for number in 0..10_u8 {
                 engine.apply(Batch::new().put(Space::Entries, [number], vec![number; 1 << 20])).unwrap();
@@ -400,110 +414,116 @@ mod tests {
             }
             drop(engine);
             assert_eq!(fs::read_dir(&path).unwrap().count(), 0);
-            assert!(moved.join("member").is_file() && EngineKind::of(&moved.join("engine")) == Some(kind));
+            assert!(
+                moved.join("member").is_file() && EngineKind::detect(&moved.join("engine")) == Some(kind)
+            );
         }
     }
 
     #[test]
-    fn a_replaced_engine_folder_is_noticed_only_while_it_is_watched() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = DataDir::lock(home.path()).unwrap();
-        fs::create_dir(dir.engine()).unwrap();
+    fn detects_replaced_engine_dir_only_while_watched() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = DataDir::lock(temp_dir.path()).unwrap();
+        fs::create_dir(dir.engine_path()).unwrap();
         dir.watch_engine().unwrap();
-        assert_eq!(dir.displaced(), None);
-        fs::rename(dir.engine(), dir.file("other")).unwrap();
-        fs::create_dir(dir.engine()).unwrap();
-        assert!(dir.displaced().unwrap().contains("the engine's folder"));
+        assert_eq!(dir.displacement_reason(), None);
+        fs::rename(dir.engine_path(), dir.file_path("other")).unwrap();
+        fs::create_dir(dir.engine_path()).unwrap();
+        assert!(dir.displacement_reason().unwrap().contains("the engine's folder"));
         dir.unwatch_engine();
-        assert_eq!(dir.displaced(), None);
+        assert_eq!(dir.displacement_reason(), None);
     }
 
     #[test]
-    fn a_copy_of_the_handle_does_not_keep_the_directory() {
-        let home = tempfile::tempdir().unwrap();
-        let dir = DataDir::lock(home.path()).unwrap();
-        let _as_a_child_has_it = dir.lock.try_clone().unwrap();
+    fn cloned_handle_does_not_retain_lock() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = DataDir::lock(temp_dir.path()).unwrap();
+        let _inherited_handle = dir.lock.try_clone().unwrap();
         drop(dir);
-        DataDir::lock(home.path()).unwrap();
+        DataDir::lock(temp_dir.path()).unwrap();
     }
 
     #[test]
-    fn what_is_no_directory_is_refused() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("file");
+    fn rejects_path_that_is_not_a_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("file");
         fs::write(&path, b"").unwrap();
-        assert!(matches!(DataDir::lock(&path), Err(DirError::NotWritable { .. })));
-        assert!(matches!(DataDir::lock(&path.join("below")), Err(DirError::NotWritable { .. })));
+        assert!(matches!(DataDir::lock(&path), Err(DataDirError::NotWritable { .. })));
+        assert!(matches!(DataDir::lock(&path.join("below")), Err(DataDirError::NotWritable { .. })));
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();
         fs::create_dir(path.join("lock")).unwrap();
-        assert!(matches!(DataDir::lock(&path), Err(DirError::NotWritable { .. })));
+        assert!(matches!(DataDir::lock(&path), Err(DataDirError::NotWritable { .. })));
     }
 
-    fn with_data(dir: &Path) {
+    fn create_with_data(dir: &Path) {
         fs::create_dir_all(dir).unwrap();
         fs::write(dir.join("node"), b"7").unwrap();
     }
 
     #[test]
-    fn a_folder_that_was_moved_is_elsewhere_and_one_that_was_deleted_is_not() {
-        let home = tempfile::tempdir().unwrap();
-        let (dir, away) = (home.path().join("data"), home.path().join("away"));
-        let elsewhere = |moved| marked_elsewhere(&dir, "node", moved);
-        with_data(&dir);
-        assert_eq!(elsewhere(true), None, "nothing has left a mark");
+    fn markers_distinguish_moved_from_deleted_dir() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (dir, moved_dir) = (temp_dir.path().join("data"), temp_dir.path().join("away"));
+        let find_marker = |detect_move| find_missing_data_marker(&dir, "node", detect_move);
+        create_with_data(&dir);
+        assert_eq!(find_marker(true), None, "nothing has left a mark");
         for _ in 0..2 {
-            mark_beside(&dir, "node").unwrap();
-            assert_eq!(elsewhere(true), None);
+            write_location_markers(&dir, "node").unwrap();
+            assert_eq!(find_marker(true), None);
         }
-        fs::rename(&dir, &away).unwrap();
-        assert_eq!(elsewhere(true), Some(home.path().join(".data.mangrove")));
+        fs::rename(&dir, &moved_dir).unwrap();
+        assert_eq!(find_marker(true), Some(temp_dir.path().join(".data.mangrove")));
         fs::create_dir(&dir).unwrap();
-        assert!(elsewhere(true).is_some(), "an empty folder is in its place");
-        assert_eq!(elsewhere(false), None);
+        assert!(find_marker(true).is_some(), "an empty folder is in its place");
+        assert_eq!(find_marker(false), None);
         fs::remove_dir(&dir).unwrap();
-        fs::rename(&away, &dir).unwrap();
-        assert_eq!(elsewhere(true), None, "it is back");
+        fs::rename(&moved_dir, &dir).unwrap();
+        assert_eq!(find_marker(true), None, "it is back");
         fs::remove_dir_all(&dir).unwrap();
-        assert_eq!(elsewhere(true), None, "somebody wanted it to go");
+        assert_eq!(find_marker(true), None, "somebody wanted it to go");
     }
 
     #[test]
-    fn a_mark_is_written_through_no_link() {
-        let home = tempfile::tempdir().unwrap();
-        let (mark, other) = (home.path().join("mark"), home.path().join("other"));
-        symlink(&other, &mark).unwrap();
-        assert!(written(&mark).is_err() && !other.exists());
-        put(&mark, written).unwrap();
-        assert!(fs::read(&mark).unwrap() == DISK && !other.exists());
+    fn marker_write_does_not_follow_symlinks() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (marker, other) = (temp_dir.path().join("mark"), temp_dir.path().join("other"));
+        symlink(&other, &marker).unwrap();
+        assert!(write_mount_marker(&marker).is_err() && !other.exists());
+        recreate_marker(&marker, write_mount_marker).unwrap();
+        assert!(fs::read(&marker).unwrap() == MOUNT_MARKER_TEXT && !other.exists());
     }
 
     /// Another disk stands in a folder by a link, which tells the same as a mount and needs no rights.
     #[test]
-    fn a_disk_that_is_not_there_is_waited_for_and_an_empty_one_in_its_place_is_not() {
-        let home = tempfile::tempdir().unwrap();
+    fn markers_distinguish_unmounted_from_empty_volume() {
+        let temp_dir = tempfile::tempdir().unwrap();
         let Ok(other) = tempfile::tempdir_in("/dev/shm") else { return };
-        if disk(home.path()) == disk(other.path()) {
+        if device_id(temp_dir.path()) == device_id(other.path()) {
             return;
         }
         // At the directory itself, and at the folder that it stands in.
-        for dir in [home.path().join("mount"), home.path().join("mount/data")] {
-            let mount = home.path().join("mount");
+        for dir in [temp_dir.path().join("mount"), temp_dir.path().join("mount/data")] {
+            let mount = temp_dir.path().join("mount");
             symlink(other.path(), &mount).unwrap();
-            with_data(&dir);
-            mark_beside(&dir, "node").unwrap();
+            create_with_data(&dir);
+            write_location_markers(&dir, "node").unwrap();
             fs::remove_file(&mount).unwrap();
-            assert!(marked_elsewhere(&dir, "node", false).is_some());
+            assert!(find_missing_data_marker(&dir, "node", false).is_some());
             fs::create_dir(&mount).unwrap();
-            let mark = marked_elsewhere(&dir, "node", false).unwrap();
+            let marker = find_missing_data_marker(&dir, "node", false).unwrap();
             fs::remove_dir(&mount).unwrap();
             symlink(other.path(), &mount).unwrap();
-            assert_eq!(marked_elsewhere(&dir, "node", true), None);
+            assert_eq!(find_missing_data_marker(&dir, "node", true), None);
             fs::remove_file(dir.join("node")).unwrap();
-            assert_eq!(marked_elsewhere(&dir, "node", true), None, "another disk is there, and empty");
+            assert_eq!(
+                find_missing_data_marker(&dir, "node", true),
+                None,
+                "another disk is there, and empty"
+            );
             fs::remove_file(&mount).unwrap();
-            fs::remove_file(mark).unwrap();
-            assert_eq!(marked_elsewhere(&dir, "node", false), None, "somebody has said so");
+            fs::remove_file(marker).unwrap();
+            assert_eq!(find_missing_data_marker(&dir, "node", false), None, "somebody has said so");
         }
     }
 }

@@ -17,11 +17,11 @@ pub enum Space {
     /// Token and key to record: everything that is stored, in token order.
     Entries,
     /// Key to nothing: the live keys in key order, for listing.
-    Names,
+    KeyIndex,
     /// Time, token and key to nothing: what expires when.
     Expiry,
     /// What the store notes about itself: little.
-    Notes,
+    Metadata,
     /// Time, token and key to nothing: the tombstones, by the newest dot that each has seen.
     Tombstones,
 }
@@ -29,16 +29,16 @@ pub enum Space {
 impl Space {
     /// Every space, in the order of [`Space::index`].
     pub const ALL: [Space; 5] =
-        [Space::Entries, Space::Names, Space::Expiry, Space::Notes, Space::Tombstones];
+        [Space::Entries, Space::KeyIndex, Space::Expiry, Space::Metadata, Space::Tombstones];
 
     /// A small number that never changes for a space: 0 to 4.
     #[must_use]
     pub fn index(self) -> usize {
         match self {
             Space::Entries => 0,
-            Space::Names => 1,
+            Space::KeyIndex => 1,
             Space::Expiry => 2,
-            Space::Notes => 3,
+            Space::Metadata => 3,
             Space::Tombstones => 4,
         }
     }
@@ -46,22 +46,22 @@ impl Space {
 
 /// How much of each value a range read needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum ValuePart {
     /// The whole value.
-    Whole,
+    Full,
     /// At least the first so many bytes (or all of a shorter value); an engine may give more. Cheap
-    /// up to [`FIRST_BYTES_CHEAP`] even where values are large.
-    First(usize),
-    /// All of a value that is small or still in memory. Of one that the engine keeps apart for its size, exactly the first [`FIRST_BYTES_CHEAP`] bytes.
+    /// up to [`INLINE_PREFIX_BYTES`] even where values are large.
+    Prefix(usize),
+    /// All of a value that is small or still in memory. Of one that the engine keeps apart for its size, exactly the first [`INLINE_PREFIX_BYTES`] bytes.
     Small,
 }
 
-/// Up to this many first bytes, [`Part::First`] never reads a large value.
-pub const FIRST_BYTES_CHEAP: usize = 64;
+/// Up to this many first bytes, [`ValuePart::Prefix`] never reads a large value.
+pub const INLINE_PREFIX_BYTES: usize = 64;
 
 /// One write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Write {
+pub enum WriteOp {
     /// The key has this value afterwards.
     Put {
         /// Where.
@@ -80,12 +80,12 @@ pub enum Write {
     },
 }
 
-impl Write {
+impl WriteOp {
     /// Where, under which key, and what: none where the key is removed.
-    pub(crate) fn parts(&self) -> (Space, &[u8], Option<&Bytes>) {
+    pub(crate) fn as_parts(&self) -> (Space, &[u8], Option<&Bytes>) {
         match self {
-            Write::Put { space, key, value } => (*space, key, Some(value)),
-            Write::Remove { space, key } => (*space, key, None),
+            WriteOp::Put { space, key, value } => (*space, key, Some(value)),
+            WriteOp::Remove { space, key } => (*space, key, None),
         }
     }
 }
@@ -95,7 +95,7 @@ impl Write {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
     /// Shared with whoever writes them later.
-    writes: Arc<Vec<Write>>,
+    writes: Arc<Vec<WriteOp>>,
 }
 
 impl Batch {
@@ -107,33 +107,33 @@ impl Batch {
 
     /// A batch without writes, and memory for so many.
     #[must_use]
-    pub fn with_room(writes: usize) -> Batch {
-        Batch { writes: Arc::new(Vec::with_capacity(writes)) }
+    pub fn with_capacity(capacity: usize) -> Batch {
+        Batch { writes: Arc::new(Vec::with_capacity(capacity)) }
     }
 
     /// Adds a put behind the writes that are there.
     pub fn put(&mut self, space: Space, key: impl Into<Box<[u8]>>, value: impl Into<Bytes>) -> &mut Batch {
-        self.add(Write::Put { space, key: key.into(), value: value.into() })
+        self.push(WriteOp::Put { space, key: key.into(), value: value.into() })
     }
 
     /// Adds a removal behind the writes that are there.
     pub fn remove(&mut self, space: Space, key: impl Into<Box<[u8]>>) -> &mut Batch {
-        self.add(Write::Remove { space, key: key.into() })
+        self.push(WriteOp::Remove { space, key: key.into() })
     }
 
-    fn add(&mut self, write: Write) -> &mut Batch {
+    fn push(&mut self, write: WriteOp) -> &mut Batch {
         Arc::make_mut(&mut self.writes).push(write);
         self
     }
 
     /// The writes, first to last.
     #[must_use]
-    pub fn writes(&self) -> &[Write] {
+    pub fn writes(&self) -> &[WriteOp] {
         &self.writes
     }
 
     /// The same, without a copy unless the batch was cloned.
-    pub(crate) fn into_writes(self) -> Vec<Write> {
+    pub(crate) fn into_writes(self) -> Vec<WriteOp> {
         Arc::unwrap_or_clone(self.writes)
     }
 
@@ -144,21 +144,21 @@ impl Batch {
     }
 }
 
-impl From<Vec<Write>> for Batch {
-    fn from(writes: Vec<Write>) -> Batch {
+impl From<Vec<WriteOp>> for Batch {
+    fn from(writes: Vec<WriteOp>) -> Batch {
         Batch { writes: Arc::new(writes) }
     }
 }
 
 /// What a range read is called with for each key and value, in key order. It must not call the engine.
-pub type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
+pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
 /// What a backwards read is called with for each key. It must not call the engine.
-pub type VisitKey<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
+pub type KeyVisitor<'a> = &'a mut dyn FnMut(&[u8]) -> ControlFlow<()>;
 
 /// The space that an engine takes and needs on the disk, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiskUse {
+pub struct DiskUsage {
     /// The stored data, including garbage.
     pub stored: u64,
     /// The free space that the engine needs to compact its data.
@@ -168,13 +168,13 @@ pub struct DiskUse {
 }
 
 /// The circumstances of an engine's background work.
-pub struct Upkeep<'a> {
+pub struct MaintenanceContext<'a> {
     /// Whether the node refuses values for lack of space.
     pub disk_is_low: bool,
     /// Whether this is a good moment for work that writes: deletes have paused, or the work has waited long enough.
-    pub is_settled: bool,
+    pub deletes_settled: bool,
     /// Long work asks this now and then, and ends early if it returns false.
-    pub proceed: &'a dyn Fn() -> bool,
+    pub should_continue: &'a dyn Fn() -> bool,
 }
 
 /// An ordered store of bytes. Reads see every write that was applied, durable or not. All methods
@@ -186,7 +186,7 @@ pub trait Engine: Send + Sync {
     /// When the engine cannot tell: what it read is damaged, or reading failed. Nothing changes.
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
 
-    /// [`Part::Small`] of that value: a large one is not read.
+    /// [`ValuePart::Small`] of that value: a large one is not read.
     ///
     /// # Errors
     /// As [`Engine::get`].
@@ -204,20 +204,20 @@ pub trait Engine: Send + Sync {
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        part: Part,
-        visit: Visit<'_>,
+        part: ValuePart,
+        visit: Visitor<'_>,
     ) -> Result<(), EngineError>;
 
     /// Calls `visit` for each key between the bounds, descending, until it breaks; else as [`Engine::range`].
     ///
     /// # Errors
     /// As [`Engine::range`].
-    fn keys_back(
+    fn range_keys_rev(
         &self,
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        visit: VisitKey<'_>,
+        visit: KeyVisitor<'_>,
     ) -> Result<(), EngineError>;
 
     /// Applies the writes in order. They are durable only after the next flush.
@@ -234,12 +234,12 @@ pub trait Engine: Send + Sync {
     fn flush(&self) -> Result<(), EngineError>;
 
     /// Whether the disk has kept up with what was written. Where it has not, a write may have to wait for it.
-    fn keeps_up(&self) -> bool {
+    fn has_write_capacity(&self) -> bool {
         true
     }
 
     /// Returns once it has: to be called before a lock is taken that others need, too, and that is held while writing.
-    fn catch_up(&self) {}
+    fn wait_for_write_capacity(&self) {}
 
     /// Whether damaged files can make it open without some writes, with later ones, and say nothing. The store then keeps a checksum
     /// of its own in it.
@@ -248,25 +248,25 @@ pub trait Engine: Send + Sync {
     }
 
     /// About how many rows a range read steps over in the time that it takes to begin another one.
-    fn rows_a_seek(&self) -> u64 {
+    fn seek_cost_in_rows(&self) -> u64 {
         8
     }
 
     /// How many threads read everything faster than fewer do, at most.
-    fn readers_max(&self) -> usize {
+    fn max_reader_threads(&self) -> usize {
         usize::MAX
     }
 
     /// The space that it takes and needs on the disk.
-    fn disk_use(&self) -> DiskUse {
-        DiskUse::default()
+    fn disk_usage(&self) -> DiskUsage {
+        DiskUsage::default()
     }
 
     /// Does the routine background work that is due, which is usually none. Reads and writes continue meanwhile.
     ///
     /// # Errors
     /// When the engine failed; nothing more may be written to it.
-    fn tidy(&self, _upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
+    fn run_maintenance(&self, _maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
         Ok(())
     }
 
@@ -274,59 +274,59 @@ pub trait Engine: Send + Sync {
     /// continue meanwhile. Returns false if the engine did not finish, because the work does not fit on the disk or is not worth its cost.
     ///
     /// # Errors
-    /// As [`Engine::tidy`].
-    fn compact(&self, _upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
+    /// As [`Engine::run_maintenance`].
+    fn compact(&self, _maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
         Ok(true)
     }
 
     /// Lets writes draw on this reserve when the disk is full. Only the first call has an effect.
-    fn use_reserve(&self, _reserve: Arc<Reserve>) {}
+    fn set_reserve(&self, _reserve: Arc<Reserve>) {}
 }
 
 /// Why an engine could not do what it was asked to.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum EngineError {
     /// The file system refused, or a disk is full or failing.
-    #[error("{doing}: {why}")]
+    #[error("{operation}: {reason}")]
     Io {
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
         /// The operating system's kind of error.
         kind: io::ErrorKind,
         /// The operating system's words.
-        why: String,
+        reason: String,
     },
     /// What is on disk is not what was written.
-    #[error("{doing}: damaged data: {why}")]
+    #[error("{operation}: damaged data: {reason}")]
     Damaged {
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
         /// What was found.
-        why: String,
+        reason: String,
     },
     /// The engine's own code panicked; the panic was caught.
-    #[error("{doing}: the engine panicked: {why}")]
+    #[error("{operation}: the engine panicked: {reason}")]
     Panicked {
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
         /// The panic's message.
-        why: String,
+        reason: String,
     },
     /// Another process or another handle has the engine's files open.
-    #[error("{doing}: in use elsewhere: {why}")]
+    #[error("{operation}: in use elsewhere: {reason}")]
     InUse {
         /// What was tried.
-        doing: &'static str,
+        operation: &'static str,
         /// What the engine said.
-        why: String,
+        reason: String,
     },
     /// The folder is another engine's.
-    #[error("the folder was made by the engine {maker}, and {asked} cannot open it")]
-    MadeByOther {
+    #[error("the folder was made by the engine {created_by}, and {requested} cannot open it")]
+    WrongEngine {
         /// The name of the engine that can.
-        maker: &'static str,
+        created_by: &'static str,
         /// The name of the one that was to.
-        asked: &'static str,
+        requested: &'static str,
     },
     /// A fault that a test asked for.
     #[error("injected fault: {0}")]
@@ -336,8 +336,8 @@ pub enum EngineError {
 impl EngineError {
     /// An I/O error with what was being done.
     #[must_use]
-    pub fn io(doing: &'static str, error: &io::Error) -> EngineError {
-        EngineError::Io { doing, kind: error.kind(), why: error.to_string() }
+    pub fn io(operation: &'static str, error: &io::Error) -> EngineError {
+        EngineError::Io { operation, kind: error.kind(), reason: error.to_string() }
     }
 
     /// Whether what is on disk is at fault: another try would end the same. Otherwise the system refused, for now.
@@ -349,7 +349,7 @@ impl EngineError {
 
 /// Whether a key lies between two bounds that no key can satisfy; engines answer those alike.
 #[must_use]
-pub(crate) fn range_is_empty(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
+pub(crate) fn is_empty_range(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
     match (from, to) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(from), Bound::Included(to)) => from > to,
@@ -362,46 +362,46 @@ pub(crate) fn range_is_empty(from: Bound<&[u8]>, to: Bound<&[u8]>) -> bool {
 
 /// Whether an engine may still be written to.
 #[derive(Debug, Default)]
-pub(crate) struct Writes {
+pub(crate) struct PanicGuard {
     /// A panic left the engine in an unknown state: nothing more is written.
-    broken: AtomicBool,
+    poisoned: AtomicBool,
 }
 
-impl Writes {
+impl PanicGuard {
     /// Guards a write: after a panic in one, no other is tried.
-    pub(crate) fn guarded<T>(
+    pub(crate) fn run<T>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         write: impl FnOnce() -> Result<T, EngineError>,
     ) -> Result<T, EngineError> {
-        if self.broken.load(Ordering::Acquire) {
-            return Err(EngineError::Panicked { doing, why: "an earlier write panicked".into() });
+        if self.poisoned.load(Ordering::Acquire) {
+            return Err(EngineError::Panicked { operation, reason: "an earlier write panicked".into() });
         }
-        let result = guarded(doing, write);
+        let result = catch_panic(operation, write);
         if matches!(result, Err(EngineError::Panicked { .. })) {
-            self.broken.store(true, Ordering::Release);
+            self.poisoned.store(true, Ordering::Release);
         }
         result
     }
 }
 
 /// Turns a panic into an error. Panics come from the engine's assertions about bytes it has read.
-pub(crate) fn guarded<T>(
-    doing: &'static str,
+pub(crate) fn catch_panic<T>(
+    operation: &'static str,
     call: impl FnOnce() -> Result<T, EngineError>,
 ) -> Result<T, EngineError> {
     catch_unwind(AssertUnwindSafe(call))
-        .unwrap_or_else(|panic| Err(EngineError::Panicked { doing, why: panic_text(&*panic) }))
+        .unwrap_or_else(|payload| Err(EngineError::Panicked { operation, reason: panic_message(&*payload) }))
 }
 
-pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
-    let text = panic
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
+    let message = payload
         .downcast_ref::<&str>()
         .map(|s| (*s).to_owned())
-        .or_else(|| panic.downcast_ref::<String>().cloned());
-    text.unwrap_or_else(|| "without a message".to_owned())
+        .or_else(|| payload.downcast_ref::<String>().cloned());
+    message.unwrap_or_else(|| "without a message".to_owned())
 }
 
-pub(crate) fn damaged(doing: &'static str, why: &str) -> EngineError {
-    EngineError::Damaged { doing, why: why.to_owned() }
+pub(crate) fn damaged_error(operation: &'static str, reason: &str) -> EngineError {
+    EngineError::Damaged { operation, reason: reason.to_owned() }
 }

@@ -14,10 +14,10 @@ use crate::store::{Seq, Store, StoreError};
 
 /// Writes that nobody waits for are made durable within this time, about. For a bulk load it counts from its last name: see
 /// [`Store::maintain`].
-pub const FLUSH_AT_LATEST: Duration = Duration::from_secs(1);
+pub const FLUSH_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// What is called once a write is durable, or will never be known to be.
-pub type WhenDurable = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
+pub type DurabilityCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// A thread that makes a store's writes durable. While one flush runs, those who come wait for the next,
 /// which serves them all. It sleeps while there is nothing to flush. Dropping it flushes what is left and ends the thread.
@@ -30,26 +30,26 @@ struct Shared {
     store: Arc<Store>,
     state: Mutex<State>,
     /// Rung by the first who waits, at the first write after a rest, and on shutdown.
-    bell: Condvar,
+    condvar: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: Waiters<WhenDurable>,
-    ending: bool,
+    waiters: DurabilityWaiters<DurabilityCallback>,
+    shutdown: bool,
 }
 
 /// Who waits for which write to be durable.
 #[derive(Debug)]
-pub struct Waiters<T>(BTreeMap<Seq, Vec<T>>);
+pub struct DurabilityWaiters<T>(BTreeMap<Seq, Vec<T>>);
 
-impl<T> Default for Waiters<T> {
+impl<T> Default for DurabilityWaiters<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<T> Waiters<T> {
+impl<T> DurabilityWaiters<T> {
     /// Whether nobody waits: then no flush is urgent.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -62,9 +62,10 @@ impl<T> Waiters<T> {
     }
 
     /// Takes out those whose writes are `durable` after a flush, in the order of their writes. After a flush that failed: all.
-    pub fn release(&mut self, durable: Option<Seq>) -> impl Iterator<Item = T> + use<T> {
-        let later = durable.map(|Seq(durable)| self.0.split_off(&Seq(durable.saturating_add(1))));
-        std::mem::replace(&mut self.0, later.unwrap_or_default()).into_values().flatten()
+    pub fn release(&mut self, durable_seq: Option<Seq>) -> impl Iterator<Item = T> + use<T> {
+        let still_waiting =
+            durable_seq.map(|Seq(durable_seq)| self.0.split_off(&Seq(durable_seq.saturating_add(1))));
+        std::mem::replace(&mut self.0, still_waiting.unwrap_or_default()).into_values().flatten()
     }
 }
 
@@ -74,42 +75,42 @@ impl Flusher {
     /// # Errors
     /// When the operating system gives no thread.
     pub fn spawn(store: Arc<Store>) -> io::Result<Flusher> {
-        let shared = Arc::new(Shared { store, state: Mutex::default(), bell: Condvar::new() });
-        let of_store = Arc::downgrade(&shared);
-        shared.store.on_write_after_rest(Box::new(move || {
-            if let Some(shared) = of_store.upgrade() {
+        let shared = Arc::new(Shared { store, state: Mutex::default(), condvar: Condvar::new() });
+        let weak_shared = Arc::downgrade(&shared);
+        shared.store.on_write_after_idle(Box::new(move || {
+            if let Some(shared) = weak_shared.upgrade() {
                 // Taken once, so that the bell cannot ring between the thread's last look and its sleep.
                 drop(shared.lock());
-                shared.bell.notify_one();
+                shared.condvar.notify_one();
             }
         }));
-        let of_thread = Arc::clone(&shared);
-        let thread = std::thread::Builder::new().name("flusher".into()).spawn(move || of_thread.run())?;
+        let thread_shared = Arc::clone(&shared);
+        let thread = std::thread::Builder::new().name("flusher".into()).spawn(move || thread_shared.run())?;
         Ok(Flusher { shared, thread: Some(thread) })
     }
 
     /// Calls `then` once the write of this number is durable, or with the error that says it may never
     /// be: at once on this thread if that is known already, otherwise on the flusher's, which it must not
     /// hold up.
-    pub fn when_durable(&self, seq: Seq, then: WhenDurable) {
+    pub fn on_durable(&self, seq: Seq, callback: DurabilityCallback) {
         let store = &self.shared.store;
-        if seq <= store.durable() {
-            return then(Ok(()));
+        if seq <= store.durable_seq() {
+            return callback(Ok(()));
         }
-        if seq > store.counted() {
-            return then(Err(StoreError::NeverWritten(seq)));
+        if seq > store.last_assigned_seq() {
+            return callback(Err(StoreError::UnknownSeq(seq)));
         }
         let mut state = self.shared.lock();
-        if state.ending {
+        if state.shutdown {
             drop(state);
-            return then(Err(StoreError::FlusherGone));
+            return callback(Err(StoreError::FlusherStopped));
         }
         // The thread sleeps only while nobody waits, and each ring is a call into the system.
-        let is_first = state.waiting.is_empty();
-        state.waiting.push(seq, then);
+        let is_first = state.waiters.is_empty();
+        state.waiters.push(seq, callback);
         drop(state);
         if is_first {
-            self.shared.bell.notify_one();
+            self.shared.condvar.notify_one();
         }
     }
 
@@ -118,22 +119,22 @@ impl Flusher {
     ///
     /// # Errors
     /// When the store has stopped, so that it may never be; or no write has this number.
-    pub fn durable(&self, seq: Seq) -> impl Future<Output = Result<(), StoreError>> + Send + 'static {
-        let (tell, told) = oneshot::channel();
+    pub fn wait_durable(&self, seq: Seq) -> impl Future<Output = Result<(), StoreError>> + Send + 'static {
+        let (sender, receiver) = oneshot::channel();
         // Nobody may be listening any more, which is fine.
-        self.when_durable(seq, Box::new(move |result| drop(tell.send(result))));
-        async move { told.await.unwrap_or(Err(StoreError::FlusherGone)) }
+        self.on_durable(seq, Box::new(move |result| drop(sender.send(result))));
+        async move { receiver.await.unwrap_or(Err(StoreError::FlusherStopped)) }
     }
 }
 
 impl Drop for Flusher {
     fn drop(&mut self) {
-        self.shared.lock().ending = true;
-        self.shared.bell.notify_one();
-        let on_its_own_thread = |thread: &JoinHandle<()>| thread.thread().id() == std::thread::current().id();
+        self.shared.lock().shutdown = true;
+        self.shared.condvar.notify_one();
+        let is_current_thread = |thread: &JoinHandle<()>| thread.thread().id() == std::thread::current().id();
         // A waiter may hold the last handle: then the thread ends by itself.
-        if let Some(thread) = self.thread.take().filter(|thread| !on_its_own_thread(thread)) {
-            let _panicked = thread.join();
+        if let Some(thread) = self.thread.take().filter(|thread| !is_current_thread(thread)) {
+            let _result = thread.join();
         }
     }
 }
@@ -146,12 +147,12 @@ impl Shared {
 
     fn run(&self) {
         loop {
-            let ending = self.wait_for_work();
+            let shutdown = self.wait_for_work();
             // An error stays in the store: a stopped one has nothing more to flush.
-            let flushed = self.store.flush();
-            self.release(flushed);
-            if ending {
-                return self.release(Err(StoreError::FlusherGone));
+            let flush_result = self.store.flush();
+            self.notify_waiters(flush_result);
+            if shutdown {
+                return self.notify_waiters(Err(StoreError::FlusherStopped));
             }
         }
     }
@@ -159,23 +160,23 @@ impl Shared {
     /// Waits until someone waits, or something has been written for a while, or the thread is to end: says whether.
     fn wait_for_work(&self) -> bool {
         let mut state = self.lock();
-        while state.waiting.is_empty() && !state.ending && self.store.rests() {
-            state = self.bell.wait(state).unwrap_or_else(PoisonError::into_inner);
+        while state.waiters.is_empty() && !state.shutdown && self.store.try_enter_idle() {
+            state = self.condvar.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
         // Whoever waits ends this; a write that rings late does not.
-        let idle = |state: &mut State| state.waiting.is_empty() && !state.ending;
-        let waited = self.bell.wait_timeout_while(state, FLUSH_AT_LATEST, idle);
-        waited.unwrap_or_else(PoisonError::into_inner).0.ending
+        let is_idle = |state: &mut State| state.waiters.is_empty() && !state.shutdown;
+        let wait_result = self.condvar.wait_timeout_while(state, FLUSH_DELAY_MAX, is_idle);
+        wait_result.unwrap_or_else(PoisonError::into_inner).0.shutdown
     }
 
     /// Tells those whose writes are durable; after an error, all.
-    fn release(&self, flushed: Result<Seq, StoreError>) {
-        let released = self.lock().waiting.release(flushed.as_ref().ok().copied());
-        let result = flushed.map(|_| ());
-        for then in released {
+    fn notify_waiters(&self, flush_result: Result<Seq, StoreError>) {
+        let released = self.lock().waiters.release(flush_result.as_ref().ok().copied());
+        let result = flush_result.map(|_| ());
+        for callback in released {
             let result = result.clone();
             // One waiter's panic must not leave the others waiting.
-            if catch_unwind(AssertUnwindSafe(|| then(result))).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| callback(result))).is_err() {
                 tracing::error!("a waiter for durability panicked");
             }
         }

@@ -6,11 +6,11 @@
 //! * [`Store`]: entries by token and key, names of live keys, and the tree over all of it, changed in one
 //!   critical section. Frozen views for sessions. A failed write or flush, or a damaged record, stops all
 //!   writing for good and says why; nothing is ever answered as if it had not happened. After damaged records a store can
-//!   be opened again in the same engine, without them: [`Store::open_healing`].
+//!   be opened again in the same engine, without them: [`Store::open_with_recovery`].
 //! * [`Flusher`]: group commit.
-//! * [`Changes`]: which keys changed lately, for whoever follows the store.
-//! * [`Quarantine`]: what a node that was behind alone still had.
-//! * [`keep_damaged`]: the bytes of damaged records, for people.
+//! * [`ChangedKeys`]: which keys changed lately, for whoever follows the store.
+//! * [`QuarantineWriter`]: what a node that was behind alone still had.
+//! * [`save_damaged_records`]: the bytes of damaged records, for people.
 //! * [`small_file`] and [`DataDir`]: the rest of what a node keeps on disk.
 //!
 //! No clock, no randomness and, but for the flusher's one thread, one that writes, one that syncs behind the writes and those
@@ -34,55 +34,59 @@
 //! | `quarantine`, `damaged_file` | files for people |
 //! | `data_dir`, `small_file` | the data directory with the marks beside it, and small files in it |
 
-mod behind;
 mod buffer;
-mod changes;
+mod change_log;
 mod checksum;
+mod chunks;
 mod convert;
+mod crash_cleanup;
 mod damaged_file;
 mod data_dir;
+mod disk_engine;
 mod engine;
 mod fjall;
 mod flusher;
-mod leftovers;
-mod mark;
+mod marker;
 mod memory;
-mod mend;
-mod opening;
-mod parts;
 mod quarantine;
+mod recovery;
 mod reserve;
 mod scrub;
 mod sled;
 pub mod small_file;
 mod store;
+mod sync_thread;
 
-pub use changes::Changes;
-pub use convert::{Converted, convert};
-pub use data_dir::{DataDir, DirError};
-pub use data_dir::{mark_beside, marked_elsewhere};
+pub use change_log::ChangedKeys;
+pub use convert::{ConversionProgress, convert};
+pub use data_dir::{DataDir, DataDirError};
+pub use data_dir::{find_missing_data_marker, write_location_markers};
+pub use disk_engine::EngineKind;
+pub use disk_engine::{EngineOptions, OpenedEngine};
 pub use engine::{
-    Batch, DiskUse, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Upkeep, Visit, VisitKey, Write,
+    Batch, DiskUsage, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, MaintenanceContext, Space,
+    ValuePart, Visitor, WriteOp,
 };
 pub use fjall::FjallEngine;
-pub use flusher::{FLUSH_AT_LATEST, Flusher, Waiters, WhenDurable};
+pub use flusher::{DurabilityCallback, DurabilityWaiters, FLUSH_DELAY_MAX, Flusher};
 pub use memory::MemoryEngine;
-pub use mend::{MovedAside, forget_losses, moved_aside};
-pub use opening::EngineKind;
-pub use opening::{EngineOptions, OpenedEngine};
-pub use quarantine::{Quarantine, QuarantineError, QuarantineReader, Quarantined, quarantine_bytes};
+pub use quarantine::{
+    QuarantineError, QuarantineReader, QuarantineWriter, QuarantinedEntry, quarantine_bytes,
+};
+pub use recovery::{DamagedDir, clear_losses, list_damaged_dirs};
 pub use reserve::Reserve;
-pub use scrub::{Progress, SCRUB_INTERVAL, Scrub, ScrubCounts, ScrubNext};
+pub use scrub::{SCRUB_INTERVAL, ScrubAction, ScrubCounts, ScrubProgress, ScrubScheduler};
 pub use sled::SledEngine;
 pub use store::{
-    Advance, CORRUPT_LISTED_MAX, CorruptRecord, Counts, DAMAGED_TAKEN_OUT_MAX, DamagedRecord, DiskState,
-    FlushStep, Forgot, FrozenRow, Gap, LIST_BYTES_MAX, Listing, Loss, Marks, MergedBatch, OnFlush,
-    OpenReport, Page, RangeRows, Reclaimer, Row, Scrubbed, Seq, SetAside, Store, StoreError, Stored,
-    Unreadable, UpdateError, Updated, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId, WAITING_NAMES_BYTES_MAX,
-    Waiting, read_all,
+    BatchMergeOutcome, CORRUPT_LISTED_MAX, CompactionScheduler, CorruptRecordInfo, DAMAGED_REMOVED_MAX,
+    DEFERRED_INDEX_BYTES_MAX, DamagedRecord, DataLoss, DiskState, EntryCounts, FlushCallback, FlushEvent,
+    GapStatus, GcBounds, GcProgress, LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow, LossHandler,
+    OpenReport, PurgeProgress, RangePage, ReadFailure, SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, ScrubBatch, Seq,
+    SnapshotId, SnapshotRow, Store, StoreError, StoreSnapshot, StoredEntry, TombstoneStats, UpdateError,
+    UpdateOutcome, read_all,
 };
 
-pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, keep_damaged};
+pub use crate::damaged_file::{DAMAGED_FILE_BYTES_MAX, save_damaged_records};
 
 #[cfg(test)]
 mod frozen;

@@ -8,38 +8,39 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
+use crate::chunks::INLINE_BYTES_MAX;
 use crate::engine::{
-    Batch, Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space, Visit, VisitKey, Write, range_is_empty,
+    Batch, Engine, EngineError, INLINE_PREFIX_BYTES, KeyVisitor, Space, ValuePart, Visitor, WriteOp,
+    is_empty_range,
 };
-use crate::parts::INLINE_BYTES_MAX;
 
 /// An engine in memory. What it shows is the live image; what [`MemoryEngine::crash`] leaves is the
 /// durable one. The durable image is kept as the live one and the way back from it, so that a large
 /// store is not held twice.
 #[derive(Debug, Default)]
 pub struct MemoryEngine {
-    state: Mutex<State>,
+    state: Mutex<MemoryState>,
     may_leave_gaps: bool,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    live: [Image; 5],
+struct MemoryState {
+    tables: [MemoryTable; 5],
     /// For each write since the last flush, what was there before it.
-    unflushed: Vec<Undo>,
+    unflushed: Vec<UndoRecord>,
     fail_apply_after: Option<usize>,
     fail_flush: bool,
     fail_reads: bool,
-    applies: u64,
-    flushes: u64,
-    ranges: u64,
+    apply_count: u64,
+    flush_count: u64,
+    range_count: u64,
 }
 
 #[derive(Debug)]
-struct Undo {
+struct UndoRecord {
     space: Space,
     key: Box<[u8]>,
-    before: Option<Bytes>,
+    previous: Option<Bytes>,
 }
 
 impl MemoryEngine {
@@ -61,15 +62,15 @@ impl MemoryEngine {
     }
 
     /// Like [`MemoryEngine::crash`], but the first `kept` unflushed writes had reached the disk: single
-    /// writes, so that batches are torn too. A number above [`MemoryEngine::unflushed`] keeps all.
-    pub fn crash_keeping(&self, kept: usize) {
+    /// writes, so that batches are torn too. A number above [`MemoryEngine::unflushed_count`] keeps all.
+    pub fn crash_keeping(&self, keep: usize) {
         let mut state = self.lock();
-        while state.unflushed.len() > kept {
-            let Some(Undo { space, key, before }) = state.unflushed.pop() else { break };
-            let image = state.image(space);
-            match before {
-                Some(value) => image.insert(&key, value),
-                None => image.remove(&key),
+        while state.unflushed.len() > keep {
+            let Some(UndoRecord { space, key, previous }) = state.unflushed.pop() else { break };
+            let table = state.table(space);
+            match previous {
+                Some(value) => table.insert(&key, value),
+                None => table.remove(&key),
             };
         }
         // What had reached the disk is what a restarted process finds there.
@@ -82,23 +83,23 @@ impl MemoryEngine {
     /// Like [`MemoryEngine::crash`], but of the unflushed single writes those had reached the disk that `kept` says,
     /// asked for each in their order: what a disk leaves that writes in an order of its own. That is more than an
     /// engine may do to a store, which counts on a prefix of what it wrote.
-    pub fn crash_torn(&self, kept: &mut dyn FnMut() -> bool) {
+    pub fn crash_torn(&self, survives: &mut dyn FnMut() -> bool) {
         let mut state = self.lock();
-        let mut written = Vec::with_capacity(state.unflushed.len());
-        while let Some(Undo { space, key, before }) = state.unflushed.pop() {
-            let image = state.image(space);
-            let after = match before {
-                Some(value) => image.insert(&key, value),
-                None => image.remove(&key),
+        let mut writes = Vec::with_capacity(state.unflushed.len());
+        while let Some(UndoRecord { space, key, previous }) = state.unflushed.pop() {
+            let table = state.table(space);
+            let new_value = match previous {
+                Some(value) => table.insert(&key, value),
+                None => table.remove(&key),
             };
-            written.push((space, key, after));
+            writes.push((space, key, new_value));
         }
-        for (space, key, after) in written.into_iter().rev() {
-            if kept() {
-                let image = state.image(space);
-                match after {
-                    Some(value) => image.insert(&key, value),
-                    None => image.remove(&key),
+        for (space, key, new_value) in writes.into_iter().rev() {
+            if survives() {
+                let table = state.table(space);
+                match new_value {
+                    Some(value) => table.insert(&key, value),
+                    None => table.remove(&key),
                 };
             }
         }
@@ -110,49 +111,49 @@ impl MemoryEngine {
     /// were so many, while others were written.
     pub fn flush_first(&self, count: usize) {
         let mut state = self.lock();
-        state.flushes += 1;
+        state.flush_count += 1;
         let count = count.min(state.unflushed.len());
         state.unflushed.drain(..count);
     }
 
     /// Another engine that holds what is on this one's disk: what a crash would leave now.
     #[must_use]
-    pub fn durable(&self) -> MemoryEngine {
+    pub fn durable_copy(&self) -> MemoryEngine {
         let state = self.lock();
-        let mut copy = State { live: state.live.clone(), ..State::default() };
-        for Undo { space, key, before } in state.unflushed.iter().rev() {
-            let image = copy.image(*space);
-            match before {
-                Some(value) => image.insert(key, value.clone()),
-                None => image.remove(key),
+        let mut copy = MemoryState { tables: state.tables.clone(), ..MemoryState::default() };
+        for UndoRecord { space, key, previous } in state.unflushed.iter().rev() {
+            let table = copy.table(*space);
+            match previous {
+                Some(value) => table.insert(key, value.clone()),
+                None => table.remove(key),
             };
         }
         MemoryEngine { state: Mutex::new(copy), may_leave_gaps: self.may_leave_gaps }
     }
 
-    /// What [`MemoryEngine::durable`] has under one key.
+    /// What [`MemoryEngine::durable_copy`] has under one key.
     #[must_use]
     pub fn durable_value(&self, space: Space, key: &[u8]) -> Option<Bytes> {
         let mut state = self.lock();
         match state.unflushed.iter().find(|undo| undo.space == space && *undo.key == *key) {
-            Some(first) => first.before.clone(),
-            None => state.image(space).get(key).cloned(),
+            Some(first) => first.previous.clone(),
+            None => state.table(space).get(key).cloned(),
         }
     }
 
     /// How many single writes have not been flushed.
     #[must_use]
-    pub fn unflushed(&self) -> usize {
+    pub fn unflushed_count(&self) -> usize {
         self.lock().unflushed.len()
     }
 
     /// The next apply does the first `kept` writes of its batch and fails.
-    pub fn fail_next_apply(&self, kept: usize) {
-        self.lock().fail_apply_after = Some(kept);
+    pub fn fail_next_apply(&self, keep: usize) {
+        self.lock().fail_apply_after = Some(keep);
     }
 
     /// Takes back [`MemoryEngine::fail_next_apply`].
-    pub fn allow_applies(&self) {
+    pub fn clear_apply_fault(&self) {
         self.lock().fail_apply_after = None;
     }
 
@@ -168,54 +169,56 @@ impl MemoryEngine {
 
     /// How many applies and how many flushes have been asked for since the engine was made.
     #[must_use]
-    pub fn calls(&self) -> (u64, u64) {
+    pub fn call_counts(&self) -> (u64, u64) {
         let state = self.lock();
-        (state.applies, state.flushes)
+        (state.apply_count, state.flush_count)
     }
 
     /// How many ranges have been read since the engine was made.
     #[must_use]
-    pub fn ranges(&self) -> u64 {
-        self.lock().ranges
+    pub fn range_count(&self) -> u64 {
+        self.lock().range_count
     }
 
     /// Writes straight into both images, past every rule: a disk that changed what it held.
-    pub fn damage(&self, space: Space, key: &[u8], value: Option<Bytes>) {
+    pub fn corrupt(&self, space: Space, key: &[u8], value: Option<Bytes>) {
         let mut state = self.lock();
-        let image = state.image(space);
+        let table = state.table(space);
         match value {
-            Some(value) => image.insert(key, value),
-            None => image.remove(key),
+            Some(value) => table.insert(key, value),
+            None => table.remove(key),
         };
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, MemoryState> {
         // Every change under this lock is a single map operation: a panic leaves nothing half done.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
-    fn image(&mut self, space: Space) -> &mut Image {
-        let [entries, names, expiry, notes, tombstones] = &mut self.live;
+impl MemoryState {
+    fn table(&mut self, space: Space) -> &mut MemoryTable {
+        let [entries, key_index, expiry, metadata, tombstones] = &mut self.tables;
         match space {
             Space::Entries => entries,
-            Space::Names => names,
+            Space::KeyIndex => key_index,
             Space::Expiry => expiry,
-            Space::Notes => notes,
+            Space::Metadata => metadata,
             Space::Tombstones => tombstones,
         }
     }
 
-    fn write(&mut self, write: &Write) {
-        let (space, key, before) = match write {
-            Write::Put { space, key, value } => (*space, key, self.image(*space).insert(key, value.clone())),
-            Write::Remove { space, key } => (*space, key, self.image(*space).remove(key)),
+    fn write(&mut self, write: &WriteOp) {
+        let (space, key, previous) = match write {
+            WriteOp::Put { space, key, value } => {
+                (*space, key, self.table(*space).insert(key, value.clone()))
+            }
+            WriteOp::Remove { space, key } => (*space, key, self.table(*space).remove(key)),
         };
-        self.unflushed.push(Undo { space, key: key.clone(), before });
+        self.unflushed.push(UndoRecord { space, key: key.clone(), previous });
     }
 
-    fn readable(&self) -> Result<(), EngineError> {
+    fn check_readable(&self) -> Result<(), EngineError> {
         if self.fail_reads { Err(EngineError::Injected("read")) } else { Ok(()) }
     }
 }
@@ -223,8 +226,8 @@ impl State {
 impl Engine for MemoryEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let mut state = self.lock();
-        state.readable()?;
-        Ok(state.image(space).get(key).cloned())
+        state.check_readable()?;
+        Ok(state.table(space).get(key).cloned())
     }
 
     fn range(
@@ -232,30 +235,30 @@ impl Engine for MemoryEngine {
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        part: Part,
-        visit: Visit<'_>,
+        part: ValuePart,
+        visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
         let mut state = self.lock();
-        state.readable()?;
-        if range_is_empty(from, to) {
+        state.check_readable()?;
+        if is_empty_range(from, to) {
             return Ok(());
         }
-        state.ranges += 1;
-        state.image(space).visit(from, to, part, visit);
+        state.range_count += 1;
+        state.table(space).visit(from, to, part, visit);
         Ok(())
     }
 
-    fn keys_back(
+    fn range_keys_rev(
         &self,
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        visit: VisitKey<'_>,
+        visit: KeyVisitor<'_>,
     ) -> Result<(), EngineError> {
         let mut state = self.lock();
-        state.readable()?;
-        if !range_is_empty(from, to) {
-            state.image(space).visit_back(from, to, visit);
+        state.check_readable()?;
+        if !is_empty_range(from, to) {
+            state.table(space).visit_keys_rev(from, to, visit);
         }
         Ok(())
     }
@@ -266,12 +269,12 @@ impl Engine for MemoryEngine {
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
         let mut state = self.lock();
-        state.applies += 1;
-        let kept = state.fail_apply_after.take();
-        for write in batch.writes().iter().take(kept.unwrap_or(usize::MAX)) {
+        state.apply_count += 1;
+        let keep = state.fail_apply_after.take();
+        for write in batch.writes().iter().take(keep.unwrap_or(usize::MAX)) {
             state.write(write);
         }
-        match kept {
+        match keep {
             Some(_) => Err(EngineError::Injected("apply")),
             None => Ok(()),
         }
@@ -279,7 +282,7 @@ impl Engine for MemoryEngine {
 
     fn flush(&self) -> Result<(), EngineError> {
         let mut state = self.lock();
-        state.flushes += 1;
+        state.flush_count += 1;
         if std::mem::take(&mut state.fail_flush) {
             return Err(EngineError::Injected("flush"));
         }
@@ -288,7 +291,7 @@ impl Engine for MemoryEngine {
     }
 
     /// All of them would wait for one lock.
-    fn readers_max(&self) -> usize {
+    fn max_reader_threads(&self) -> usize {
         1
     }
 }
@@ -297,119 +300,119 @@ impl Engine for MemoryEngine {
 // of values, so that a scan that needs no more does not leave them.
 
 /// Keys up to so many bytes lie in the map itself.
-const SHORT_BYTES: usize = 31;
+const INLINE_KEY_BYTES: usize = 31;
 /// So many first bytes of a value lie in the map itself, if it has as many.
-const HEAD_BYTES: usize = 24;
+const PREFIX_BYTES: usize = 24;
 
 #[derive(Clone, Debug)]
-enum Name {
-    Short { len: u8, bytes: [u8; SHORT_BYTES] },
-    Long(Box<[u8]>),
+enum CompactKey {
+    Inline { len: u8, bytes: [u8; INLINE_KEY_BYTES] },
+    Heap(Box<[u8]>),
 }
 
 #[derive(Clone, Debug)]
-struct Held {
-    head: [u8; HEAD_BYTES],
+struct CachedValue {
+    prefix: [u8; PREFIX_BYTES],
     value: Bytes,
 }
 
 /// Keys in order, with their values.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Image {
-    rows: BTreeMap<Name, Held>,
+pub(crate) struct MemoryTable {
+    rows: BTreeMap<CompactKey, CachedValue>,
 }
 
-impl Image {
+impl MemoryTable {
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Bytes> {
-        self.rows.get(key).map(|held| &held.value)
+        self.rows.get(key).map(|cached| &cached.value)
     }
 
     /// Gives what was there before.
     pub(crate) fn insert(&mut self, key: &[u8], value: Bytes) -> Option<Bytes> {
-        let mut head = [0; HEAD_BYTES];
-        head.iter_mut().zip(value.iter()).for_each(|(to, from)| *to = *from);
-        self.rows.insert(Name::new(key), Held { head, value }).map(|before| before.value)
+        let mut prefix = [0; PREFIX_BYTES];
+        prefix.iter_mut().zip(value.iter()).for_each(|(to, from)| *to = *from);
+        self.rows.insert(CompactKey::new(key), CachedValue { prefix, value }).map(|previous| previous.value)
     }
 
     /// Gives what was there.
     pub(crate) fn remove(&mut self, key: &[u8]) -> Option<Bytes> {
-        self.rows.remove(key).map(|before| before.value)
+        self.rows.remove(key).map(|previous| previous.value)
     }
 
     /// Visits the rows between two bounds, which must not be inverted, until told to break; of each value as much as
     /// `part` asks for, or all of it.
-    pub(crate) fn visit(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, part: Part, visit: Visit<'_>) {
-        for (name, held) in self.rows.range::<[u8], _>((from, to)) {
+    pub(crate) fn visit(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, part: ValuePart, visit: Visitor<'_>) {
+        for (key, cached) in self.rows.range::<[u8], _>((from, to)) {
             let value = match part {
-                Part::First(bytes) if bytes <= HEAD_BYTES && held.value.len() >= HEAD_BYTES => {
-                    held.head.get(..bytes).unwrap_or(&held.value)
+                ValuePart::Prefix(bytes) if bytes <= PREFIX_BYTES && cached.value.len() >= PREFIX_BYTES => {
+                    cached.prefix.get(..bytes).unwrap_or(&cached.value)
                 }
-                Part::Small if held.value.len() > INLINE_BYTES_MAX => {
-                    held.value.get(..FIRST_BYTES_CHEAP).unwrap_or_default()
+                ValuePart::Small if cached.value.len() > INLINE_BYTES_MAX => {
+                    cached.value.get(..INLINE_PREFIX_BYTES).unwrap_or_default()
                 }
-                _ => &held.value,
+                _ => &cached.value,
             };
-            if visit(name.as_slice(), value).is_break() {
+            if visit(key.as_slice(), value).is_break() {
                 break;
             }
         }
     }
 
     /// Visits the keys between two bounds, which must not be inverted, from the last to the first, until told to break.
-    fn visit_back(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: VisitKey<'_>) {
-        for (name, _) in self.rows.range::<[u8], _>((from, to)).rev() {
-            if visit(name.as_slice()).is_break() {
+    fn visit_keys_rev(&self, from: Bound<&[u8]>, to: Bound<&[u8]>, visit: KeyVisitor<'_>) {
+        for (key, _) in self.rows.range::<[u8], _>((from, to)).rev() {
+            if visit(key.as_slice()).is_break() {
                 break;
             }
         }
     }
 }
 
-impl Name {
-    fn new(key: &[u8]) -> Name {
-        let mut bytes = [0; SHORT_BYTES];
+impl CompactKey {
+    fn new(key: &[u8]) -> CompactKey {
+        let mut bytes = [0; INLINE_KEY_BYTES];
         match bytes.get_mut(..key.len()) {
-            Some(place) => {
-                place.copy_from_slice(key);
-                Name::Short { len: key.len() as u8, bytes }
+            Some(slot) => {
+                slot.copy_from_slice(key);
+                CompactKey::Inline { len: key.len() as u8, bytes }
             }
-            None => Name::Long(key.into()),
+            None => CompactKey::Heap(key.into()),
         }
     }
 
     fn as_slice(&self) -> &[u8] {
         match self {
-            Name::Short { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or(bytes),
-            Name::Long(key) => key,
+            CompactKey::Inline { len, bytes } => bytes.get(..usize::from(*len)).unwrap_or(bytes),
+            CompactKey::Heap(key) => key,
         }
     }
 }
 
-impl Borrow<[u8]> for Name {
+impl Borrow<[u8]> for CompactKey {
     fn borrow(&self) -> &[u8] {
         self.as_slice()
     }
 }
 
-impl Ord for Name {
-    fn cmp(&self, other: &Name) -> Ordering {
+impl Ord for CompactKey {
+    fn cmp(&self, other: &CompactKey) -> Ordering {
         self.as_slice().cmp(other.as_slice())
     }
 }
 
-impl PartialOrd for Name {
-    fn partial_cmp(&self, other: &Name) -> Option<Ordering> {
+impl PartialOrd for CompactKey {
+    fn partial_cmp(&self, other: &CompactKey) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Name {
-    fn eq(&self, other: &Name) -> bool {
+impl PartialEq for CompactKey {
+    fn eq(&self, other: &CompactKey) -> bool {
         self.as_slice() == other.as_slice()
     }
 }
 
-impl Eq for Name {}
+impl Eq for CompactKey {}
 
 #[cfg(test)]
 mod tests {
@@ -419,21 +422,23 @@ mod tests {
 
     fn put(engine: &MemoryEngine, key: &str, value: &'static str) {
         let mut batch = Batch::new();
-        batch.put(Space::Notes, key.as_bytes(), value.as_bytes());
+        batch.put(Space::Metadata, key.as_bytes(), value.as_bytes());
         engine.apply(&batch).unwrap();
     }
 
-    fn values(engine: &MemoryEngine) -> String {
-        let mut all = String::new();
+    fn dump(engine: &MemoryEngine) -> String {
+        let mut out = String::new();
         let mut visit = |key: &[u8], value: &[u8]| {
-            all += &format!("{}={} ", String::from_utf8_lossy(key), String::from_utf8_lossy(value));
+            out += &format!("{}={} ", String::from_utf8_lossy(key), String::from_utf8_lossy(value));
             std::ops::ControlFlow::Continue(())
         };
-        engine.range(Space::Notes, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut visit).unwrap();
-        all
+        engine
+            .range(Space::Metadata, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut visit)
+            .unwrap();
+        out
     }
 
-    fn written() -> MemoryEngine {
+    fn engine_with_unflushed_writes() -> MemoryEngine {
         let engine = MemoryEngine::new();
         put(&engine, "a", "1");
         engine.flush().unwrap();
@@ -444,50 +449,55 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_crash_keeps_what_it_is_told_to() {
-        for (kept, left) in [
+    fn torn_crash_keeps_selected_writes() {
+        for (survivors, expected) in [
             ([false, false, false], "a=1 "),
             ([true, true, false], "a=2 b=3 "),
             ([false, true, true], "a=4 b=3 "),
             ([false, false, true], "a=4 "),
             ([true, true, true], "a=4 b=3 "),
         ] {
-            let engine = written();
-            let mut answers = kept.into_iter();
-            engine.crash_torn(&mut || answers.next().unwrap());
-            assert_eq!((values(&engine), engine.unflushed()), (left.to_owned(), 0));
+            let engine = engine_with_unflushed_writes();
+            let mut decisions = survivors.into_iter();
+            engine.crash_torn(&mut || decisions.next().unwrap());
+            assert_eq!((dump(&engine), engine.unflushed_count()), (expected.to_owned(), 0));
         }
     }
 
     #[test]
-    fn a_flush_that_began_earlier_keeps_what_was_there_then() {
-        let engine = written();
+    fn partial_flush_persists_only_earlier_writes() {
+        let engine = engine_with_unflushed_writes();
         engine.flush_first(2);
-        assert_eq!((values(&engine), values(&engine.durable())), ("a=4 b=3 ".into(), "a=2 b=3 ".into()));
+        assert_eq!((dump(&engine), dump(&engine.durable_copy())), ("a=4 b=3 ".into(), "a=2 b=3 ".into()));
         engine.crash();
-        assert_eq!(values(&engine), "a=2 b=3 ");
+        assert_eq!(dump(&engine), "a=2 b=3 ");
     }
 
     #[test]
-    fn keys_and_values_of_all_lengths_come_back_in_order() {
-        let mut image = Image::default();
+    fn stores_keys_and_values_of_all_lengths_in_order() {
+        let mut table = MemoryTable::default();
         let keys: Vec<Vec<u8>> = (0..70).map(|len| vec![7; len]).collect();
         for key in keys.iter().rev() {
-            assert_eq!(image.insert(key, Bytes::from(key.clone())), None);
+            assert_eq!(table.insert(key, Bytes::from(key.clone())), None);
         }
-        for first in [0, 5, 23, 24, 25, 100] {
-            let mut seen = Vec::new();
-            image.visit(Bound::Unbounded, Bound::Unbounded, Part::First(first), &mut |key, value| {
-                assert_eq!(value.get(..first.min(key.len())), key.get(..first.min(key.len())));
-                seen.push(key.to_vec());
-                ControlFlow::Continue(())
-            });
-            assert_eq!(seen, keys);
+        for prefix_len in [0, 5, 23, 24, 25, 100] {
+            let mut visited = Vec::new();
+            table.visit(
+                Bound::Unbounded,
+                Bound::Unbounded,
+                ValuePart::Prefix(prefix_len),
+                &mut |key, value| {
+                    assert_eq!(value.get(..prefix_len.min(key.len())), key.get(..prefix_len.min(key.len())));
+                    visited.push(key.to_vec());
+                    ControlFlow::Continue(())
+                },
+            );
+            assert_eq!(visited, keys);
         }
         for key in &keys {
-            assert_eq!(image.get(key).map(|value| &value[..]), Some(&key[..]));
-            assert_eq!(image.insert(key, Bytes::new()), Some(Bytes::from(key.clone())));
-            assert_eq!(image.remove(key), Some(Bytes::new()));
+            assert_eq!(table.get(key).map(|value| &value[..]), Some(&key[..]));
+            assert_eq!(table.insert(key, Bytes::new()), Some(Bytes::from(key.clone())));
+            assert_eq!(table.remove(key), Some(Bytes::new()));
         }
     }
 }

@@ -5,9 +5,9 @@
 //! - A page that would take more than a quarter of a segment goes to a file under `blobs/` that sled
 //!   neither syncs nor replaces safely. Large values are cut into parts, and segments are 2 MiB, so that
 //!   no page gets there: a leaf has about 20 values at most, an inner page about 320 keys. Should a blob
-//!   turn up all the same, a flush syncs it: see `Commit`.
-//! - It takes what it has written for synced, and writes over what that replaces: see `Log`.
-//! - It counts late what is in its cache: see `Looks`.
+//!   turn up all the same, a flush syncs it: see `FlushState`.
+//! - It takes what it has written for synced, and writes over what that replaces: see `SledLog`.
+//! - It counts late what is in its cache: see `CacheAccounting`.
 //! - `conf` and `snap.*` are written while opening only: they are synced, with their folder, right after. What a start has
 //!   left of them that was broken off it would read: see `leftovers`.
 //! - It recovers a prefix of its log, so writes in order need no transaction.
@@ -30,49 +30,52 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 use sled::{Db, IVec, LogKind, Tree};
 
-use self::compaction::Census;
-use crate::behind::Behind;
+use self::compaction::LiveDataEstimate;
+use crate::chunks::{
+    CHUNK_BYTES, EncodedValue, INLINE_BYTES_MAX, INLINE_TAG_BYTES, LargeValueHeader, LargeValueId,
+    VALUE_BYTES_MAX, chunk_count, chunk_key, decode_chunk_key, decode_owner, decode_small, decode_value,
+    encode_header, encode_inline, encode_owner,
+};
+use crate::crash_cleanup;
+use crate::disk_engine::{
+    self, DiskEngine, EngineKind, EngineOptions, OpenError, OpenedEngine, describe_rollback,
+};
 use crate::engine::{
-    Batch, DiskUse, Engine, EngineError, Part, Space, Upkeep, Visit, VisitKey, Write, Writes, damaged,
-    guarded, panic_text, range_is_empty,
+    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, PanicGuard, Space, ValuePart,
+    Visitor, WriteOp, catch_panic, damaged_error, is_empty_range, panic_message,
 };
-use crate::leftovers;
-use crate::mark::{FailedWrite, Mark};
-use crate::opening::{self, EngineKind, EngineOptions, OnDisk, OpenedEngine, Unopened, rolled_back};
-use crate::parts::{
-    Head, INLINE_BYTES_MAX, INLINE_HEAD_BYTES, PART_BYTES, PartsId, Stored, VALUE_BYTES_MAX, head, inline,
-    owner, part_count, part_key, read, read_owner, read_part_key, small,
-};
-use crate::small_file::{create_dir_durably, gone, sync_dir, sync_files_in, sync_parent};
+use crate::marker::{FlushMarker, WriteFailureFlag};
+use crate::small_file::{create_dir_durably, ignore_not_found, sync_dir, sync_files_in, sync_parent};
+use crate::sync_thread::SyncThread;
 
 /// Of sled's log, in bytes. Pages up to a quarter of it stay in the log.
 const SEGMENT_BYTES: usize = 2 << 20;
 /// How often a read starts again because the value was replaced under it.
-const READ_TRIES_MAX: u32 = 64;
+const READ_ATTEMPTS_MAX: u32 = 64;
 /// The key of the number of flushes.
-const FLUSHES: &[u8] = b"flushes";
+const FLUSH_COUNT_KEY: &[u8] = b"flushes";
 
 /// The engine on disk: a folder of sled's.
 #[derive(Debug)]
 pub struct SledEngine {
-    log: Log,
+    log: SledLog,
     /// In the order of [`Space::index`].
     spaces: [Tree; 5],
     /// The bytes of large values: see `parts`.
-    parts: Tree,
+    chunks: Tree,
     meta: Tree,
     /// For flushes alone, which hold it while they sync: whoever writes must not wait for it.
-    commit: Mutex<Commit>,
-    failed: FailedWrite,
-    next_parts_id: AtomicU64,
-    looks: Looks,
-    writes: Writes,
+    flush_state: Mutex<FlushState>,
+    failure_flag: WriteFailureFlag,
+    next_large_value_id: AtomicU64,
+    cache_accounting: CacheAccounting,
+    panic_guard: PanicGuard,
     dir: PathBuf,
-    census: Mutex<Option<Census>>,
+    live_estimate: Mutex<Option<LiveDataEstimate>>,
     /// How much the live data has grown since the census.
     grown_bytes: AtomicI64,
     /// The end of the log when background work last kept up with it.
-    tidied_until: AtomicI64,
+    maintained_until: AtomicI64,
 }
 
 impl SledEngine {
@@ -84,183 +87,198 @@ impl SledEngine {
     /// files only when its threads are done), cannot be written, or the disk fails or has no room; or when nothing of it can be
     /// read and the options allow no empty one. Whatever is there stays as it is.
     pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<SledEngine>, EngineError> {
-        opening::open(dir, options)
+        disk_engine::open(dir, options)
     }
 
-    fn space(&self, space: Space) -> &Tree {
-        let [entries, names, expiry, notes, tombstones] = &self.spaces;
-        match space {
+    fn tree(&self, tree: Space) -> &Tree {
+        let [entries, key_index, expiry, metadata, tombstones] = &self.spaces;
+        match tree {
             Space::Entries => entries,
-            Space::Names => names,
+            Space::KeyIndex => key_index,
             Space::Expiry => expiry,
-            Space::Notes => notes,
+            Space::Metadata => metadata,
             Space::Tombstones => tombstones,
         }
     }
 
     /// A crash between the writes of a large value leaves parts that no head names.
-    fn remove_orphaned_parts(&self) -> Result<(), EngineError> {
-        const DOING: &str = "look for orphaned parts";
-        guarded(DOING, || {
-            let mut from = part_key(0, 0);
+    fn remove_orphaned_chunks(&self) -> Result<(), EngineError> {
+        const OPERATION: &str = "look for orphaned parts";
+        catch_panic(OPERATION, || {
+            let mut from = chunk_key(0, 0);
             loop {
-                let Some((key, first)) =
-                    self.parts.range(from..).next().transpose().map_err(|e| failed(DOING, e))?
+                let Some((key, first_chunk)) = self
+                    .chunks
+                    .range(from..)
+                    .next()
+                    .transpose()
+                    .map_err(|e| to_engine_error(OPERATION, e))?
                 else {
                     return Ok(());
                 };
-                let Some((id, number)) = read_part_key(&key) else {
-                    return Err(damaged(DOING, "a part's key"));
+                let Some((id, index)) = decode_chunk_key(&key) else {
+                    return Err(damaged_error(OPERATION, "a part's key"));
                 };
-                let owner = (number == 0).then(|| read_owner(&first)).flatten();
+                let owner = (index == 0).then(|| decode_owner(&first_chunk)).flatten();
                 let Some((space, key)) = owner else {
-                    return Err(damaged(DOING, "a part without its first"));
+                    return Err(damaged_error(OPERATION, "a part without its first"));
                 };
-                let stored = self.space(space).get(key).map_err(|e| failed(DOING, e))?;
-                let named = matches!(stored.as_deref().and_then(read), Some(Stored::Cut(head)) if head.id.get() == id);
-                if !named {
-                    self.remove_parts(id).map_err(|e| failed(DOING, e))?;
+                let encoded = self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))?;
+                let is_referenced = matches!(encoded.as_deref().and_then(decode_value), Some(EncodedValue::Chunked(header)) if header.id.get() == id);
+                if !is_referenced {
+                    self.remove_chunks(id).map_err(|e| to_engine_error(OPERATION, e))?;
                 }
                 let Some(next) = id.checked_add(1) else { return Ok(()) };
-                from = part_key(next, 0);
+                from = chunk_key(next, 0);
             }
         })
     }
 
     /// From the last to the first, so that whatever a crash leaves still says whose it is.
-    fn remove_parts(&self, id: u64) -> ::sled::Result<()> {
-        for key in self.parts.range(part_key(id, 0)..=part_key(id, u32::MAX)).keys().rev() {
-            self.parts.remove(key?)?;
-            self.log.wrote()?;
+    fn remove_chunks(&self, id: u64) -> ::sled::Result<()> {
+        for key in self.chunks.range(chunk_key(id, 0)..=chunk_key(id, u32::MAX)).keys().rev() {
+            self.chunks.remove(key?)?;
+            self.log.record_write()?;
         }
         Ok(())
     }
 
     /// The engine could not write, or not sync: the next opening is told, as long as that matters.
-    fn has_failed(&self, doing: &'static str, error: ::sled::Error) -> EngineError {
-        let _ = self.failed.leave();
-        failed(doing, error)
+    fn record_failure(&self, operation: &'static str, error: ::sled::Error) -> EngineError {
+        let _ = self.failure_flag.set();
+        to_engine_error(operation, error)
     }
 
     /// `room` is memory to use.
-    fn put(&self, space: Space, key: &[u8], value: &[u8], room: &mut Vec<u8>) -> ::sled::Result<()> {
-        let before = if value.len() <= INLINE_BYTES_MAX {
-            inline(value, room);
-            let before = self.space(space).insert(key, &room[..])?;
-            self.looks.count(self.space(space), key, room.len())?;
-            before
+    fn put(&self, space: Space, key: &[u8], value: &[u8], buf: &mut Vec<u8>) -> ::sled::Result<()> {
+        let previous = if value.len() <= INLINE_BYTES_MAX {
+            encode_inline(value, buf);
+            let previous = self.tree(space).insert(key, &buf[..])?;
+            self.cache_accounting.record_access(self.tree(space), key, buf.len())?;
+            previous
         } else {
-            let id = self.next_parts_id.fetch_add(1, Ordering::Relaxed);
-            self.parts.insert(part_key(id, 0), owner(space, key))?;
-            let mut uncounted = self.looks.begin();
-            for (part, number) in value.chunks(PART_BYTES).zip(1..) {
-                let key = part_key(id, number);
-                self.parts.insert(key, part)?;
-                uncounted.add(&self.parts, &key, part.len())?;
-                self.log.wrote()?;
+            let id = self.next_large_value_id.fetch_add(1, Ordering::Relaxed);
+            self.chunks.insert(chunk_key(id, 0), encode_owner(space, key))?;
+            let mut tracker = self.cache_accounting.start_scan();
+            for (chunk, index) in value.chunks(CHUNK_BYTES).zip(1..) {
+                let key = chunk_key(id, index);
+                self.chunks.insert(key, chunk)?;
+                tracker.add(&self.chunks, &key, chunk.len())?;
+                self.log.record_write()?;
             }
-            let Some(id) = PartsId::new(id) else { return Ok(()) };
-            self.space(space).insert(key, head(id, value))?
+            let Some(id) = LargeValueId::new(id) else { return Ok(()) };
+            self.tree(space).insert(key, encode_header(id, value))?
         };
-        self.count_growth(key, before.as_deref(), Some(value.len()));
-        self.remove_replaced(before)
+        self.record_growth(key, previous.as_deref(), Some(value.len()));
+        self.remove_replaced_chunks(previous)
     }
 
-    fn remove_replaced(&self, before: Option<IVec>) -> ::sled::Result<()> {
-        match before.as_deref().and_then(read) {
-            Some(Stored::Cut(head)) => self.remove_parts(head.id.get()),
+    fn remove_replaced_chunks(&self, previous: Option<IVec>) -> ::sled::Result<()> {
+        match previous.as_deref().and_then(decode_value) {
+            Some(EncodedValue::Chunked(header)) => self.remove_chunks(header.id.get()),
             _ => Ok(()),
         }
     }
 
-    fn write(&self, write: &Write, room: &mut Vec<u8>) -> ::sled::Result<()> {
+    fn write(&self, write: &WriteOp, buf: &mut Vec<u8>) -> ::sled::Result<()> {
         match write {
-            Write::Put { space, key, value } => self.put(*space, key, value, room),
-            Write::Remove { space, key } => {
-                let before = self.space(*space).remove(key)?;
-                self.count_growth(key, before.as_deref(), None);
-                self.remove_replaced(before)
+            WriteOp::Put { space, key, value } => self.put(*space, key, value, buf),
+            WriteOp::Remove { space, key } => {
+                let previous = self.tree(*space).remove(key)?;
+                self.record_growth(key, previous.as_deref(), None);
+                self.remove_replaced_chunks(previous)
             }
         }
     }
 
     /// What `then` makes of what stands under a key; none where nothing does.
-    fn with_stored(
+    fn with_encoded(
         &self,
         space: Space,
         key: &[u8],
-        then: impl FnOnce(IVec) -> Result<Option<Bytes>, EngineError>,
+        decode: impl FnOnce(IVec) -> Result<Option<Bytes>, EngineError>,
     ) -> Result<Option<Bytes>, EngineError> {
-        const DOING: &str = "read a value";
-        guarded(DOING, || {
-            let Some(stored) = self.space(space).get(key).map_err(|e| failed(DOING, e))? else {
+        const OPERATION: &str = "read a value";
+        catch_panic(OPERATION, || {
+            let Some(encoded) = self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? else {
                 return Ok(None);
             };
-            self.looks.count(self.space(space), key, stored.len()).map_err(|e| failed(DOING, e))?;
-            then(stored)
+            self.cache_accounting
+                .record_access(self.tree(space), key, encoded.len())
+                .map_err(|e| to_engine_error(OPERATION, e))?;
+            decode(encoded)
         })
     }
 
     /// The whole value that `stored`, just read under `key`, stands for; none if it is gone by now.
-    fn whole(&self, space: Space, key: &[u8], mut stored: IVec) -> Result<Option<Bytes>, EngineError> {
-        const DOING: &str = "read a value";
-        for _ in 0..READ_TRIES_MAX {
-            let head = match read(&stored) {
-                None => return Err(damaged(DOING, "no stored form")),
-                Some(Stored::Inline(_)) => {
-                    return Ok(Some(Bytes::from_owner(stored).slice(INLINE_HEAD_BYTES..)));
-                }
-                Some(Stored::Cut(head)) => head,
-            };
-            if let Some(value) = self.join_parts(head)? {
-                return Ok(Some(value));
-            }
-            // Replaced while it was read, or damaged: the head tells.
-            match self.space(space).get(key).map_err(|e| failed(DOING, e))? {
-                None => return Ok(None),
-                Some(now) if now == stored => return Err(damaged(DOING, "a large value lacks parts")),
-                Some(now) => stored = now,
-            }
-        }
-        Err(damaged(DOING, "a value was replaced faster than it could be read"))
-    }
-
-    fn join_parts(&self, head: Head<'_>) -> Result<Option<Bytes>, EngineError> {
-        let Ok(len) = usize::try_from(head.len) else { return Ok(None) };
-        // Not the whole of a length that may be damaged at once.
-        let mut value = Vec::with_capacity(len.min(32 << 20));
-        let id = head.id.get();
-        let (mut expected, mut uncounted) = (1, self.looks.begin());
-        for part in self.parts.range(part_key(id, 1)..=part_key(id, u32::MAX)) {
-            let (key, part) = part.map_err(|e| failed("read a part", e))?;
-            uncounted.add(&self.parts, &key, part.len()).map_err(|e| failed("read a part", e))?;
-            if read_part_key(&key) != Some((id, expected)) || value.len() + part.len() > len {
-                return Ok(None);
-            }
-            value.extend_from_slice(&part);
-            expected += 1;
-        }
-        let complete =
-            value.len() == len && expected - 1 == part_count(head.len) && value.starts_with(head.first);
-        Ok(complete.then(|| value.into()))
-    }
-
-    fn visit_stored(
+    fn read_full_value(
         &self,
         space: Space,
         key: &[u8],
-        stored: IVec,
-        part: Part,
-        visit: Visit<'_>,
-    ) -> Result<ControlFlow<()>, EngineError> {
-        match (read(&stored), part) {
-            (None, _) => Err(damaged("read a range", "no stored form")),
-            (Some(Stored::Inline(value)), _) => Ok(visit(key, value)),
-            (Some(Stored::Cut(head)), Part::Small) => Ok(visit(key, head.first)),
-            (Some(Stored::Cut(head)), Part::First(bytes)) if bytes <= head.first.len() => {
-                Ok(visit(key, head.first))
+        mut encoded: IVec,
+    ) -> Result<Option<Bytes>, EngineError> {
+        const OPERATION: &str = "read a value";
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let header = match decode_value(&encoded) {
+                None => return Err(damaged_error(OPERATION, "no stored form")),
+                Some(EncodedValue::Inline(_)) => {
+                    return Ok(Some(Bytes::from_owner(encoded).slice(INLINE_TAG_BYTES..)));
+                }
+                Some(EncodedValue::Chunked(header)) => header,
+            };
+            if let Some(value) = self.read_chunks(header)? {
+                return Ok(Some(value));
             }
-            (Some(Stored::Cut(_)), _) => Ok(match self.whole(space, key, stored)? {
+            // Replaced while it was read, or damaged: the head tells.
+            match self.tree(space).get(key).map_err(|e| to_engine_error(OPERATION, e))? {
+                None => return Ok(None),
+                Some(current) if current == encoded => {
+                    return Err(damaged_error(OPERATION, "a large value lacks parts"));
+                }
+                Some(current) => encoded = current,
+            }
+        }
+        Err(damaged_error(OPERATION, "a value was replaced faster than it could be read"))
+    }
+
+    fn read_chunks(&self, header: LargeValueHeader<'_>) -> Result<Option<Bytes>, EngineError> {
+        let Ok(len) = usize::try_from(header.len) else { return Ok(None) };
+        // Not the whole of a length that may be damaged at once.
+        let mut value = Vec::with_capacity(len.min(32 << 20));
+        let id = header.id.get();
+        let (mut expected, mut tracker) = (1, self.cache_accounting.start_scan());
+        for chunk in self.chunks.range(chunk_key(id, 1)..=chunk_key(id, u32::MAX)) {
+            let (key, chunk) = chunk.map_err(|e| to_engine_error("read a part", e))?;
+            tracker.add(&self.chunks, &key, chunk.len()).map_err(|e| to_engine_error("read a part", e))?;
+            if decode_chunk_key(&key) != Some((id, expected)) || value.len() + chunk.len() > len {
+                return Ok(None);
+            }
+            value.extend_from_slice(&chunk);
+            expected += 1;
+        }
+        let complete =
+            value.len() == len && expected - 1 == chunk_count(header.len) && value.starts_with(header.prefix);
+        Ok(complete.then(|| value.into()))
+    }
+
+    fn visit_encoded(
+        &self,
+        space: Space,
+        key: &[u8],
+        encoded: IVec,
+        part: ValuePart,
+        visit: Visitor<'_>,
+    ) -> Result<ControlFlow<()>, EngineError> {
+        match (decode_value(&encoded), part) {
+            (None, _) => Err(damaged_error("read a range", "no stored form")),
+            (Some(EncodedValue::Inline(value)), _) => Ok(visit(key, value)),
+            (Some(EncodedValue::Chunked(header)), ValuePart::Small) => Ok(visit(key, header.prefix)),
+            (Some(EncodedValue::Chunked(header)), ValuePart::Prefix(bytes))
+                if bytes <= header.prefix.len() =>
+            {
+                Ok(visit(key, header.prefix))
+            }
+            (Some(EncodedValue::Chunked(_)), _) => Ok(match self.read_full_value(space, key, encoded)? {
                 Some(value) => visit(key, &value),
                 None => ControlFlow::Continue(()),
             }),
@@ -268,17 +286,17 @@ impl SledEngine {
     }
 }
 
-impl OnDisk for SledEngine {
+impl DiskEngine for SledEngine {
     const KIND: EngineKind = EngineKind::Sled;
 
     /// All other files are made of the log.
-    fn bytes_to_mend(dir: &Path) -> Option<u64> {
+    fn recoverable_bytes(dir: &Path) -> Option<u64> {
         dir.join("db").metadata().ok().filter(Metadata::is_file).map(|log| log.len())
     }
 
-    fn copy_to_mend(dir: &Path, to: &Path) -> io::Result<()> {
+    fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
         for name in ["db", "mark"] {
-            gone(
+            ignore_not_found(
                 File::open(dir.join(name))
                     .and_then(|mut from| io::copy(&mut from, &mut File::create(to.join(name))?).map(drop)),
             )?;
@@ -286,10 +304,10 @@ impl OnDisk for SledEngine {
         Ok(())
     }
 
-    fn open_once(dir: &Path, options: &EngineOptions) -> Result<(SledEngine, Option<String>), Unopened> {
-        const DOING: &str = "open the engine";
-        let refused = |e: io::Error| Unopened::Refused(EngineError::io(DOING, &e));
-        create_dir_durably(dir).and_then(|()| leftovers::clear(dir)).map_err(refused)?;
+    fn try_open(dir: &Path, options: &EngineOptions) -> Result<(SledEngine, Option<String>), OpenError> {
+        const OPERATION: &str = "open the engine";
+        let to_error = |e: io::Error| OpenError::Refused(EngineError::io(OPERATION, &e));
+        create_dir_durably(dir).and_then(|()| crash_cleanup::clean_sled_dir(dir)).map_err(to_error)?;
         let cache_bytes = options.cache_bytes.max(8 << 20);
         let config = ::sled::Config::new()
             .path(dir)
@@ -299,51 +317,54 @@ impl OnDisk for SledEngine {
         let open = || {
             let db = config.open()?;
             let names = ["entries", "names", "expiry", "notes", "tombstones", "parts", "meta"];
-            let [entries, names, expiry, notes, tombstones, parts, meta] =
+            let [entries, key_index, expiry, metadata, tombstones, chunks, meta] =
                 names.map(|name| db.open_tree(name));
-            let (parts, meta) = (parts?, meta?);
-            let last_part = parts.last()?.and_then(|(key, _)| read_part_key(&key));
-            let flushes =
-                meta.get(FLUSHES)?.and_then(|v| Some(u64::from_be_bytes(v.as_ref().try_into().ok()?)));
-            let spaces = [entries?, names?, expiry?, notes?, tombstones?];
-            Ok((Log::begin(dir, &db)?, spaces, parts, meta, last_part, flushes))
+            let (chunks, meta) = (chunks?, meta?);
+            let last_chunk = chunks.last()?.and_then(|(key, _)| decode_chunk_key(&key));
+            let flush_count = meta
+                .get(FLUSH_COUNT_KEY)?
+                .and_then(|value| Some(u64::from_be_bytes(value.as_ref().try_into().ok()?)));
+            let spaces = [entries?, key_index?, expiry?, metadata?, tombstones?];
+            Ok((SledLog::start(dir, &db)?, spaces, chunks, meta, last_chunk, flush_count))
         };
-        let (log, spaces, parts, meta, last_part, flushes) = match catch_unwind(AssertUnwindSafe(open)) {
-            Ok(opened) => opened.map_err(unopened)?,
-            Err(panic) => {
-                return Err(Unopened::Damaged(format!("sled panicked: {}", panic_text(&*panic))));
+        let (log, spaces, chunks, meta, last_chunk, flush_count) = match catch_unwind(AssertUnwindSafe(open))
+        {
+            Ok(opened) => opened.map_err(to_open_error)?,
+            Err(payload) => {
+                return Err(OpenError::Damaged(format!("sled panicked: {}", panic_message(&*payload))));
             }
         };
 
-        let (commit, flushes_made) = Commit::open(dir, dir.join("db"), dir.join("blobs")).map_err(refused)?;
-        let flushes_held = flushes.unwrap_or(0);
+        let (flush_state, flushes_completed) =
+            FlushState::open(dir, dir.join("db"), dir.join("blobs")).map_err(to_error)?;
+        let flushes_recovered = flush_count.unwrap_or(0);
         let engine = SledEngine {
             log,
             spaces,
-            parts,
+            chunks,
             meta,
-            commit: Mutex::new(commit.after(flushes_held)),
-            failed: FailedWrite::open(&dir.join("mark")).map_err(refused)?,
-            next_parts_id: AtomicU64::new(last_part.map_or(0, |(id, _)| id) + 1),
-            looks: Looks::for_cache(cache_bytes),
-            writes: Writes::default(),
+            flush_state: Mutex::new(flush_state.with_recovered_count(flushes_recovered)),
+            failure_flag: WriteFailureFlag::open(&dir.join("mark")).map_err(to_error)?,
+            next_large_value_id: AtomicU64::new(last_chunk.map_or(0, |(id, _)| id) + 1),
+            cache_accounting: CacheAccounting::for_cache(cache_bytes),
+            panic_guard: PanicGuard::default(),
             dir: dir.into(),
-            census: Mutex::default(),
+            live_estimate: Mutex::default(),
             grown_bytes: 0.into(),
-            tidied_until: 0.into(),
+            maintained_until: 0.into(),
         };
-        engine.remove_orphaned_parts().map_err(Unopened::of)?;
-        Ok((engine, rolled_back(flushes_held, flushes_made)))
+        engine.remove_orphaned_chunks().map_err(OpenError::from_engine_error)?;
+        Ok((engine, describe_rollback(flushes_recovered, flushes_completed)))
     }
 }
 
 impl Engine for SledEngine {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_stored(space, key, |stored| self.whole(space, key, stored))
+        self.with_encoded(space, key, |encoded| self.read_full_value(space, key, encoded))
     }
 
     fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.with_stored(space, key, |stored| small(&Bytes::from_owner(stored)).map(Some))
+        self.with_encoded(space, key, |encoded| decode_small(&Bytes::from_owner(encoded)).map(Some))
     }
 
     fn range(
@@ -351,19 +372,19 @@ impl Engine for SledEngine {
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        part: Part,
-        visit: Visit<'_>,
+        part: ValuePart,
+        visit: Visitor<'_>,
     ) -> Result<(), EngineError> {
-        const DOING: &str = "read a range";
-        if range_is_empty(from, to) {
+        const OPERATION: &str = "read a range";
+        if is_empty_range(from, to) {
             return Ok(());
         }
-        guarded(DOING, || {
-            let (tree, mut uncounted) = (self.space(space), self.looks.begin());
+        catch_panic(OPERATION, || {
+            let (tree, mut tracker) = (self.tree(space), self.cache_accounting.start_scan());
             for item in tree.range::<&[u8], _>((from, to)) {
-                let (key, stored) = item.map_err(|e| failed(DOING, e))?;
-                uncounted.add(tree, &key, stored.len()).map_err(|e| failed(DOING, e))?;
-                if self.visit_stored(space, &key, stored, part, visit)?.is_break() {
+                let (key, encoded) = item.map_err(|e| to_engine_error(OPERATION, e))?;
+                tracker.add(tree, &key, encoded.len()).map_err(|e| to_engine_error(OPERATION, e))?;
+                if self.visit_encoded(space, &key, encoded, part, visit)?.is_break() {
                     break;
                 }
             }
@@ -371,20 +392,20 @@ impl Engine for SledEngine {
         })
     }
 
-    fn keys_back(
+    fn range_keys_rev(
         &self,
         space: Space,
         from: Bound<&[u8]>,
         to: Bound<&[u8]>,
-        visit: VisitKey<'_>,
+        visit: KeyVisitor<'_>,
     ) -> Result<(), EngineError> {
-        const DOING: &str = "read a range backwards";
-        if range_is_empty(from, to) {
+        const OPERATION: &str = "read a range backwards";
+        if is_empty_range(from, to) {
             return Ok(());
         }
-        guarded(DOING, || {
-            for key in self.space(space).range::<&[u8], _>((from, to)).keys().rev() {
-                if visit(&key.map_err(|e| failed(DOING, e))?).is_break() {
+        catch_panic(OPERATION, || {
+            for key in self.tree(space).range::<&[u8], _>((from, to)).keys().rev() {
+                if visit(&key.map_err(|e| to_engine_error(OPERATION, e))?).is_break() {
                     break;
                 }
             }
@@ -393,88 +414,94 @@ impl Engine for SledEngine {
     }
 
     fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
-        const DOING: &str = "write";
-        let too_large =
-            |w: &Write| matches!(w, Write::Put { value, .. } if value.len() as u64 > VALUE_BYTES_MAX);
-        if batch.writes().iter().any(too_large) {
-            return Err(EngineError::io(DOING, &io::ErrorKind::FileTooLarge.into()));
+        const OPERATION: &str = "write";
+        let is_too_large = |write: &WriteOp| matches!(write, WriteOp::Put { value, .. } if value.len() as u64 > VALUE_BYTES_MAX);
+        if batch.writes().iter().any(is_too_large) {
+            return Err(EngineError::io(OPERATION, &io::ErrorKind::FileTooLarge.into()));
         }
-        self.writes.guarded(DOING, || {
-            let mut room = Vec::new();
-            let mut each = batch.writes().iter();
-            let written =
-                each.try_for_each(|write| self.write(write, &mut room).and_then(|()| self.log.wrote()));
-            written.map_err(|e| self.has_failed(DOING, e))
+        self.panic_guard.run(OPERATION, || {
+            let mut buf = Vec::new();
+            let mut writes = batch.writes().iter();
+            let result = writes
+                .try_for_each(|write| self.write(write, &mut buf).and_then(|()| self.log.record_write()));
+            result.map_err(|e| self.record_failure(OPERATION, e))
         })
     }
 
-    fn keeps_up(&self) -> bool {
-        self.log.keeps_up()
+    fn has_write_capacity(&self) -> bool {
+        self.log.has_write_capacity()
     }
 
-    fn catch_up(&self) {
-        self.log.catch_up();
+    fn wait_for_write_capacity(&self) {
+        self.log.wait_for_write_capacity();
     }
 
     fn may_leave_gaps(&self) -> bool {
         true
     }
 
-    fn disk_use(&self) -> DiskUse {
-        self.measure()
+    fn disk_usage(&self) -> DiskUsage {
+        self.measure_disk_usage()
     }
 
-    fn tidy(&self, upkeep: &Upkeep<'_>) -> Result<(), EngineError> {
-        const DOING: &str = "empty sparse segments";
-        self.writes.guarded(DOING, || self.keep_up_with_writes(upkeep).map_err(|e| self.has_failed(DOING, e)))
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        const OPERATION: &str = "empty sparse segments";
+        self.panic_guard.run(OPERATION, || {
+            self.drain_on_low_disk(maintenance).map_err(|e| self.record_failure(OPERATION, e))
+        })
     }
 
-    fn compact(&self, upkeep: &Upkeep<'_>) -> Result<bool, EngineError> {
-        const DOING: &str = "compact";
-        self.writes.guarded(DOING, || self.compact_file(upkeep).map_err(|e| self.has_failed(DOING, e)))
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        const OPERATION: &str = "compact";
+        self.panic_guard
+            .run(OPERATION, || self.compact_file(maintenance).map_err(|e| self.record_failure(OPERATION, e)))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
-        const DOING: &str = "flush";
-        let mut commit = self.commit.lock().unwrap_or_else(PoisonError::into_inner);
-        let flushes = commit.flushes() + 1;
-        self.writes.guarded(DOING, || {
-            let counted = self.meta.insert(FLUSHES, &flushes.to_be_bytes());
-            counted.and_then(|_| self.log.sync(&mut commit)).map_err(|e| self.has_failed(DOING, e))
+        const OPERATION: &str = "flush";
+        let mut flush_state = self.flush_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let flush_count = flush_state.flush_count() + 1;
+        self.panic_guard.run(OPERATION, || {
+            let inserted = self.meta.insert(FLUSH_COUNT_KEY, &flush_count.to_be_bytes());
+            inserted
+                .and_then(|_| self.log.sync(&mut flush_state))
+                .map_err(|e| self.record_failure(OPERATION, e))
         })?;
-        commit.count(flushes).map_err(|e| EngineError::io(DOING, &e))
+        flush_state.record_flush(flush_count).map_err(|e| EngineError::io(OPERATION, &e))
     }
 }
 
-fn failed(doing: &'static str, error: ::sled::Error) -> EngineError {
+fn to_engine_error(operation: &'static str, error: ::sled::Error) -> EngineError {
     match error {
         ::sled::Error::Io(error)
             if error.raw_os_error().is_none() && error.to_string().starts_with("could not acquire lock") =>
         {
-            EngineError::InUse { doing, why: error.to_string() }
+            EngineError::InUse { operation, reason: error.to_string() }
         }
-        ::sled::Error::Io(error) => EngineError::io(doing, &error),
-        error => EngineError::Damaged { doing, why: error.to_string() },
+        ::sled::Error::Io(error) => EngineError::io(operation, &error),
+        error => EngineError::Damaged { operation, reason: error.to_string() },
     }
 }
 
 /// Whether the folder's contents are at fault: what the operating system itself refuses is not, unless it is a file that should
 /// be there or an offset that cannot be. By the kind alone: sled hands on the system's errors without their number.
-fn unopened(error: ::sled::Error) -> Unopened {
+fn to_open_error(error: ::sled::Error) -> OpenError {
     use io::ErrorKind::{
         InvalidData, InvalidInput, IsADirectory, NotADirectory, NotFound, Other, UnexpectedEof,
     };
-    let from_contents = match &error {
+    let is_damage = match &error {
         ::sled::Error::Io(error) => matches!(
             error.kind(),
             InvalidData | InvalidInput | IsADirectory | NotADirectory | NotFound | Other | UnexpectedEof
         ),
         _ => true,
     };
-    match failed("open the engine", error) {
-        EngineError::InUse { doing, why } => Unopened::Refused(EngineError::InUse { doing, why }),
-        error if from_contents => Unopened::Damaged(error.to_string()),
-        error => Unopened::Refused(error),
+    match to_engine_error("open the engine", error) {
+        EngineError::InUse { operation, reason } => {
+            OpenError::Refused(EngineError::InUse { operation, reason })
+        }
+        error if is_damage => OpenError::Damaged(error.to_string()),
+        error => OpenError::Refused(error),
     }
 }
 
@@ -485,50 +512,54 @@ fn unopened(error: ::sled::Error) -> Unopened {
 // was read or written is looked at again, the more often the larger it is: about as much again as the cache stays uncounted.
 
 /// So many looks at a page have its list counted.
-const LOOKS_MAX: usize = 64;
+const ACCESS_BATCH_SIZE: usize = 64;
 /// Looks that are not counted yet, in all lists.
-const UNCOUNTED_MAX: u64 = 256 * LOOKS_MAX as u64;
+const UNACCOUNTED_ACCESSES_MAX: u64 = 256 * ACCESS_BATCH_SIZE as u64;
 /// A leaf is read whole, and has about so many values.
-const LEAF_VALUES: usize = 16;
+const VALUES_PER_LEAF: usize = 16;
 
 /// For how many bytes there is a look.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Looks {
-    bytes_each: usize,
+pub(crate) struct CacheAccounting {
+    bytes_per_access: usize,
 }
 
-impl Looks {
+impl CacheAccounting {
     /// For a cache of this size.
     fn for_cache(bytes: u64) -> Self {
-        Self { bytes_each: usize::try_from(bytes / UNCOUNTED_MAX).unwrap_or(usize::MAX).max(512) }
+        Self {
+            bytes_per_access: usize::try_from(bytes / UNACCOUNTED_ACCESSES_MAX)
+                .unwrap_or(usize::MAX)
+                .max(512),
+        }
     }
 
     /// Begins to count what is read or written in the order of its keys.
-    fn begin(self) -> Uncounted {
-        Uncounted { looks: self, bytes: 0 }
+    fn start_scan(self) -> AccessTracker {
+        AccessTracker { accounting: self, bytes: 0 }
     }
 
     /// A value of so many bytes was read or written by itself.
-    fn count(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
-        self.begin().add(tree, key, bytes.saturating_mul(LEAF_VALUES))
+    fn record_access(self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
+        self.start_scan().add(tree, key, bytes.saturating_mul(VALUES_PER_LEAF))
     }
 }
 
 /// Bytes that have come into memory since the last look.
 #[derive(Debug)]
-pub(crate) struct Uncounted {
-    looks: Looks,
+pub(crate) struct AccessTracker {
+    accounting: CacheAccounting,
     bytes: usize,
 }
 
-impl Uncounted {
+impl AccessTracker {
     /// So many bytes more, under this key.
     fn add(&mut self, tree: &Tree, key: &[u8], bytes: usize) -> ::sled::Result<()> {
         self.bytes = self.bytes.saturating_add(bytes);
-        for _ in 0..(self.bytes / self.looks.bytes_each).min(LOOKS_MAX) {
+        for _ in 0..(self.bytes / self.accounting.bytes_per_access).min(ACCESS_BATCH_SIZE) {
             tree.contains_key(key)?;
         }
-        self.bytes %= self.looks.bytes_each;
+        self.bytes %= self.accounting.bytes_per_access;
         Ok(())
     }
 }
@@ -541,86 +572,92 @@ impl Uncounted {
 // others write on.
 //
 // If writes are quicker than the disk, clients' writes wait for it before they take the store's lock, once half of a segment is
-// full ([`crate::Engine::catch_up`]). So reads go on. The buffer's thread and the flusher may wait, too, but not with that lock.
+// full ([`crate::Engine::wait_for_write_capacity`]). So reads go on. The buffer's thread and the flusher may wait, too, but not with that lock.
 
 /// A segment, as places in the log are counted.
 const SEGMENT: i64 = SEGMENT_BYTES as i64;
 /// The log is looked at once in so many writes: each is followed by a page or two, of up to a sixth of a segment.
-const WRITES_A_LOOK: u64 = 4;
+const WRITES_PER_SYNC_CHECK: u64 = 4;
 
 #[derive(Debug)]
-pub(crate) struct Log {
-    behind: Behind,
+pub(crate) struct SledLog {
+    sync_thread: SyncThread,
     db: Db,
-    writes: AtomicU64,
+    write_count: AtomicU64,
     /// Where it ended when it was looked at last.
-    end: AtomicI64,
+    end_offset: AtomicI64,
     /// Up to this position of the log, a compaction makes sled truncate its file. It truncates a segment as soon as it writes to the one
     /// after that which replaced it, so all earlier segments are then synced before a new one is written.
-    truncates_until: AtomicI64,
+    truncation_until: AtomicI64,
 }
 
-impl Log {
+impl SledLog {
     /// Of an engine that has just been opened, and has written less than a segment since.
-    fn begin(dir: &Path, db: &Db) -> ::sled::Result<Log> {
+    fn start(dir: &Path, db: &Db) -> ::sled::Result<SledLog> {
         // By a handle of its own: the system tells each one, once, of what it could not write.
-        let (file, of_thread, end) = (File::open(dir.join("db"))?, db.clone(), end(db)?);
-        let behind = Behind::start(SEGMENT, end, move |to| {
-            of_thread.context.pagecache.log.make_stable(to - 1)?;
+        let (file, thread_db, end) = (File::open(dir.join("db"))?, db.clone(), log_end_offset(db)?);
+        let sync_thread = SyncThread::start(SEGMENT, end, move |offset| {
+            thread_db.context.pagecache.log.make_stable(offset - 1)?;
             file.sync_data()
         })?;
-        Ok(Log { behind, db: db.clone(), writes: 0.into(), end: end.into(), truncates_until: 0.into() })
+        Ok(SledLog {
+            sync_thread,
+            db: db.clone(),
+            write_count: 0.into(),
+            end_offset: end.into(),
+            truncation_until: 0.into(),
+        })
     }
 
     /// To be called after each write. Where a segment has begun it waits, should the disk be so slow, until all is synced that was
     /// in front of the last one.
-    fn wrote(&self) -> ::sled::Result<()> {
-        if self.writes.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_A_LOOK) {
-            self.keep_pace()?;
+    fn record_write(&self) -> ::sled::Result<()> {
+        if self.write_count.fetch_add(1, Ordering::Relaxed).is_multiple_of(WRITES_PER_SYNC_CHECK) {
+            self.throttle()?;
         }
         Ok(())
     }
 
     /// Finds the end of the log, and waits for the syncs that have to precede a write there.
-    fn keep_pace(&self) -> ::sled::Result<()> {
-        let end = end(&self.db)?;
-        self.end.fetch_max(end, Ordering::Relaxed);
-        self.behind.comes_to(end)?;
-        if end < self.truncates_until.load(Ordering::Relaxed) {
-            self.behind.wait(self.behind.begins(end))?;
+    fn throttle(&self) -> ::sled::Result<()> {
+        let end = log_end_offset(&self.db)?;
+        self.end_offset.fetch_max(end, Ordering::Relaxed);
+        self.sync_thread.advance_to(end)?;
+        if end < self.truncation_until.load(Ordering::Relaxed) {
+            self.sync_thread.wait_until_synced(self.sync_thread.window_start(end))?;
         }
         Ok(())
     }
 
     /// Whether the disk has kept up with the writes.
-    fn keeps_up(&self) -> bool {
-        self.behind.keeps_up(self.end.load(Ordering::Relaxed))
+    fn has_write_capacity(&self) -> bool {
+        self.sync_thread.has_write_capacity(self.end_offset.load(Ordering::Relaxed))
     }
 
     /// Waits until it has.
-    fn catch_up(&self) {
-        self.behind.catch_up(self.end.load(Ordering::Relaxed));
+    fn wait_for_write_capacity(&self) {
+        self.sync_thread.wait_for_write_capacity(self.end_offset.load(Ordering::Relaxed));
     }
 
     /// Writes and syncs all up to where the log ends now. Others may write on: what they begin meanwhile is left alone, for it may
     /// not be written yet.
-    fn sync(&self, commit: &mut Commit) -> ::sled::Result<()> {
-        let end = end(&self.db)?;
-        let begins = self.behind.begins(end);
-        self.behind.wait(if end < self.truncates_until.load(Ordering::Relaxed) {
-            begins
+    fn sync(&self, flush_state: &mut FlushState) -> ::sled::Result<()> {
+        let end = log_end_offset(&self.db)?;
+        let segment_start = self.sync_thread.window_start(end);
+        self.sync_thread.wait_until_synced(if end < self.truncation_until.load(Ordering::Relaxed) {
+            segment_start
         } else {
-            begins - SEGMENT
+            segment_start - SEGMENT
         })?;
         self.db.context.pagecache.log.make_stable(end)?;
-        commit.sync()?;
-        self.behind.done(begins);
+        flush_state.sync()?;
+        self.sync_thread.mark_synced(segment_start);
         Ok(())
     }
 }
 
 /// The place behind all that has been written, by an empty entry that recovery skips.
-fn end(db: &Db) -> ::sled::Result<i64> {
+fn log_end_offset(db: &Db) -> ::sled::Result<i64> {
     let entry = db.context.pagecache.log.reserve(LogKind::Free, 0, &(), &::sled::pin())?;
     Ok(entry.abort()?.0)
 }
@@ -629,35 +666,35 @@ fn end(db: &Db) -> ::sled::Result<i64> {
 
 /// Handles of our own on the files of an engine that does not sync them itself.
 #[derive(Debug)]
-struct Commit {
+struct FlushState {
     log: File,
     blobs: PathBuf,
     synced_blobs: BTreeSet<OsString>,
-    mark: Mark,
-    flushes: u64,
+    marker: FlushMarker,
+    flush_count: u64,
 }
 
-impl Commit {
+impl FlushState {
     /// Syncs everything that opening the engine wrote, and the names of it all. Gives the number of
     /// flushes that are known to have been durable once.
-    fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(Commit, u64)> {
+    fn open(dir: &Path, log: PathBuf, blobs: PathBuf) -> io::Result<(FlushState, u64)> {
         let log = File::open(log)?;
-        let (mark, flushes) = Mark::open(&dir.join("mark"))?;
+        let (marker, flush_count) = FlushMarker::open(&dir.join("mark"))?;
         sync_files_in(&blobs)?;
         sync_files_in(dir)?;
         sync_parent(dir)?;
-        Ok((Commit { log, blobs, synced_blobs: BTreeSet::new(), mark, flushes }, flushes))
+        Ok((FlushState { log, blobs, synced_blobs: BTreeSet::new(), marker, flush_count }, flush_count))
     }
 
     /// Counts on from the flushes that the engine holds, if those are more.
-    fn after(mut self, flushes_held: u64) -> Commit {
-        self.flushes = self.flushes.max(flushes_held);
+    fn with_recovered_count(mut self, flushes_recovered: u64) -> FlushState {
+        self.flush_count = self.flush_count.max(flushes_recovered);
         self
     }
 
     /// The number of the last flush.
-    fn flushes(&self) -> u64 {
-        self.flushes
+    fn flush_count(&self) -> u64 {
+        self.flush_count
     }
 
     /// Returns when all that the engine has written is on stable storage.
@@ -667,14 +704,14 @@ impl Commit {
     }
 
     /// The flush of this number is on stable storage.
-    fn count(&mut self, flushes: u64) -> io::Result<()> {
-        self.flushes = flushes;
-        self.mark.set(flushes)
+    fn record_flush(&mut self, flush_count: u64) -> io::Result<()> {
+        self.flush_count = flush_count;
+        self.marker.set(flush_count)
     }
 
     /// Pages are kept small enough that there are no blobs; one that is there all the same must be durable.
     fn sync_blobs(&mut self) -> io::Result<()> {
-        let mut there = BTreeSet::new();
+        let mut present = BTreeSet::new();
         for blob in fs::read_dir(&self.blobs)? {
             let blob = blob?;
             if !self.synced_blobs.contains(&blob.file_name()) {
@@ -684,12 +721,12 @@ impl Commit {
                     _ => {}
                 }
             }
-            there.insert(blob.file_name());
+            present.insert(blob.file_name());
         }
-        if !there.is_subset(&self.synced_blobs) {
+        if !present.is_subset(&self.synced_blobs) {
             sync_dir(&self.blobs)?;
         }
-        self.synced_blobs = there;
+        self.synced_blobs = present;
         Ok(())
     }
 }
@@ -698,10 +735,10 @@ impl Commit {
 mod tests {
     use super::*;
 
-    fn home() -> (tempfile::TempDir, std::path::PathBuf) {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("engine");
-        (home, dir)
+    fn temp_engine_dir() -> (tempfile::TempDir, std::path::PathBuf) {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("engine");
+        (temp_dir, dir)
     }
 
     fn open(dir: &Path) -> SledEngine {
@@ -719,24 +756,24 @@ mod tests {
     /// A crash cuts the writes of a large value anywhere: between its parts, before its head, while the parts of
     /// the value before are removed.
     #[test]
-    fn parts_without_a_head_are_removed_on_opening() {
-        let (_home, dir) = home();
+    fn removes_orphaned_chunks_on_open() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
-        let large = vec![5; 3 * PART_BYTES];
+        let large = vec![5; 3 * CHUNK_BYTES];
         put(&engine, b"kept", &large);
         put(&engine, b"small now", b"small");
         let owners = [(90, &b"never written"[..]), (91, b"kept"), (92, b"small now")];
         for (id, key) in owners {
-            engine.parts.insert(part_key(id, 0), owner(Space::Entries, key)).unwrap();
-            for number in 1..=2 {
-                engine.parts.insert(part_key(id, number), &large[..PART_BYTES]).unwrap();
+            engine.chunks.insert(chunk_key(id, 0), encode_owner(Space::Entries, key)).unwrap();
+            for index in 1..=2 {
+                engine.chunks.insert(chunk_key(id, index), &large[..CHUNK_BYTES]).unwrap();
             }
         }
         engine.flush().unwrap();
         drop(engine);
 
         let engine = open(&dir);
-        assert_eq!(engine.parts.len(), 4, "those of the one large value");
+        assert_eq!(engine.chunks.len(), 4, "those of the one large value");
         assert_eq!(engine.get(Space::Entries, b"kept").unwrap().unwrap(), large);
         assert_eq!(engine.get(Space::Entries, b"small now").unwrap().unwrap(), &b"small"[..]);
         put(&engine, b"next", &large);
@@ -744,48 +781,48 @@ mod tests {
     }
 
     #[test]
-    fn replaced_and_removed_values_leave_no_parts() {
-        let (_home, dir) = home();
+    fn overwrite_and_remove_leave_no_chunks() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
-        for len in [PART_BYTES + 1, 5 * PART_BYTES, 2 * PART_BYTES] {
+        for len in [CHUNK_BYTES + 1, 5 * CHUNK_BYTES, 2 * CHUNK_BYTES] {
             put(&engine, b"k", &vec![1; len]);
-            assert_eq!(engine.parts.len(), 1 + usize::try_from(part_count(len as u64)).unwrap());
+            assert_eq!(engine.chunks.len(), 1 + usize::try_from(chunk_count(len as u64)).unwrap());
         }
         put(&engine, b"k", b"small");
-        assert_eq!(engine.parts.len(), 0);
-        put(&engine, b"k", &vec![1; 2 * PART_BYTES]);
+        assert_eq!(engine.chunks.len(), 0);
+        put(&engine, b"k", &vec![1; 2 * CHUNK_BYTES]);
         let mut batch = Batch::new();
         batch.remove(Space::Entries, &b"k"[..]);
         engine.apply(&batch).unwrap();
-        assert_eq!(engine.parts.len(), 0);
+        assert_eq!(engine.chunks.len(), 0);
     }
 
     #[test]
-    fn a_large_value_without_all_its_parts_is_damaged_and_never_missing() {
-        let (_home, dir) = home();
+    fn missing_chunk_is_reported_as_damage() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
-        put(&engine, b"k", &vec![1; 3 * PART_BYTES]);
-        let (key, part) = engine.parts.iter().nth(2).unwrap().unwrap();
-        engine.parts.remove(&key).unwrap();
+        put(&engine, b"k", &vec![1; 3 * CHUNK_BYTES]);
+        let (key, chunk) = engine.chunks.iter().nth(2).unwrap().unwrap();
+        engine.chunks.remove(&key).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
-        engine.parts.insert(&key, &part[1..]).unwrap();
+        engine.chunks.insert(&key, &chunk[1..]).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
-        engine.parts.insert(&key, &part).unwrap();
+        engine.chunks.insert(&key, &chunk).unwrap();
         assert!(engine.get(Space::Entries, b"k").unwrap().is_some());
-        engine.space(Space::Entries).insert(b"k", &[9, 9]).unwrap();
+        engine.tree(Space::Entries).insert(b"k", &[9, 9]).unwrap();
         assert!(matches!(engine.get(Space::Entries, b"k"), Err(EngineError::Damaged { .. })));
     }
 
     #[test]
-    fn lost_flushes_are_noticed() {
-        let (_home, dir) = home();
+    fn detects_lost_flushes() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
         for i in 0..5 {
             put(&engine, &[i], b"v");
             engine.flush().unwrap();
         }
         // As if the log had lost its end.
-        engine.meta.insert(FLUSHES, &3_u64.to_be_bytes()).unwrap();
+        engine.meta.insert(FLUSH_COUNT_KEY, &3_u64.to_be_bytes()).unwrap();
         engine.meta.flush().unwrap();
         drop(engine);
         // Told until it was taken note of, though the engine has gone on.
@@ -794,15 +831,15 @@ mod tests {
             assert!(opened.losses.unwrap().contains("2 of 5 flushes"));
             opened.engine.flush().unwrap();
         }
-        crate::forget_losses(&dir).unwrap();
+        crate::clear_losses(&dir).unwrap();
         open(&dir);
     }
 
     #[test]
-    fn after_a_panic_in_a_write_nothing_more_is_written() {
-        let (_home, dir) = home();
+    fn rejects_writes_after_panic() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
-        let panicked = engine.writes.guarded::<()>("test", || panic!("on purpose"));
+        let panicked = engine.panic_guard.run::<()>("test", || panic!("on purpose"));
         assert!(matches!(panicked, Err(EngineError::Panicked { .. })));
         let mut batch = Batch::new();
         batch.put(Space::Entries, &b"k"[..], &b"v"[..]);
@@ -812,8 +849,8 @@ mod tests {
     }
 
     #[test]
-    fn a_second_opening_is_refused_and_moves_nothing() {
-        let (_home, dir) = home();
+    fn second_open_fails_without_moving_data() {
+        let (_temp_dir, dir) = temp_engine_dir();
         let engine = open(&dir);
         put(&engine, b"k", b"v");
         engine.flush().unwrap();

@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-use crate::data_dir::shown;
+use crate::data_dir::display_path;
 
 /// The largest contents, in bytes.
 pub const CONTENTS_BYTES_MAX: usize = 64 << 20;
 
-const MARK: &[u8; 8] = b"MGVFILE1";
-const HEAD_BYTES: usize = 20;
+const MAGIC: &[u8; 8] = b"MGVFILE1";
+const HEADER_BYTES: usize = 20;
 const HASH_BYTES: usize = 32;
 
 /// What a small file holds.
@@ -32,7 +32,7 @@ pub struct Contents {
 #[derive(Debug, Error)]
 pub enum SmallFileError {
     /// The file system refused. After a failed save the file is as it was before, or as saved.
-    #[error("{}: {source}", shown(path).display())]
+    #[error("{}: {source}", display_path(path).display())]
     Io {
         /// Which file.
         path: PathBuf,
@@ -40,15 +40,15 @@ pub enum SmallFileError {
         source: io::Error,
     },
     /// The file is not as it was saved. It is left as it is.
-    #[error("{} is damaged: {why}", shown(path).display())]
+    #[error("{} is damaged: {reason}", display_path(path).display())]
     Damaged {
         /// Which file.
         path: PathBuf,
         /// What is wrong with it.
-        why: &'static str,
+        reason: &'static str,
     },
     /// More than [`CONTENTS_BYTES_MAX`]. Nothing was written.
-    #[error("{}: {bytes} bytes are too many for a small file", shown(path).display())]
+    #[error("{}: {bytes} bytes are too many for a small file", display_path(path).display())]
     TooLarge {
         /// Which file.
         path: PathBuf,
@@ -66,8 +66,9 @@ pub fn save(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileE
     if contents.len() > CONTENTS_BYTES_MAX {
         return Err(SmallFileError::TooLarge { path: path.into(), bytes: contents.len() });
     }
-    let failed = |error| SmallFileError::Io { path: path.into(), source: told(path, error) };
-    write(path, &form(version, contents)).map_err(failed)
+    let to_error =
+        |error| SmallFileError::Io { path: path.into(), source: explain_inode_exhaustion(path, error) };
+    write_atomically(path, &encode(version, contents)).map_err(to_error)
 }
 
 /// The file's contents; none if there is no file.
@@ -75,21 +76,21 @@ pub fn save(path: &Path, version: u32, contents: &[u8]) -> Result<(), SmallFileE
 /// # Errors
 /// See [`SmallFileError`]. A file of another make, cut short or changed by one bit is damaged.
 pub fn load(path: &Path) -> Result<Option<Contents>, SmallFileError> {
-    let io = |source| SmallFileError::Io { path: path.into(), source };
+    let to_error = |source| SmallFileError::Io { path: path.into(), source };
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io(error)),
+        Err(error) => return Err(to_error(error)),
     };
-    let bytes_max = (HEAD_BYTES + CONTENTS_BYTES_MAX + HASH_BYTES) as u64;
+    let bytes_max = (HEADER_BYTES + CONTENTS_BYTES_MAX + HASH_BYTES) as u64;
     let mut bytes = Vec::new();
-    file.take(bytes_max + 1).read_to_end(&mut bytes).map_err(io)?;
-    read(&bytes).map(Some).map_err(|why| SmallFileError::Damaged { path: path.into(), why })
+    file.take(bytes_max + 1).read_to_end(&mut bytes).map_err(to_error)?;
+    decode(&bytes).map(Some).map_err(|reason| SmallFileError::Damaged { path: path.into(), reason })
 }
 
-fn form(version: u32, contents: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(HEAD_BYTES + contents.len() + HASH_BYTES);
-    out.extend_from_slice(MARK);
+fn encode(version: u32, contents: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(HEADER_BYTES + contents.len() + HASH_BYTES);
+    out.extend_from_slice(MAGIC);
     out.extend_from_slice(&version.to_be_bytes());
     out.extend_from_slice(&(contents.len() as u64).to_be_bytes());
     out.extend_from_slice(contents);
@@ -98,37 +99,37 @@ fn form(version: u32, contents: &[u8]) -> Vec<u8> {
     out
 }
 
-fn read(bytes: &[u8]) -> Result<Contents, &'static str> {
-    let rest = bytes.strip_prefix(MARK).ok_or("it is not a file of this program")?;
+fn decode(bytes: &[u8]) -> Result<Contents, &'static str> {
+    let rest = bytes.strip_prefix(MAGIC).ok_or("it is not a file of this program")?;
     let (version, rest) = rest.split_first_chunk::<4>().ok_or("it is cut short")?;
     let (len, rest) = rest.split_first_chunk::<8>().ok_or("it is cut short")?;
     let (contents, hash) = rest.split_last_chunk::<HASH_BYTES>().ok_or("it is cut short")?;
     if u64::from_be_bytes(*len) != contents.len() as u64 {
         return Err("its length is not the one it was saved with");
     }
-    let hashed = bytes.len() - HASH_BYTES;
-    if bytes.get(..hashed).map(blake3::hash) != Some(blake3::Hash::from_bytes(*hash)) {
+    let hashed_len = bytes.len() - HASH_BYTES;
+    if bytes.get(..hashed_len).map(blake3::hash) != Some(blake3::Hash::from_bytes(*hash)) {
         return Err("its contents do not match their hash");
     }
     Ok(Contents { version: u32::from_be_bytes(*version), bytes: contents.to_vec() })
 }
 
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut name = OsString::from(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
     name.push(".new");
-    let new = path.with_file_name(name);
+    let temp_path = path.with_file_name(name);
     // Left behind by a crash: it was never the file.
-    gone(fs::remove_file(&new))?;
-    let mut file = owners_only(OpenOptions::new().write(true).create_new(true)).open(&new)?;
+    ignore_not_found(fs::remove_file(&temp_path))?;
+    let mut file = owner_only_file(OpenOptions::new().write(true).create_new(true)).open(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     drop(file);
-    fs::rename(&new, path)?;
+    fs::rename(&temp_path, path)?;
     sync_parent(path)
 }
 
 /// Such files hold keys.
-fn owners_only(options: &mut OpenOptions) -> &mut OpenOptions {
+fn owner_only_file(options: &mut OpenOptions) -> &mut OpenOptions {
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(options, 0o600);
     options
@@ -138,25 +139,25 @@ fn owners_only(options: &mut OpenOptions) -> &mut OpenOptions {
 
 /// What the operating system said of `path`. A disk that has room and no inodes is full by its word, too, and nobody who looks at
 /// `df` would know why.
-pub(crate) fn told(path: &Path, error: io::Error) -> io::Error {
-    if error.kind() == io::ErrorKind::StorageFull && lacks_inodes(path) {
-        let why = "no inodes are left there (see df -i), so no file can be made: remove files";
-        return io::Error::new(error.kind(), format!("{error}: {why}"));
+pub(crate) fn explain_inode_exhaustion(path: &Path, error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::StorageFull && is_out_of_inodes(path) {
+        let reason = "no inodes are left there (see df -i), so no file can be made: remove files";
+        return io::Error::new(error.kind(), format!("{error}: {reason}"));
     }
     error
 }
 
 /// Whether the disk that a path lies on, or is to lie on, has room for no file more. Some file systems do not count them.
-fn lacks_inodes(path: &Path) -> bool {
-    let disk = path.ancestors().find_map(|folder| rustix::fs::statvfs(folder).ok());
-    disk.is_some_and(|disk| disk.f_files > 0 && disk.f_favail == 0)
+fn is_out_of_inodes(path: &Path) -> bool {
+    let stats = path.ancestors().find_map(|ancestor| rustix::fs::statvfs(ancestor).ok());
+    stats.is_some_and(|stats| stats.f_files > 0 && stats.f_favail == 0)
 }
 
 /// The outcome of a removal, for which it is as good if nothing was there.
-pub(crate) fn gone(removed: io::Result<()>) -> io::Result<()> {
-    match removed {
+pub(crate) fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
+    match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed,
+        result => result,
     }
 }
 
@@ -196,7 +197,7 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
         create_dir_durably(parent)?;
     }
     // For its owner alone: values lie in it as they are.
-    match private(&mut DirBuilder::new()).create(dir) {
+    match owner_only_dir(&mut DirBuilder::new()).create(dir) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => Ok(()),
         Err(error) => Err(error),
         Ok(()) => sync_parent(dir),
@@ -204,12 +205,12 @@ pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
 }
 
 #[cfg(unix)]
-fn private(builder: &mut DirBuilder) -> &mut DirBuilder {
+fn owner_only_dir(builder: &mut DirBuilder) -> &mut DirBuilder {
     std::os::unix::fs::DirBuilderExt::mode(builder, 0o700)
 }
 
 #[cfg(not(unix))]
-fn private(builder: &mut DirBuilder) -> &mut DirBuilder {
+fn owner_only_dir(builder: &mut DirBuilder) -> &mut DirBuilder {
     builder
 }
 
@@ -217,15 +218,15 @@ fn private(builder: &mut DirBuilder) -> &mut DirBuilder {
 mod tests {
     use super::*;
 
-    fn home() -> (tempfile::TempDir, PathBuf) {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("meta");
-        (home, path)
+    fn temp_file_path() -> (tempfile::TempDir, PathBuf) {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("meta");
+        (temp_dir, path)
     }
 
     #[test]
-    fn what_was_saved_is_loaded() {
-        let (_home, path) = home();
+    fn save_and_load_round_trip() {
+        let (_temp_dir, path) = temp_file_path();
         assert_eq!(load(&path).unwrap(), None);
         for (version, bytes) in [(1, vec![]), (7, vec![1, 2, 3]), (u32::MAX, vec![9; 100_000])] {
             save(&path, version, &bytes).unwrap();
@@ -234,48 +235,51 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_bit_and_any_cut_is_noticed() {
-        let (_home, path) = home();
+    fn detects_bit_flips_and_truncation() {
+        let (_temp_dir, path) = temp_file_path();
         save(&path, 3, b"some contents").unwrap();
-        let good = fs::read(&path).unwrap();
-        for at in 0..good.len() {
+        let valid = fs::read(&path).unwrap();
+        for offset in 0..valid.len() {
             for bit in 0..8 {
-                let mut bad = good.clone();
-                bad[at] ^= 1 << bit;
-                fs::write(&path, &bad).unwrap();
-                assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })), "bit {bit} of byte {at}");
+                let mut corrupted = valid.clone();
+                corrupted[offset] ^= 1 << bit;
+                fs::write(&path, &corrupted).unwrap();
+                assert!(
+                    matches!(load(&path), Err(SmallFileError::Damaged { .. })),
+                    "bit {bit} of byte {offset}"
+                );
             }
-            fs::write(&path, &good[..at]).unwrap();
-            assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })), "cut at {at}");
+            fs::write(&path, &valid[..offset]).unwrap();
+            assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })), "cut at {offset}");
         }
-        fs::write(&path, [&good[..], b"x"].concat()).unwrap();
+        fs::write(&path, [&valid[..], b"x"].concat()).unwrap();
         assert!(matches!(load(&path), Err(SmallFileError::Damaged { .. })));
     }
 
     #[test]
-    fn a_crash_before_the_rename_changes_nothing() {
-        let (home, path) = home();
+    fn crash_before_rename_keeps_old_contents() {
+        let (temp_dir, path) = temp_file_path();
         save(&path, 1, b"old").unwrap();
-        fs::write(home.path().join("meta.new"), b"half of somethi").unwrap();
+        fs::write(temp_dir.path().join("meta.new"), b"half of somethi").unwrap();
         assert_eq!(load(&path).unwrap().unwrap().bytes, b"old");
         save(&path, 1, b"new").unwrap();
         assert_eq!(load(&path).unwrap().unwrap().bytes, b"new");
-        assert!(!home.path().join("meta.new").exists());
+        assert!(!temp_dir.path().join("meta.new").exists());
     }
 
     #[test]
-    fn too_much_is_refused() {
-        let (_home, path) = home();
-        let much = vec![0; CONTENTS_BYTES_MAX + 1];
-        assert!(matches!(save(&path, 1, &much), Err(SmallFileError::TooLarge { .. })));
+    fn rejects_oversized_contents() {
+        let (_temp_dir, path) = temp_file_path();
+        let oversized = vec![0; CONTENTS_BYTES_MAX + 1];
+        assert!(matches!(save(&path, 1, &oversized), Err(SmallFileError::TooLarge { .. })));
         assert_eq!(load(&path).unwrap(), None);
     }
 
     #[cfg(unix)]
     #[test]
-    fn only_the_owner_may_read_it() {
+    fn file_is_readable_only_by_owner() {
         use std::os::unix::fs::PermissionsExt;
-        let (_home, path) = home();
+        let (_temp_dir, path) = temp_file_path();
         save(&path, 1, b"a key").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }

@@ -1,31 +1,31 @@
 //! The tests of this crate as one program: one for each file would take minutes to build.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
-mod bulk;
+mod bulk_reads;
+mod change_log;
 mod clean_stop;
 mod common;
+mod concurrent_writers;
 mod conformance;
 mod convert;
 mod damage;
+mod digest_key;
 mod disk;
 mod durability;
+mod fail_stop;
 mod flusher;
-mod follow;
-mod forget_model;
-mod forgetting;
 mod gaps;
-mod heal;
-mod identity;
+mod gc;
+mod gc_model;
+mod interrupted_open;
 mod journals;
+mod key_index;
 mod listing;
-mod many_ranges;
 mod merge;
-mod names;
-mod openings;
 mod power_cuts;
+mod recovery;
+mod resource_limits;
 mod scrub;
-mod shortages;
-mod side_by_side;
 mod sled_values;
-mod stops;
+mod snapshot_scans;
 mod store_model;

@@ -7,226 +7,237 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::{Entry, Key};
 use storage::{
-    Batch, Engine, EngineKind, LIST_BYTES_MAX, Listing, Marks, MemoryEngine, Part, Space, Store, StoreError,
-    UpdateError,
+    Batch, Engine, EngineKind, GcBounds, LIST_BYTES_MAX, ListingQuery, MemoryEngine, Space, Store,
+    StoreError, UpdateError, ValuePart,
 };
 
 use crate::common::*;
 
-const AT: &[u8] = b"clean stop";
+const CLEAN_STOP_KEY: &[u8] = b"clean stop";
 
-fn rows() -> Vec<(Key, Entry)> {
-    let mut rows: Vec<_> =
-        (0..3_000_u64).map(|n| (key(format!("{n}")), single(dot(n + 1, 1), b"v"))).collect();
-    for row in rows.iter_mut().step_by(9) {
-        row.1 = written(row.1.clone(), dot(10_000, 1), None);
+fn sample_entries() -> Vec<(Key, Entry)> {
+    let mut entries: Vec<_> =
+        (0..3_000_u64).map(|n| (key(format!("{n}")), single_value(dot(n + 1, 1), b"v"))).collect();
+    for pair in entries.iter_mut().step_by(9) {
+        pair.1 = with_write(pair.1.clone(), dot(10_000, 1), None);
     }
-    rows
+    entries
 }
 
-fn map_of(rows: &[(Key, Entry)]) -> Map {
-    rows.iter().cloned().collect()
+fn to_map(entries: &[(Key, Entry)]) -> EntryMap {
+    entries.iter().cloned().collect()
 }
 
-fn check(store: &Store, map: &Map, verified: bool) {
-    let report = store.opened();
-    assert_eq!((report.verified, report.entries), (verified, map.len() as u64));
-    assert_eq!((report.corrupt_count, report.names_added, store.failure()), (0, 0, None));
-    assert_eq!((store.root(), store.counts()), (root_of(map), counts_of(map)));
+fn check_opened(store: &Store, expected: &EntryMap, verified: bool) {
+    let report = store.open_report();
+    assert_eq!((report.verified, report.entries), (verified, expected.len() as u64));
+    assert_eq!((report.corrupt_count, report.index_keys_added, store.stop_reason()), (0, 0, None));
+    assert_eq!((store.root(), store.counts()), (root_of(expected), counts_of(expected)));
     // Grows the tree to its end: every leaf is compared with the entries.
     while store.maintain().unwrap() {}
 }
 
 /// Filled and cleanly stopped, on the engine in memory.
-fn stopped() -> (Arc<MemoryEngine>, Map) {
+fn cleanly_stopped_engine() -> (Arc<MemoryEngine>, EntryMap) {
     let engine = Arc::new(MemoryEngine::new());
-    let store = open(engine.clone());
-    store.merge(&rows()).unwrap();
-    store.note_clean_stop().unwrap();
-    assert_eq!((engine.unflushed(), store.durable()), (0, store.written()));
-    (engine, map_of(&rows()))
+    let store = open_store(engine.clone());
+    store.merge(&sample_entries()).unwrap();
+    store.record_clean_stop().unwrap();
+    assert_eq!((engine.unflushed_count(), store.durable_seq()), (0, store.last_seq()));
+    (engine, to_map(&sample_entries()))
 }
 
-fn entry_at(key: &Key) -> Vec<u8> {
+fn engine_key(key: &Key) -> Vec<u8> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat()
 }
 
-fn note(engine: &MemoryEngine) -> Option<Bytes> {
-    engine.get(Space::Notes, AT).unwrap()
+fn read_marker(engine: &MemoryEngine) -> Option<Bytes> {
+    engine.get(Space::Metadata, CLEAN_STOP_KEY).unwrap()
 }
 
 #[test]
-fn a_clean_stop_spares_the_verification_once() {
-    let (engine, map) = stopped();
-    let mut told = Vec::new();
+fn clean_stop_skips_verification_once() {
+    let (engine, expected) = cleanly_stopped_engine();
+    let mut progress = Vec::new();
     let store =
-        Store::open(engine.clone(), DIGEST_KEY, Marks::default(), &mut |entries| told.push(entries)).unwrap();
-    check(&store, &map, false);
-    assert!(told.is_sorted() && told.last() == Some(&3_000));
+        Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |entries| progress.push(entries))
+            .unwrap();
+    check_opened(&store, &expected, false);
+    assert!(progress.is_sorted() && progress.last() == Some(&3_000));
     // Gone before anything can be written, durably.
-    assert_eq!((note(&engine), engine.unflushed()), (None, 0));
+    assert_eq!((read_marker(&engine), engine.unflushed_count()), (None, 0));
     drop(store);
     engine.crash();
-    check(&open(engine.clone()), &map, true);
+    check_opened(&open_store(engine.clone()), &expected, true);
     // Nobody noted a stop: the same again.
-    check(&open(engine), &map, true);
+    check_opened(&open_store(engine), &expected, true);
 }
 
 #[test]
-fn a_crash_after_a_clean_stop_is_noticed() {
-    let (engine, mut map) = stopped();
-    let store = open(engine.clone());
+fn detects_crash_after_earlier_clean_stop() {
+    let (engine, mut expected) = cleanly_stopped_engine();
+    let store = open_store(engine.clone());
     put(&store, &key("new"), dot(1, 2), b"v");
-    map.insert(key("new"), store.get(&key("new")).unwrap().unwrap());
+    expected.insert(key("new"), store.get(&key("new")).unwrap().unwrap());
     engine.crash_keeping(usize::MAX);
-    check(&open(engine.clone()), &map, true);
+    check_opened(&open_store(engine.clone()), &expected, true);
 
     // As if the removal of the note had not been durable, with writes behind it that were.
-    let (engine, mut map) = stopped();
-    let left = note(&engine).unwrap();
-    let store = open(engine.clone());
+    let (engine, mut expected) = cleanly_stopped_engine();
+    let stale_marker = read_marker(&engine).unwrap();
+    let store = open_store(engine.clone());
     delete(&store, &key("7"), dot(20_000, 1));
     store.flush().unwrap();
-    map.insert(key("7"), store.get(&key("7")).unwrap().unwrap());
-    engine.damage(Space::Notes, AT, Some(left.clone()));
-    check(&open_healing(engine.clone()), &map, true);
+    expected.insert(key("7"), store.get(&key("7")).unwrap().unwrap());
+    engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(stale_marker.clone()));
+    check_opened(&open_store_with_recovery(engine.clone()), &expected, true);
     // And with the writes taken back, it is true again.
-    let (again, map) = stopped();
-    again.damage(Space::Notes, AT, Some(left));
-    check(&open(again), &map, false);
+    let (fresh_engine, expected) = cleanly_stopped_engine();
+    fresh_engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(stale_marker));
+    check_opened(&open_store(fresh_engine), &expected, false);
 }
 
 /// A new key's name is written before its entry. A crash between the two leaves the name, which the digests of the entries do
 /// not show: an opening that believes the note would list it.
 #[test]
-fn nothing_is_written_behind_the_note() {
-    let (engine, map) = {
+fn rejects_writes_after_clean_stop() {
+    let (engine, expected) = {
         let engine = Arc::new(MemoryEngine::new());
-        let store = open(engine.clone());
-        store.merge(&rows()).unwrap();
-        store.note_clean_stop().unwrap();
-        let late =
-            store.update(&key("late"), |entry| Ok::<_, ()>(Some(written(entry, dot(1, 2), Some(b"v")))));
-        assert!(matches!(late, Err(UpdateError::Store(StoreError::Closed))), "{late:?}");
-        assert!(matches!(store.merge(&rows()), Err(StoreError::Closed)));
-        assert_eq!((store.failure(), store.get(&key("late")).unwrap()), (None, None));
-        assert!(store.note_clean_stop().is_err());
-        (engine, map_of(&rows()))
+        let store = open_store(engine.clone());
+        store.merge(&sample_entries()).unwrap();
+        store.record_clean_stop().unwrap();
+        let late_write =
+            store.update(&key("late"), |entry| Ok::<_, ()>(Some(with_write(entry, dot(1, 2), Some(b"v")))));
+        assert!(matches!(late_write, Err(UpdateError::Store(StoreError::Closed))), "{late_write:?}");
+        assert!(matches!(store.merge(&sample_entries()), Err(StoreError::Closed)));
+        assert_eq!((store.stop_reason(), store.get(&key("late")).unwrap()), (None, None));
+        assert!(store.record_clean_stop().is_err());
+        (engine, to_map(&sample_entries()))
     };
     engine.crash_keeping(1);
-    let store = open(engine);
-    check(&store, &map, false);
-    let listing = Listing { prefix: b"late".to_vec(), ..Listing::default() };
-    assert_eq!(store.list(&listing, 10, LIST_BYTES_MAX).unwrap().rows, []);
+    let store = open_store(engine);
+    check_opened(&store, &expected, false);
+    let query = ListingQuery { prefix: b"late".to_vec(), ..ListingQuery::default() };
+    assert_eq!(store.list(&query, 10, LIST_BYTES_MAX).unwrap().rows, []);
 }
 
 #[test]
-fn a_changed_note_is_not_believed() {
-    let (engine, map) = stopped();
-    let good = note(&engine).unwrap();
-    for at in 0..good.len() {
-        let mut bad = good.to_vec();
-        bad[at] ^= 1;
-        engine.damage(Space::Notes, AT, Some(bad.into()));
-        check(&open(engine.clone()), &map, true);
+fn ignores_corrupt_clean_stop_marker() {
+    let (engine, expected) = cleanly_stopped_engine();
+    let valid = read_marker(&engine).unwrap();
+    for offset in 0..valid.len() {
+        let mut corrupted = valid.to_vec();
+        corrupted[offset] ^= 1;
+        engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(corrupted.into()));
+        check_opened(&open_store(engine.clone()), &expected, true);
     }
-    for len in [0, 8, good.len() - 1] {
-        engine.damage(Space::Notes, AT, Some(good.slice(..len)));
-        check(&open(engine.clone()), &map, true);
+    for len in [0, 8, valid.len() - 1] {
+        engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(valid.slice(..len)));
+        check_opened(&open_store(engine.clone()), &expected, true);
     }
     // Of another cluster's store: checked with another key.
-    engine.damage(Space::Notes, AT, Some(good));
-    let other = Store::open(engine, model::DigestKey([8; 32]), Marks::default(), &mut |_| {}).unwrap();
-    assert!(other.opened().verified && other.failure().is_some());
+    engine.corrupt(Space::Metadata, CLEAN_STOP_KEY, Some(valid));
+    let store = Store::open(engine, model::DigestKey([8; 32]), GcBounds::default(), &mut |_| {}).unwrap();
+    assert!(store.open_report().verified && store.stop_reason().is_some());
 }
 
 #[test]
-fn records_that_are_not_those_of_the_note_are_verified() {
-    type Change = fn(&MemoryEngine);
-    let lost: Change = |engine| engine.damage(Space::Entries, &entry_at(&key("70")), None);
-    let digest: Change = |engine| {
-        let at = entry_at(&key("70"));
-        let mut record = engine.get(Space::Entries, &at).unwrap().unwrap().to_vec();
+fn verifies_records_that_do_not_match_marker() {
+    type Corruption = fn(&MemoryEngine);
+    let remove_record: Corruption = |engine| engine.corrupt(Space::Entries, &engine_key(&key("70")), None);
+    let flip_digest: Corruption = |engine| {
+        let raw_key = engine_key(&key("70"));
+        let mut record = engine.get(Space::Entries, &raw_key).unwrap().unwrap().to_vec();
         record[5] ^= 1;
-        engine.damage(Space::Entries, &at, Some(record.into()));
+        engine.corrupt(Space::Entries, &raw_key, Some(record.into()));
     };
-    let short: Change =
-        |engine| engine.damage(Space::Entries, &entry_at(&key("70")), Some(Bytes::from_static(b"x")));
-    let odd: Change = |engine| engine.damage(Space::Entries, b"odd", Some(Bytes::from_static(b"x")));
-    for (change, corrupt) in [(lost, 0), (digest, 1), (short, 1), (odd, 1)] {
-        let (engine, mut map) = stopped();
-        change(&engine);
-        let store = open(engine);
-        assert!(store.opened().verified && store.failure().is_some());
-        assert_eq!((store.opened().corrupt_count, store.opened().gap.is_some()), (corrupt, corrupt == 0));
-        if corrupt == 0 {
-            map.remove(&key("70"));
-            assert_eq!((store.root(), store.counts()), (root_of(&map), counts_of(&map)));
+    let truncate_record: Corruption =
+        |engine| engine.corrupt(Space::Entries, &engine_key(&key("70")), Some(Bytes::from_static(b"x")));
+    let add_invalid_key: Corruption =
+        |engine| engine.corrupt(Space::Entries, b"odd", Some(Bytes::from_static(b"x")));
+    for (corrupt_engine, corrupt_count) in
+        [(remove_record, 0), (flip_digest, 1), (truncate_record, 1), (add_invalid_key, 1)]
+    {
+        let (engine, mut expected) = cleanly_stopped_engine();
+        corrupt_engine(&engine);
+        let store = open_store(engine);
+        assert!(store.open_report().verified && store.stop_reason().is_some());
+        assert_eq!(
+            (store.open_report().corrupt_count, store.open_report().gap.is_some()),
+            (corrupt_count, corrupt_count == 0)
+        );
+        if corrupt_count == 0 {
+            expected.remove(&key("70"));
+            assert_eq!((store.root(), store.counts()), (root_of(&expected), counts_of(&expected)));
         }
     }
     // What the digests do not show is found when it is read.
-    let (engine, map) = stopped();
-    let at = entry_at(&key("70"));
-    let mut record = engine.get(Space::Entries, &at).unwrap().unwrap().to_vec();
+    let (engine, expected) = cleanly_stopped_engine();
+    let raw_key = engine_key(&key("70"));
+    let mut record = engine.get(Space::Entries, &raw_key).unwrap().unwrap().to_vec();
     *record.last_mut().unwrap() ^= 1;
-    engine.damage(Space::Entries, &at, Some(record.into()));
-    let store = open(engine);
-    check(&store, &map, false);
-    assert!(store.get(&key("70")).is_err() && store.failure().is_some());
+    engine.corrupt(Space::Entries, &raw_key, Some(record.into()));
+    let store = open_store(engine);
+    check_opened(&store, &expected, false);
+    assert!(store.get(&key("70")).is_err() && store.stop_reason().is_some());
 }
 
-on_each_engine!(an_engine_put_back_to_an_earlier_state_is_read_as_it_is);
+on_each_engine!(marker_from_different_engine_state_forces_verification);
 
 /// On disk: an older copy of the engine's folder under a newer note, and the other way round.
-fn an_engine_put_back_to_an_earlier_state_is_read_as_it_is(kind: EngineKind) {
-    let home = tempfile::tempdir().unwrap();
-    let (dir, early, late) =
-        (home.path().join("engine"), home.path().join("early"), home.path().join("late"));
-    let opened = || engine(kind, &dir);
-    let rows = rows();
-    let mut notes = Vec::new();
-    for (part, saved) in [(&rows[..2_000], &early), (&rows[2_000..], &late)] {
-        let store = open(opened());
-        store.merge(part).unwrap();
-        store.note_clean_stop().unwrap();
+fn marker_from_different_engine_state_forces_verification(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, early_dir, late_dir) =
+        (temp_dir.path().join("engine"), temp_dir.path().join("early"), temp_dir.path().join("late"));
+    let reopen_engine = || open_engine(kind, &dir);
+    let entries = sample_entries();
+    let mut markers = Vec::new();
+    for (chunk, saved_dir) in [(&entries[..2_000], &early_dir), (&entries[2_000..], &late_dir)] {
+        let store = open_store(reopen_engine());
+        store.merge(chunk).unwrap();
+        store.record_clean_stop().unwrap();
         drop(store);
-        let engine = opened();
-        notes.push(engine.get(Space::Notes, AT).unwrap().unwrap());
+        let engine = reopen_engine();
+        markers.push(engine.get(Space::Metadata, CLEAN_STOP_KEY).unwrap().unwrap());
         drop(engine);
-        copy(&dir, saved);
+        copy_dir(&dir, saved_dir);
     }
-    check(&open(opened()), &map_of(&rows), false);
-    for (saved, map, own, other) in [(&early, map_of(&rows[..2_000]), 0, 1), (&late, map_of(&rows), 1, 0)] {
-        for (note, verified) in [(own, false), (other, true)] {
+    check_opened(&open_store(reopen_engine()), &to_map(&entries), false);
+    for (saved_dir, expected, own_marker, other_marker) in
+        [(&early_dir, to_map(&entries[..2_000]), 0, 1), (&late_dir, to_map(&entries), 1, 0)]
+    {
+        for (marker_index, verified) in [(own_marker, false), (other_marker, true)] {
             std::fs::remove_dir_all(&dir).unwrap();
-            copy(saved, &dir);
-            let engine = opened();
+            copy_dir(saved_dir, &dir);
+            let engine = reopen_engine();
             let mut batch = Batch::new();
-            batch.put(Space::Notes, AT, notes[note].clone());
+            batch.put(Space::Metadata, CLEAN_STOP_KEY, markers[marker_index].clone());
             engine.apply(&batch).unwrap();
-            let store = open_healing(engine);
-            assert_eq!(store.opened().gap.is_some(), note == other);
-            check(&store, &map, verified);
+            let store = open_store_with_recovery(engine);
+            assert_eq!(store.open_report().gap.is_some(), marker_index == other_marker);
+            check_opened(&store, &expected, verified);
         }
     }
 }
 
 /// Each thread reads slices; nothing is read twice or left out, wherever the keys lie.
 #[test]
-fn entries_at_the_edges_of_the_token_space_are_read() {
-    let (engine, map) = stopped();
-    let mut first_and_last = Vec::new();
-    let mut visit = |at: &[u8], _: &[u8]| {
-        first_and_last.push(at.to_vec());
+fn open_scan_covers_edges_of_token_space() {
+    let (engine, expected) = cleanly_stopped_engine();
+    let mut raw_keys = Vec::new();
+    let mut visit = |raw_key: &[u8], _: &[u8]| {
+        raw_keys.push(raw_key.to_vec());
         ControlFlow::Continue(())
     };
-    engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut visit).unwrap();
-    assert_eq!(first_and_last.len(), map.len());
-    for at in [vec![], vec![0], vec![0xff; 9], vec![0x80], vec![0x7f, 0xff]] {
-        engine.damage(Space::Entries, &at, Some(Bytes::from_static(b"x")));
+    engine
+        .range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut visit)
+        .unwrap();
+    assert_eq!(raw_keys.len(), expected.len());
+    for raw_key in [vec![], vec![0], vec![0xff; 9], vec![0x80], vec![0x7f, 0xff]] {
+        engine.corrupt(Space::Entries, &raw_key, Some(Bytes::from_static(b"x")));
     }
-    let store = open(engine);
-    assert_eq!((store.opened().corrupt_count, store.opened().entries), (5, map.len() as u64));
-    let places: Vec<&str> = store.opened().corrupt.iter().map(|corrupt| &*corrupt.at).collect();
-    assert_eq!(places, ["", "00", "7fff", "80", "ffffffffffffffffff"]);
+    let store = open_store(engine);
+    assert_eq!((store.open_report().corrupt_count, store.open_report().entries), (5, expected.len() as u64));
+    let locations: Vec<&str> = store.open_report().corrupt.iter().map(|corrupt| &*corrupt.location).collect();
+    assert_eq!(locations, ["", "00", "7fff", "80", "ffffffffffffffffff"]);
 }

@@ -3,24 +3,24 @@
 use std::fs;
 use std::path::Path;
 
-use storage::{Converted, EngineError, EngineKind, EngineOptions, convert};
+use storage::{ConversionProgress, EngineError, EngineKind, EngineOptions, convert};
 
 use crate::common::*;
 
 on_each_engine! {
-    another_engine_holds_all_that_this_one_held,
-    wherever_it_is_broken_off_one_engine_holds_all,
-    an_engine_whose_place_is_taken_is_named,
-    an_engine_that_is_open_is_not_opened_again,
+    conversion_preserves_all_entries,
+    interrupted_conversion_leaves_one_complete_engine,
+    wrong_engine_error_names_actual_engine,
+    second_open_fails_while_engine_is_in_use,
 }
 
-fn other(kind: EngineKind) -> EngineKind {
-    EngineKind::ALL.into_iter().find(|other| *other != kind).unwrap()
+fn other_kind(kind: EngineKind) -> EngineKind {
+    EngineKind::ALL.into_iter().find(|candidate| *candidate != kind).unwrap()
 }
 
-fn make(kind: EngineKind, dir: &Path) -> Map {
-    let store = open(engine(kind, dir));
-    let mut map = Map::new();
+fn create_filled(kind: EngineKind, dir: &Path) -> EntryMap {
+    let store = open_store(open_engine(kind, dir));
+    let mut expected = EntryMap::new();
     for n in 0..400_u64 {
         let key = key(format!("key {n}"));
         let updated = match n % 9 {
@@ -28,96 +28,105 @@ fn make(kind: EngineKind, dir: &Path) -> Map {
             1 => put(&store, &key, dot(n + 1, 1), &vec![n as u8; 40_000]),
             _ => put(&store, &key, dot(n + 1, 1), format!("value {n}").as_bytes()),
         };
-        map.insert(key, updated.entry);
+        expected.insert(key, updated.entry);
     }
     store.flush().unwrap();
-    map
+    expected
 }
 
-fn to(kind: EngineKind, dir: &Path) -> Result<Converted, EngineError> {
+fn convert_to(kind: EngineKind, dir: &Path) -> Result<ConversionProgress, EngineError> {
     convert(dir, kind, &EngineOptions::default(), &mut |_| {})
 }
 
-fn names(home: &Path) -> Vec<String> {
+fn list_dir(dir: &Path) -> Vec<String> {
     let mut names: Vec<_> =
-        fs::read_dir(home).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }
 
-fn another_engine_holds_all_that_this_one_held(kind: EngineKind) {
-    let home = tempfile::tempdir().unwrap();
-    let dir = home.path().join("engine");
-    let map = make(kind, &dir);
-    let mut told = Vec::new();
-    let done = convert(&dir, other(kind), &EngineOptions::default(), &mut |done| told.push(done)).unwrap();
-    assert_eq!(told.last(), Some(&done));
-    assert!(told.is_sorted_by_key(|done| (done.rows, done.part)) && done.part > 1 << 31, "{done:?}");
-    assert_eq!((EngineKind::of(&dir), names(home.path())), (Some(other(kind)), vec!["engine".to_owned()]));
-    assert_holds(&open(engine(other(kind), &dir)), &map);
+fn conversion_preserves_all_entries(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    let expected = create_filled(kind, &dir);
+    let mut reports = Vec::new();
+    let progress =
+        convert(&dir, other_kind(kind), &EngineOptions::default(), &mut |progress| reports.push(progress))
+            .unwrap();
+    assert_eq!(reports.last(), Some(&progress));
+    assert!(
+        reports.is_sorted_by_key(|progress| (progress.rows, progress.token_fraction))
+            && progress.token_fraction > 1 << 31,
+        "{progress:?}"
+    );
+    assert_eq!(
+        (EngineKind::detect(&dir), list_dir(temp_dir.path())),
+        (Some(other_kind(kind)), vec!["engine".to_owned()])
+    );
+    assert_contents(&open_store(open_engine(other_kind(kind), &dir)), &expected);
     // And back.
-    to(kind, &dir).unwrap();
-    let store = open(engine(kind, &dir));
-    assert_eq!((store.opened().names_added, store.opened().rows_added), (0, 0));
-    assert_holds(&store, &map);
+    convert_to(kind, &dir).unwrap();
+    let store = open_store(open_engine(kind, &dir));
+    assert_eq!((store.open_report().index_keys_added, store.open_report().time_index_rows_added), (0, 0));
+    assert_contents(&store, &expected);
 }
 
-fn wherever_it_is_broken_off_one_engine_holds_all(kind: EngineKind) {
-    let home = tempfile::tempdir().unwrap();
-    let (dir, made) = (home.path().join("engine"), home.path().join("made"));
-    let map = make(kind, &dir);
-    copy(&dir, &made);
-    to(other(kind), &made).unwrap();
-    let left = |name: &str| home.path().join(format!("engine{name}"));
+fn interrupted_conversion_leaves_one_complete_engine(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let (dir, converted_dir) = (temp_dir.path().join("engine"), temp_dir.path().join("made"));
+    let expected = create_filled(kind, &dir);
+    copy_dir(&dir, &converted_dir);
+    convert_to(other_kind(kind), &converted_dir).unwrap();
+    let sibling_path = |suffix: &str| temp_dir.path().join(format!("engine{suffix}"));
     // While it is copied, once it is ready, and while one takes the place of the other.
-    for (making, ready, old, holds) in
-        [(true, false, false, kind), (false, true, false, kind), (false, true, true, other(kind))]
+    for (has_staging_dir, has_ready_dir, has_old_dir, expected_kind) in
+        [(true, false, false, kind), (false, true, false, kind), (false, true, true, other_kind(kind))]
     {
-        let before = home.path().join("before");
-        copy(&dir, &before);
-        if making {
-            copy(&made, &left(".mending"));
-            let (file, _) = largest(&left(".mending"));
-            fs::remove_file(left(".mending").join(file)).unwrap();
+        let backup_dir = temp_dir.path().join("before");
+        copy_dir(&dir, &backup_dir);
+        if has_staging_dir {
+            copy_dir(&converted_dir, &sibling_path(".mending"));
+            let (file, _) = largest_file(&sibling_path(".mending"));
+            fs::remove_file(sibling_path(".mending").join(file)).unwrap();
         }
-        if ready {
-            copy(&made, &left(".mended"));
+        if has_ready_dir {
+            copy_dir(&converted_dir, &sibling_path(".mended"));
         }
-        if old {
-            fs::rename(&dir, left(".before-convert")).unwrap();
+        if has_old_dir {
+            fs::rename(&dir, sibling_path(".before-convert")).unwrap();
         }
-        assert_eq!(EngineKind::of(&dir), Some(holds));
-        assert_holds(&open(engine(holds, &dir)), &map);
-        assert_eq!(names(home.path()), ["before", "engine", "made"]);
+        assert_eq!(EngineKind::detect(&dir), Some(expected_kind));
+        assert_contents(&open_store(open_engine(expected_kind, &dir)), &expected);
+        assert_eq!(list_dir(temp_dir.path()), ["before", "engine", "made"]);
         fs::remove_dir_all(&dir).unwrap();
-        fs::rename(&before, &dir).unwrap();
+        fs::rename(&backup_dir, &dir).unwrap();
     }
 }
 
-fn an_engine_that_is_open_is_not_opened_again(kind: EngineKind) {
-    let home = tempfile::tempdir().unwrap();
-    let dir = home.path().join("engine");
-    let mut map = make(kind, &dir);
-    let store = open(engine(kind, &dir));
+fn second_open_fails_while_engine_is_in_use(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    let mut expected = create_filled(kind, &dir);
+    let store = open_store(open_engine(kind, &dir));
     // Some of this is in the engine's own memory, and some is with the system.
     for n in 0..100_u64 {
         let key = key(format!("new {n}"));
-        map.insert(key.clone(), put(&store, &key, dot(1_000 + n, 1), &[n as u8; 3_000]).entry);
+        expected.insert(key.clone(), put(&store, &key, dot(1_000 + n, 1), &[n as u8; 3_000]).entry);
     }
-    let refused = kind.open(&dir, &EngineOptions::default()).err().unwrap();
-    assert!(matches!(refused, EngineError::InUse { .. }), "{refused}");
+    let error = kind.open(&dir, &EngineOptions::default()).err().unwrap();
+    assert!(matches!(error, EngineError::InUse { .. }), "{error}");
     drop(store);
-    assert_holds(&open(engine(kind, &dir)), &map);
+    assert_contents(&open_store(open_engine(kind, &dir)), &expected);
 }
 
-fn an_engine_whose_place_is_taken_is_named(kind: EngineKind) {
-    let home = tempfile::tempdir().unwrap();
-    let dir = home.path().join("engine");
-    let map = make(kind, &dir);
-    let before = files(&dir);
-    let refused = other(kind).open(&dir, &EngineOptions::default()).err().unwrap();
-    assert!(matches!(refused, EngineError::MadeByOther { .. }), "{refused}");
-    assert!(refused.to_string().contains(kind.name()) && files(&dir) == before);
-    assert_holds(&open(engine(kind, &dir)), &map);
-    assert!(to(kind, &home.path().join("none")).is_err());
+fn wrong_engine_error_names_actual_engine(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    let expected = create_filled(kind, &dir);
+    let files_before = list_files(&dir);
+    let error = other_kind(kind).open(&dir, &EngineOptions::default()).err().unwrap();
+    assert!(matches!(error, EngineError::WrongEngine { .. }), "{error}");
+    assert!(error.to_string().contains(kind.name()) && list_files(&dir) == files_before);
+    assert_contents(&open_store(open_engine(kind, &dir)), &expected);
+    assert!(convert_to(kind, &temp_dir.path().join("none")).is_err());
 }

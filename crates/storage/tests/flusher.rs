@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 use model::Key;
 use storage::{Flusher, Seq, Space, Store, StoreError};
 
-use crate::common::slow::slow;
+use crate::common::slow_engine::slow_store;
 use crate::common::*;
 
-fn wait(flusher: &Flusher, seq: Seq) -> Result<(), StoreError> {
-    let (tell, told) = mpsc::channel();
-    flusher.when_durable(seq, Box::new(move |result| tell.send(result).unwrap()));
-    told.recv_timeout(Duration::from_secs(20)).expect("never told")
+fn wait_durable(flusher: &Flusher, seq: Seq) -> Result<(), StoreError> {
+    let (sender, receiver) = mpsc::channel();
+    flusher.on_durable(seq, Box::new(move |result| sender.send(result).unwrap()));
+    receiver.recv_timeout(Duration::from_secs(20)).expect("never told")
 }
 
 /// Threads write and wait; at a random moment the machine stops. Whatever was acknowledged is there.
 #[test]
-fn nothing_acknowledged_is_lost_in_a_crash() {
+fn acknowledged_writes_survive_crash() {
     for round in 0..8_u64 {
-        let (engine, store) = slow(Duration::from_micros(200));
+        let (engine, store) = slow_store(Duration::from_micros(200));
         let flusher = Flusher::spawn(store.clone()).unwrap();
         let acknowledged: Mutex<BTreeSet<Key>> = Mutex::default();
         let clock = AtomicU64::new(1);
@@ -32,9 +32,10 @@ fn nothing_acknowledged_is_lost_in_a_crash() {
                     for i in 0..1000 {
                         let key = key(format!("{thread}/{i}"));
                         let time = clock.fetch_add(1, Ordering::Relaxed);
-                        let new = |entry| Ok::<_, ()>(Some(written(entry, dot(time, thread), Some(b"v"))));
-                        let Ok(updated) = store.update(&key, new) else { return };
-                        if wait(flusher, updated.seq).is_err() {
+                        let write =
+                            |entry| Ok::<_, ()>(Some(with_write(entry, dot(time, thread), Some(b"v"))));
+                        let Ok(updated) = store.update(&key, write) else { return };
+                        if wait_durable(flusher, updated.seq).is_err() {
                             return;
                         }
                         acknowledged.lock().unwrap().insert(key);
@@ -48,7 +49,7 @@ fn nothing_acknowledged_is_lost_in_a_crash() {
             // From here on no flush succeeds: what is acknowledged now never will be more.
             loop {
                 engine.inner.fail_next_flush();
-                if store.failure().is_some() {
+                if store.stop_reason().is_some() {
                     break;
                 }
                 std::thread::yield_now();
@@ -56,7 +57,7 @@ fn nothing_acknowledged_is_lost_in_a_crash() {
         });
         drop(flusher);
         engine.inner.crash_keeping(round as usize);
-        let store = open(engine);
+        let store = open_store(engine);
         let acknowledged = acknowledged.into_inner().unwrap();
         assert!(acknowledged.len() > 20, "{}", acknowledged.len());
         for key in &acknowledged {
@@ -66,67 +67,67 @@ fn nothing_acknowledged_is_lost_in_a_crash() {
 }
 
 #[test]
-fn one_flush_serves_all_who_wait() {
-    let (engine, store) = slow(Duration::from_millis(20));
+fn one_flush_serves_many_waiters() {
+    let (engine, store) = slow_store(Duration::from_millis(20));
     let flusher = Flusher::spawn(store.clone()).unwrap();
-    let (tell, told) = mpsc::channel();
-    let began = Instant::now();
+    let (sender, receiver) = mpsc::channel();
+    let started_at = Instant::now();
     for i in 0..200_u64 {
         let seq = put(&store, &key(i.to_be_bytes()), dot(i + 1, 1), b"v").seq;
-        let tell = tell.clone();
-        flusher.when_durable(seq, Box::new(move |result| tell.send(result).unwrap()));
+        let sender = sender.clone();
+        flusher.on_durable(seq, Box::new(move |result| sender.send(result).unwrap()));
     }
     for _ in 0..200 {
-        told.recv_timeout(Duration::from_secs(20)).unwrap().unwrap();
+        receiver.recv_timeout(Duration::from_secs(20)).unwrap().unwrap();
     }
-    let (_, flushes) = engine.inner.calls();
+    let (_, flush_count) = engine.inner.call_counts();
     // Each takes 20 ms: as many as there was time for, and by far not one a write.
-    assert!(flushes <= 2 + began.elapsed().as_millis() as u64 / 20, "{flushes}");
-    assert!(flushes < 100, "{flushes}");
+    assert!(flush_count <= 2 + started_at.elapsed().as_millis() as u64 / 20, "{flush_count}");
+    assert!(flush_count < 100, "{flush_count}");
 }
 
 #[test]
-fn a_flush_without_writes_does_nothing() {
-    let (engine, store) = slow(Duration::ZERO);
+fn flush_without_new_writes_is_a_no_op() {
+    let (engine, store) = slow_store(Duration::ZERO);
     let seq = put(&store, &key("k"), dot(1, 1), b"v").seq;
-    let at_opening = 1;
+    let flushes_at_open = 1;
     for _ in 0..5 {
         assert_eq!(store.flush().unwrap(), seq);
     }
-    assert_eq!(engine.inner.calls().1, at_opening + 1);
+    assert_eq!(engine.inner.call_counts().1, flushes_at_open + 1);
     let flusher = Flusher::spawn(store.clone()).unwrap();
     for _ in 0..5 {
-        wait(&flusher, seq).unwrap();
-        wait(&flusher, Seq(0)).unwrap();
+        wait_durable(&flusher, seq).unwrap();
+        wait_durable(&flusher, Seq(0)).unwrap();
     }
     drop(flusher);
-    assert_eq!(engine.inner.calls().1, at_opening + 1);
+    assert_eq!(engine.inner.call_counts().1, flushes_at_open + 1);
 }
 
 #[test]
-fn all_who_wait_learn_of_a_failure() {
-    let (engine, store) = slow(Duration::from_millis(5));
+fn flush_failure_reaches_all_waiters() {
+    let (engine, store) = slow_store(Duration::from_millis(5));
     let flusher = Flusher::spawn(store.clone()).unwrap();
     engine.inner.fail_next_flush();
-    let waiting: Vec<_> = (0..20_u64)
-        .map(|i| put_unless_stopped(&store, i).map(|seq| flusher.durable(seq)))
+    let waiters: Vec<_> = (0..20_u64)
+        .map(|i| put_unless_stopped(&store, i).map(|seq| flusher.wait_durable(seq)))
         .take_while(Option::is_some)
         .flatten()
         .collect();
-    assert!(!waiting.is_empty());
-    for future in waiting {
-        assert!(matches!(pollster(future), Err(StoreError::Stopped(_))));
+    assert!(!waiters.is_empty());
+    for future in waiters {
+        assert!(matches!(block_on(future), Err(StoreError::Stopped(_))));
     }
-    assert!(matches!(wait(&flusher, store.written()), Err(StoreError::Stopped(_))));
+    assert!(matches!(wait_durable(&flusher, store.last_seq()), Err(StoreError::Stopped(_))));
 }
 
 fn put_unless_stopped(store: &Store, i: u64) -> Option<Seq> {
-    let new = |entry| Ok::<_, ()>(Some(written(entry, dot(i + 1, 1), Some(b"v"))));
-    store.update(&key(i.to_be_bytes()), new).ok().map(|updated| updated.seq)
+    let write = |entry| Ok::<_, ()>(Some(with_write(entry, dot(i + 1, 1), Some(b"v"))));
+    store.update(&key(i.to_be_bytes()), write).ok().map(|updated| updated.seq)
 }
 
 /// Runs a future that another thread completes.
-fn pollster<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     struct Unpark(std::thread::Thread);
     impl std::task::Wake for Unpark {
         fn wake(self: Arc<Self>) {
@@ -144,82 +145,82 @@ fn pollster<T>(future: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn a_number_never_given_is_refused() {
-    let (_, store) = slow(Duration::ZERO);
+fn rejects_unassigned_sequence_number() {
+    let (_, store) = slow_store(Duration::ZERO);
     let flusher = Flusher::spawn(store.clone()).unwrap();
-    assert!(matches!(wait(&flusher, Seq(1)), Err(StoreError::NeverWritten(Seq(1)))));
+    assert!(matches!(wait_durable(&flusher, Seq(1)), Err(StoreError::UnknownSeq(Seq(1)))));
 }
 
 #[test]
-fn a_waiter_that_panics_harms_no_other() {
-    let (_, store) = slow(Duration::from_millis(10));
+fn panicking_waiter_does_not_affect_others() {
+    let (_, store) = slow_store(Duration::from_millis(10));
     let flusher = Flusher::spawn(store.clone()).unwrap();
     let first = put(&store, &key("a"), dot(1, 1), b"v").seq;
     let second = put(&store, &key("b"), dot(2, 1), b"v").seq;
-    flusher.when_durable(first, Box::new(|_| panic!("on purpose")));
-    wait(&flusher, second).unwrap();
+    flusher.on_durable(first, Box::new(|_| panic!("on purpose")));
+    wait_durable(&flusher, second).unwrap();
     let third = put(&store, &key("c"), dot(3, 1), b"v").seq;
-    wait(&flusher, third).unwrap();
+    wait_durable(&flusher, third).unwrap();
 }
 
 #[test]
-fn writes_nobody_waits_for_become_durable_too() {
-    let (_, store) = slow(Duration::ZERO);
+fn writes_without_waiters_become_durable() {
+    let (_, store) = slow_store(Duration::ZERO);
     let flusher = Flusher::spawn(store.clone()).unwrap();
     // The second one comes while the flusher rests.
     for (name, time) in [("a", 1), ("aa", 2)] {
         let seq = put(&store, &key(name), dot(time, 1), b"v").seq;
-        let began = Instant::now();
-        while store.durable() < seq {
-            assert!(began.elapsed() < Duration::from_secs(10));
+        let started_at = Instant::now();
+        while store.durable_seq() < seq {
+            assert!(started_at.elapsed() < Duration::from_secs(10));
             std::thread::sleep(Duration::from_millis(20));
         }
         std::thread::sleep(Duration::from_millis(50));
     }
-    let last = put(&store, &key("b"), dot(3, 1), b"v").seq;
+    let last_seq = put(&store, &key("b"), dot(3, 1), b"v").seq;
     drop(flusher);
-    assert_eq!(store.durable(), last, "dropping it flushes");
+    assert_eq!(store.durable_seq(), last_seq, "dropping it flushes");
 }
 
 #[test]
-fn writes_nobody_waits_for_are_flushed_together() {
-    let (engine, store) = slow(Duration::ZERO);
+fn writes_without_waiters_are_flushed_in_batches() {
+    let (engine, store) = slow_store(Duration::ZERO);
     let flusher = Flusher::spawn(store.clone()).unwrap();
-    let began = Instant::now();
+    let started_at = Instant::now();
     for i in 0..100_u64 {
         put(&store, &key(i.to_be_bytes()), dot(i + 1, 1), b"v");
         std::thread::sleep(Duration::from_millis(5));
     }
-    let (flushes, seconds) = (engine.inner.calls().1, began.elapsed().as_secs());
-    assert!(flushes <= 2 + seconds, "{flushes} in {seconds} s");
+    let (flush_count, seconds) = (engine.inner.call_counts().1, started_at.elapsed().as_secs());
+    assert!(flush_count <= 2 + seconds, "{flush_count} in {seconds} s");
     drop(flusher);
-    assert_eq!(store.durable(), store.written());
+    assert_eq!(store.durable_seq(), store.last_seq());
 }
 
 #[test]
-fn a_waiter_may_drop_the_flusher() {
-    let (_, store) = slow(Duration::from_millis(5));
+fn waiter_can_drop_flusher() {
+    let (_, store) = slow_store(Duration::from_millis(5));
     let flusher = Arc::new(Flusher::spawn(store.clone()).unwrap());
     let seq = put(&store, &key("a"), dot(1, 1), b"v").seq;
-    let (tell, told) = mpsc::channel();
-    let last = flusher.clone();
-    flusher.when_durable(
+    let (sender, receiver) = mpsc::channel();
+    let last_handle = flusher.clone();
+    flusher.on_durable(
         seq,
         Box::new(move |result| {
-            drop(last);
-            tell.send(result).unwrap();
+            drop(last_handle);
+            sender.send(result).unwrap();
         }),
     );
     drop(flusher);
-    told.recv_timeout(Duration::from_secs(20)).unwrap().unwrap();
+    receiver.recv_timeout(Duration::from_secs(20)).unwrap().unwrap();
 }
 
 #[test]
-fn a_listing_does_not_wait_until_the_disk_has_kept_up() {
-    let (engine, store) = slow(Duration::ZERO);
+fn listing_does_not_wait_for_write_capacity() {
+    let (engine, store) = slow_store(Duration::ZERO);
     put(&store, &key("b"), dot(1, 1), b"1");
-    engine.inner.damage(Space::Names, b"a", Some(Default::default()));
-    engine.behind.store(true, Ordering::Relaxed);
-    let (keys, next) = page(&store, b"", None, 9).unwrap();
+    engine.inner.corrupt(Space::KeyIndex, b"a", Some(Default::default()));
+    engine.is_backlogged.store(true, Ordering::Relaxed);
+    let (keys, next) = list_page(&store, b"", None, 9).unwrap();
     assert_eq!((keys.len(), keys[0].0.clone(), next), (1, key("b"), None));
 }

@@ -3,118 +3,135 @@
 use std::sync::Arc;
 
 use model::{Entry, Hlc, Key};
-use storage::{EngineKind, EngineOptions, Gap, Loss, Marks, MemoryEngine, Space, Store, convert, read_all};
+use storage::{
+    DataLoss, EngineKind, EngineOptions, GapStatus, GcBounds, MemoryEngine, Space, Store, convert, read_all,
+};
 
 use crate::common::*;
 
 /// Records are made, replaced and removed, alone and in batches. Nothing is flushed.
-fn history() -> Arc<MemoryEngine> {
+fn engine_with_history() -> Arc<MemoryEngine> {
     let engine = Arc::new(MemoryEngine::with_gaps());
-    let store = open(engine.clone());
-    let rows: Vec<_> = (1..8).map(|n| (key(format!("k{n}")), single(dot(n, 1), b"v"))).collect();
-    store.merge(&rows).unwrap();
+    let store = open_store(engine.clone());
+    let entries: Vec<_> = (1..8).map(|n| (key(format!("k{n}")), single_value(dot(n, 1), b"v"))).collect();
+    store.merge(&entries).unwrap();
     put(&store, &key("k1"), dot(10, 1), b"newer");
     delete(&store, &key("k2"), dot(11, 1));
     delete(&store, &key("k3"), dot(12, 1));
-    store.advance(Marks { watermark: Hlc::new(11, 0), horizon: Hlc::ZERO }, 100).unwrap();
-    assert_eq!(store.forget(Hlc::new(11, 0), 100).unwrap().rows, 1);
+    store.advance_gc(GcBounds { watermark: Hlc::new(11, 0), horizon: Hlc::ZERO }, 100).unwrap();
+    assert_eq!(store.purge_tombstones(Hlc::new(11, 0), 100).unwrap().purged, 1);
     put(&store, &key("last"), dot(13, 1), b"v");
     engine
 }
 
-fn without(lost: std::ops::Range<usize>) -> Arc<MemoryEngine> {
-    let (engine, mut writes) = (history(), 0..);
-    engine.crash_torn(&mut || !lost.contains(&writes.next().unwrap()));
+fn engine_without_writes(lost_writes: std::ops::Range<usize>) -> Arc<MemoryEngine> {
+    let (engine, mut write_indexes) = (engine_with_history(), 0..);
+    engine.crash_torn(&mut || !lost_writes.contains(&write_indexes.next().unwrap()));
     engine
 }
 
-fn held(engine: &MemoryEngine) -> Vec<(Key, Entry)> {
+fn stored_entries(engine: &MemoryEngine) -> Vec<(Key, Entry)> {
     read_all(engine, &DIGEST_KEY).unwrap()
 }
 
 #[test]
-fn a_crash_behind_any_write_is_no_gap() {
-    for kept in 0..=history().unflushed() {
-        let engine = without(kept..usize::MAX);
+fn crash_after_any_write_is_not_a_gap() {
+    for surviving_writes in 0..=engine_with_history().unflushed_count() {
+        let engine = engine_without_writes(surviving_writes..usize::MAX);
         for round in 0..2 {
-            let store = open(engine.clone());
-            assert_eq!((store.opened().gap, store.failure()), (None, None), "{kept} writes");
+            let store = open_store(engine.clone());
+            assert_eq!(
+                (store.open_report().gap, store.stop_reason()),
+                (None, None),
+                "{surviving_writes} writes"
+            );
             put(&store, &key("k1"), dot(20 + round, 1), b"goes on");
         }
     }
 }
 
 #[test]
-fn every_gap_that_changes_a_record_is_noticed() {
-    let (whole, writes, mut noticed) = (held(&history()), history().unflushed(), 0);
-    for end in 1..writes {
+fn detects_every_gap_that_changes_a_record() {
+    let (all_entries, write_count, mut detected) =
+        (stored_entries(&engine_with_history()), engine_with_history().unflushed_count(), 0);
+    for end in 1..write_count {
         for start in 0..end {
-            let engine = without(start..end);
-            let differs = held(&engine) != whole;
-            let store = open(engine);
-            assert!(!differs || store.opened().gap == Some(Gap::Found), "without {start}..{end}");
-            assert_eq!(store.failure().is_some(), store.opened().gap.is_some());
-            noticed += usize::from(differs);
+            let engine = engine_without_writes(start..end);
+            let differs = stored_entries(&engine) != all_entries;
+            let store = open_store(engine);
+            assert!(
+                !differs || store.open_report().gap == Some(GapStatus::Detected),
+                "without {start}..{end}"
+            );
+            assert_eq!(store.stop_reason().is_some(), store.open_report().gap.is_some());
+            detected += usize::from(differs);
         }
     }
-    assert!(noticed > 100, "{noticed}");
+    assert!(detected > 100, "{detected}");
 }
 
 #[test]
-fn a_gap_is_found_again_until_it_was_reported() {
-    let engine = without(5..15);
-    let mut cannot = |_: Loss<'_>| Err("the disk is full".to_owned());
+fn gap_is_detected_until_reported() {
+    let engine = engine_without_writes(5..15);
+    let mut failing_handler = |_: DataLoss<'_>| Err("the disk is full".to_owned());
     assert!(
-        Store::open_healing(engine.clone(), DIGEST_KEY, Marks::default(), &mut |_| {}, &mut cannot).is_err()
+        Store::open_with_recovery(
+            engine.clone(),
+            DIGEST_KEY,
+            GcBounds::default(),
+            &mut |_| {},
+            &mut failing_handler
+        )
+        .is_err()
     );
-    assert_eq!(open(engine.clone()).opened().gap, Some(Gap::Found));
-    let store = open_healing(engine.clone());
-    assert_eq!(store.opened().gap, Some(Gap::Reported));
-    assert_holds(&store, &held(&engine).into_iter().collect());
+    assert_eq!(open_store(engine.clone()).open_report().gap, Some(GapStatus::Detected));
+    let store = open_store_with_recovery(engine.clone());
+    assert_eq!(store.open_report().gap, Some(GapStatus::Reported));
+    assert_contents(&store, &stored_entries(&engine).into_iter().collect());
     engine.crash();
-    assert_eq!(open(engine).opened().gap, None);
+    assert_eq!(open_store(engine).open_report().gap, None);
 }
 
 #[test]
-fn the_checksum_stays_valid_across_conversions() {
-    let home = tempfile::tempdir().unwrap();
-    let dir = home.path().join("engine");
-    put(&open(engine(EngineKind::Sled, &dir)), &key("k"), dot(1, 1), b"v");
+fn checksum_stays_valid_across_conversions() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    put(&open_store(open_engine(EngineKind::Sled, &dir)), &key("k"), dot(1, 1), b"v");
     for (kind, ms) in [(EngineKind::Fjall, 2), (EngineKind::Sled, 3)] {
         convert(&dir, kind, &EngineOptions::default(), &mut |_| {}).unwrap();
-        let store = open(engine(kind, &dir));
-        assert_eq!(store.opened().gap, None);
+        let store = open_store(open_engine(kind, &dir));
+        assert_eq!(store.open_report().gap, None);
         put(&store, &key("k"), dot(ms, 1), b"v");
         store.flush().unwrap();
     }
 }
 
 #[test]
-fn a_record_that_vanishes_without_a_trace_is_noticed_in_each_engine() {
+fn detects_silently_removed_record_on_each_engine() {
     for kind in EngineKind::ALL {
-        let home = tempfile::tempdir().unwrap();
-        let engine = engine(kind, &home.path().join("engine"));
-        let (store, lost) = (open(engine.clone()), key("lost"));
-        put(&store, &lost, dot(1, 1), b"v");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let engine = open_engine(kind, &temp_dir.path().join("engine"));
+        let (store, lost_key) = (open_store(engine.clone()), key("lost"));
+        put(&store, &lost_key, dot(1, 1), b"v");
         put(&store, &key("kept"), dot(2, 1), b"v");
         store.flush().unwrap();
         drop(store);
-        let at = [&lost.token().0.to_be_bytes(), lost.as_bytes()].concat();
-        engine.apply(storage::Batch::new().remove(storage::Space::Entries, at)).unwrap();
-        assert_eq!(open(engine).opened().gap, Some(Gap::Found), "{kind:?}");
+        let engine_key = [&lost_key.token().0.to_be_bytes(), lost_key.as_bytes()].concat();
+        engine.apply(storage::Batch::new().remove(storage::Space::Entries, engine_key)).unwrap();
+        assert_eq!(open_store(engine).open_report().gap, Some(GapStatus::Detected), "{kind:?}");
     }
 }
 
 /// No page is split meanwhile, so sled misses none afterwards.
 #[test]
-fn damaged_bytes_in_an_older_segment_of_sled_are_noticed() {
+fn detects_damage_in_older_sled_segment() {
     const NEWER: &[u8] = b"the newer value";
     for stops_cleanly in [false, true] {
-        let home = tempfile::tempdir().unwrap();
-        let dir = home.path().join("engine");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().join("engine");
         let mut keys: Vec<Key> = (0..1_000).map(|n| key(format!("k{n}"))).collect();
         keys.sort_by_key(Key::token);
-        let store = open(engine(EngineKind::Sled, &dir));
+        let store = open_store(open_engine(EngineKind::Sled, &dir));
         keys.iter().for_each(|key| drop(put(&store, key, dot(1, 1), b"old")));
         store.flush().unwrap();
         put(&store, &keys[0], dot(2, 1), NEWER);
@@ -123,37 +140,37 @@ fn damaged_bytes_in_an_older_segment_of_sled_are_noticed() {
         }
         store.flush().unwrap();
         if stops_cleanly {
-            store.note_clean_stop().unwrap();
+            store.record_clean_stop().unwrap();
         }
         drop(store);
         let mut log = std::fs::read(dir.join("db")).unwrap();
-        for at in 0..log.len() {
-            log[at] ^= u8::from(log[at] == NEWER[0] && log[at..].starts_with(NEWER));
+        for offset in 0..log.len() {
+            log[offset] ^= u8::from(log[offset] == NEWER[0] && log[offset..].starts_with(NEWER));
         }
         std::fs::write(dir.join("db"), log).unwrap();
         let opened = EngineKind::Sled.open(&dir, &EngineOptions::default()).unwrap();
-        let store = open(opened.engine);
-        assert!(opened.losses.is_some() || store.failure().is_some());
+        let store = open_store(opened.engine);
+        assert!(opened.losses.is_some() || store.stop_reason().is_some());
     }
 }
 
 #[test]
-fn a_clean_stop_hides_no_gap_among_names_or_behind_an_older_watermark() {
-    let stopped = |marks| {
-        let engine = history();
-        let store = open(engine.clone());
-        store.advance(marks, 100).unwrap();
-        store.note_clean_stop().unwrap();
+fn clean_stop_hides_neither_missing_index_key_nor_lost_record() {
+    let stop_cleanly = |gc_bounds| {
+        let engine = engine_with_history();
+        let store = open_store(engine.clone());
+        store.advance_gc(gc_bounds, 100).unwrap();
+        store.record_clean_stop().unwrap();
         engine
     };
-    let engine = stopped(Marks::default());
-    assert!(!open(Arc::new(engine.durable())).opened().verified);
-    engine.damage(Space::Names, b"k5", None);
-    let store = open(engine.clone());
-    assert_eq!((store.opened().gap, store.opened().names_added), (None, 1));
+    let engine = stop_cleanly(GcBounds::default());
+    assert!(!open_store(Arc::new(engine.durable_copy())).open_report().verified);
+    engine.corrupt(Space::KeyIndex, b"k5", None);
+    let store = open_store(engine.clone());
+    assert_eq!((store.open_report().gap, store.open_report().index_keys_added), (None, 1));
 
-    let engine = stopped(Marks { watermark: Hlc::new(12, 0), horizon: Hlc::ZERO });
-    assert_eq!(open(Arc::new(engine.durable())).opened().gap, None);
-    engine.damage(Space::Entries, &[&key("k5").token().0.to_be_bytes()[..], b"k5"].concat(), None);
-    assert_eq!(open(engine).opened().gap, Some(Gap::Found));
+    let engine = stop_cleanly(GcBounds { watermark: Hlc::new(12, 0), horizon: Hlc::ZERO });
+    assert_eq!(open_store(Arc::new(engine.durable_copy())).open_report().gap, None);
+    engine.corrupt(Space::Entries, &[&key("k5").token().0.to_be_bytes()[..], b"k5"].concat(), None);
+    assert_eq!(open_store(engine).open_report().gap, Some(GapStatus::Detected));
 }

@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use storage::{Batch, EngineKind, EngineOptions, Space, forget_losses, read_all};
+use storage::{Batch, EngineKind, EngineOptions, Space, clear_losses, read_all};
 
 use crate::common::*;
 
-const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, may_begin_empty: false };
+const OPTIONS: EngineOptions = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
 /// Ends every batch.
 const TRAILER: &[u8] = b"FJL\x03";
 /// A batch begins with a tag (1 byte), the number of items (4), and the sequence number (8, little endian).
@@ -19,71 +19,73 @@ type Damage = fn(&Path);
 /// Opens a damaged folder, and returns whether a loss was reported. The next opening must work, and must not report it again.
 fn reports_loss(dir: &Path) -> bool {
     let opened = EngineKind::Fjall.open(dir, &OPTIONS).unwrap();
-    opened.engine.apply(Batch::new().put(Space::Notes, &b"after"[..], &b"v"[..])).unwrap();
+    opened.engine.apply(Batch::new().put(Space::Metadata, &b"after"[..], &b"v"[..])).unwrap();
     opened.engine.flush().unwrap();
     drop(opened.engine);
-    forget_losses(dir).unwrap();
-    assert!(engine(EngineKind::Fjall, dir).get(Space::Notes, b"after").unwrap().is_some());
+    clear_losses(dir).unwrap();
+    assert!(open_engine(EngineKind::Fjall, dir).get(Space::Metadata, b"after").unwrap().is_some());
     opened.losses.is_some()
 }
 
 #[test]
-fn a_flipped_sequence_number_is_reported_or_harmless() {
-    let home = tempfile::tempdir().unwrap();
-    let good = home.path().join("good");
-    let store = open(engine(EngineKind::Fjall, &good));
+fn flipped_sequence_number_is_reported_or_harmless() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let template_dir = temp_dir.path().join("good");
+    let store = open_store(open_engine(EngineKind::Fjall, &template_dir));
     put(&store, &key("k"), dot(1, 1), b"deleted value");
     store.flush().unwrap();
-    let deleted = delete(&store, &key("k"), dot(2, 1)).entry;
+    let tombstone = delete(&store, &key("k"), dot(2, 1)).entry;
     store.flush().unwrap();
     drop(store);
-    let mut journal = fs::read(good.join("0.jnl")).unwrap();
+    let mut journal = fs::read(template_dir.join("0.jnl")).unwrap();
     journal.truncate(1 << 16);
-    fs::write(good.join("0.jnl"), &journal).unwrap();
-    let ends = journal.windows(4).enumerate().filter(|(_, bytes)| *bytes == TRAILER).map(|(at, _)| at + 4);
-    let mut starts: Vec<usize> = std::iter::once(0).chain(ends).collect();
-    starts.pop();
+    fs::write(template_dir.join("0.jnl"), &journal).unwrap();
+    let batch_ends =
+        journal.windows(4).enumerate().filter(|(_, bytes)| *bytes == TRAILER).map(|(offset, _)| offset + 4);
+    let mut batch_starts: Vec<usize> = std::iter::once(0).chain(batch_ends).collect();
+    batch_starts.pop();
     let mut reported = 0;
-    for (start, bit) in starts.iter().flat_map(|start| [0, 1, 8, 63].map(|bit| (start, bit))) {
-        let dir = home.path().join(format!("{start}-{bit}/engine"));
-        copy(&good, &dir);
+    for (start, bit) in batch_starts.iter().flat_map(|start| [0, 1, 8, 63].map(|bit| (start, bit))) {
+        let dir = temp_dir.path().join(format!("{start}-{bit}/engine"));
+        copy_dir(&template_dir, &dir);
         let mut flipped = journal.clone();
         flipped[start + SEQUENCE_OFFSET + bit / 8] ^= 1 << (bit % 8);
         fs::write(dir.join("0.jnl"), flipped).unwrap();
         // A folder with nothing readable is replaced by an empty one.
-        let opened =
-            EngineKind::Fjall.open(&dir, &EngineOptions { may_begin_empty: true, ..OPTIONS }).unwrap();
+        let opened = EngineKind::Fjall
+            .open(&dir, &EngineOptions { allow_empty_replacement: true, ..OPTIONS })
+            .unwrap();
         if opened.losses.is_some() {
             reported += 1;
         } else {
-            let held = read_all(&*opened.engine, &DIGEST_KEY).unwrap();
-            assert_eq!(held, [(key("k"), deleted.clone())], "bit {bit} of the batch at {start}");
+            let stored_entries = read_all(&*opened.engine, &DIGEST_KEY).unwrap();
+            assert_eq!(stored_entries, [(key("k"), tombstone.clone())], "bit {bit} of the batch at {start}");
         }
-        let lost = opened.losses.is_some();
+        let has_loss = opened.losses.is_some();
         drop(opened);
-        assert_eq!(reports_loss(&dir), lost);
+        assert_eq!(reports_loss(&dir), has_loss);
     }
-    assert!(reported > 2 * starts.len(), "{reported} of {} batches", starts.len());
+    assert!(reported > 2 * batch_starts.len(), "{reported} of {} batches", batch_starts.len());
 }
 
 /// The store's checksum is not involved here, because folders of earlier versions have none.
 #[test]
-fn an_older_journal_that_is_lost_is_reported() {
-    let home = tempfile::tempdir().unwrap();
-    let good = home.path().join("good");
-    let engine = EngineKind::Fjall.open(&good, &OPTIONS).unwrap().engine;
+fn reports_loss_of_older_journal() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let template_dir = temp_dir.path().join("good");
+    let engine = EngineKind::Fjall.open(&template_dir, &OPTIONS).unwrap().engine;
     // Small rows stay in memory, so the first journal is still needed after fjall has begun the second.
-    engine.apply(Batch::new().put(Space::Names, &b"first"[..], &b""[..])).unwrap();
-    let began = Instant::now();
-    while !good.join("1.jnl").exists() {
-        assert!(began.elapsed() < Duration::from_secs(300), "fjall never begins a second journal");
+    engine.apply(Batch::new().put(Space::KeyIndex, &b"first"[..], &b""[..])).unwrap();
+    let started_at = Instant::now();
+    while !template_dir.join("1.jnl").exists() {
+        assert!(started_at.elapsed() < Duration::from_secs(300), "fjall never begins a second journal");
         engine.apply(Batch::new().put(Space::Entries, &b"large"[..], vec![7; 2 << 20])).unwrap();
         engine.flush().unwrap();
     }
-    engine.apply(Batch::new().put(Space::Names, &b"last"[..], &b""[..])).unwrap();
+    engine.apply(Batch::new().put(Space::KeyIndex, &b"last"[..], &b""[..])).unwrap();
     engine.flush().unwrap();
     drop(engine);
-    assert!(good.join("0.jnl").exists(), "fjall has removed the first journal already");
+    assert!(template_dir.join("0.jnl").exists(), "fjall has removed the first journal already");
     let cases: [(&str, Damage); 4] = [
         ("undamaged", |_| {}),
         ("deleted", |dir| fs::remove_file(dir.join("0.jnl")).unwrap()),
@@ -93,15 +95,15 @@ fn an_older_journal_that_is_lost_is_reported() {
         }),
     ];
     for (name, damage) in cases {
-        let dir = home.path().join("case/engine");
-        copy(&good, &dir);
+        let dir = temp_dir.path().join("case/engine");
+        copy_dir(&template_dir, &dir);
         damage(&dir);
         if name == "both deleted" {
             // Only large values without their heads are left, so an empty store has to take the folder's place.
-            let options = EngineOptions { may_begin_empty: true, ..OPTIONS };
+            let options = EngineOptions { allow_empty_replacement: true, ..OPTIONS };
             assert!(EngineKind::Fjall.open(&dir, &options).unwrap().losses.is_some());
         }
         assert_eq!(reports_loss(&dir), name != "undamaged", "{name}");
-        fs::remove_dir_all(home.path().join("case")).unwrap();
+        fs::remove_dir_all(temp_dir.path().join("case")).unwrap();
     }
 }

@@ -11,56 +11,57 @@ use crate::common::*;
 
 /// What is in the store before, and what comes: keys by number, each with a few versions.
 #[derive(Debug, Clone)]
-struct Case {
-    held: Vec<(u16, u8)>,
+struct MergeCase {
+    initial: Vec<(u16, u8)>,
     batch: Vec<(u16, u8)>,
     value_bytes: usize,
 }
 
-fn cases() -> impl Strategy<Value = Case> {
-    let rows = |keys: u16, len| prop::collection::vec((0..keys, 0..6_u8), len);
-    let small = (rows(30, 0..20), rows(30, 0..40), 0..20_usize);
+fn any_case() -> impl Strategy<Value = MergeCase> {
+    let any_versions = |key_count: u16, len| prop::collection::vec((0..key_count, 0..6_u8), len);
+    let small = (any_versions(30, 0..20), any_versions(30, 0..40), 0..20_usize);
     // Several sections: by rows, or by bytes. Many keys of few versions, so that whole stretches are empty.
-    let large = (rows(9_000, 0..200), rows(9_000, 300..900), prop_oneof![Just(8_usize), Just(3_000)]);
-    prop_oneof![4 => small, 1 => large].prop_map(|(held, batch, value_bytes)| Case {
-        held,
+    let large =
+        (any_versions(9_000, 0..200), any_versions(9_000, 300..900), prop_oneof![Just(8_usize), Just(3_000)]);
+    prop_oneof![4 => small, 1 => large].prop_map(|(initial, batch, value_bytes)| MergeCase {
+        initial,
         batch,
         value_bytes,
     })
 }
 
 /// One of several versions of a key's entry; 0 is the blank one, 4 and 5 are known to have replaced earlier ones.
-fn version(number: u16, kind: u8, value_bytes: usize) -> (Key, Entry) {
+fn entry_version(n: u16, kind: u8, value_bytes: usize) -> (Key, Entry) {
     let mut value = vec![kind; value_bytes];
-    value.extend_from_slice(&number.to_be_bytes());
+    value.extend_from_slice(&n.to_be_bytes());
     let entry = match kind {
         0 => Entry::default(),
-        1..=3 => single(dot(u64::from(kind), u64::from(kind)), &value),
-        4 => written(single(dot(1, 1), &value), dot(9, 4), None),
-        _ => written(single(dot(2, 2), &value), dot(9, 5), Some(&value)),
+        1..=3 => single_value(dot(u64::from(kind), u64::from(kind)), &value),
+        4 => with_write(single_value(dot(1, 1), &value), dot(9, 4), None),
+        _ => with_write(single_value(dot(2, 2), &value), dot(9, 5), Some(&value)),
     };
-    (key(format!("{number}")), entry)
+    (key(format!("{n}")), entry)
 }
 
 /// Merges one by one, without the code under test. Gives what changed, and what is there afterwards.
-fn merge_into(map: &mut Map, batch: &[(Key, Entry)]) -> Vec<bool> {
+fn merge_into_model(model: &mut EntryMap, batch: &[(Key, Entry)]) -> Vec<bool> {
     batch
         .iter()
-        .map(|(key, theirs)| {
-            let mut mine = map.get(key).cloned().unwrap_or_default();
-            let changed = mine.merge(theirs).changed;
+        .map(|(key, remote)| {
+            let mut local = model.get(key).cloned().unwrap_or_default();
+            let changed = local.merge(remote).changed;
             if changed {
-                map.insert(key.clone(), mine);
+                model.insert(key.clone(), local);
             }
             changed
         })
         .collect()
 }
 
-fn check(store: &Store, map: &Map) {
-    assert_eq!((store.root(), store.counts()), (root_of(map), counts_of(map)));
-    assert!(list_all(store, b"", 1_000).iter().map(|(k, e)| (k, e)).eq(live(map)));
-    for (key, entry) in map {
+fn check_store(store: &Store, model: &EntryMap) {
+    assert_eq!((store.root(), store.counts()), (root_of(model), counts_of(model)));
+    assert!(list_all(store, b"", 1_000).iter().map(|(k, e)| (k, e)).eq(live_entries(model)));
+    for (key, entry) in model {
         assert_eq!(store.get(key).unwrap().as_ref(), Some(entry));
     }
 }
@@ -69,166 +70,175 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn a_batch_comes_to_what_its_entries_come_to(case in cases()) {
-        let of = |rows: &[(u16, u8)]| -> Vec<(Key, Entry)> {
-            rows.iter().map(|(number, kind)| version(*number, *kind, case.value_bytes)).collect()
+    fn batch_merge_equals_individual_merges(case in any_case()) {
+        let to_entries = |versions: &[(u16, u8)]| -> Vec<(Key, Entry)> {
+            versions.iter().map(|(n, kind)| entry_version(*n, *kind, case.value_bytes)).collect()
         };
         let engine = Arc::new(MemoryEngine::new());
-        let store = open(engine.clone());
-        let mut map = Map::new();
-        for batch in [of(&case.held), of(&case.batch)] {
-            let (view, _) = store.freeze().unwrap();
-            let (then, before) = (root_of(&map), store.written());
-            let known: BTreeMap<Key, Entry> = map.clone();
-            let expected = merge_into(&mut map, &batch);
-            let merged = store.merge(&batch).unwrap();
-            prop_assert_eq!(&merged.changed, &expected);
-            prop_assert_eq!((merged.clashes, merged.seq), (0, store.written()));
-            let keys_changed = map.iter().filter(|(key, entry)| known.get(*key) != Some(*entry)).count();
-            prop_assert!(merged.seq.0 - before.0 >= keys_changed as u64);
-            check(&store, &map);
-            prop_assert_eq!(merkle::SnapshotReader::root(&store.view(view)).unwrap(), then);
-            store.release(view);
+        let store = open_store(engine.clone());
+        let mut model = EntryMap::new();
+        for batch in [to_entries(&case.initial), to_entries(&case.batch)] {
+            let (snapshot, _) = store.take_snapshot().unwrap();
+            let (root_before, seq_before) = (root_of(&model), store.last_seq());
+            let previous: BTreeMap<Key, Entry> = model.clone();
+            let expected = merge_into_model(&mut model, &batch);
+            let outcome = store.merge(&batch).unwrap();
+            prop_assert_eq!(&outcome.changed, &expected);
+            prop_assert_eq!((outcome.dot_collisions, outcome.seq), (0, store.last_seq()));
+            let keys_changed = model.iter().filter(|(key, entry)| previous.get(*key) != Some(*entry)).count();
+            prop_assert!(outcome.seq.0 - seq_before.0 >= keys_changed as u64);
+            check_store(&store, &model);
+            prop_assert_eq!(merkle::SnapshotReader::root(&store.snapshot(snapshot)).unwrap(), root_before);
+            store.release_snapshot(snapshot);
             prop_assert!(store.merge(&batch).unwrap().changed.iter().all(|changed| !changed));
-            prop_assert_eq!(store.written(), merged.seq);
+            prop_assert_eq!(store.last_seq(), outcome.seq);
         }
         drop(store);
-        check(&open(engine), &map);
+        check_store(&open_store(engine), &model);
     }
 }
 
 /// Deletes, new keys, changed ones, known ones and several versions of one key.
-fn mixed_batch() -> (Map, Vec<(Key, Entry)>) {
-    let mut held = Map::new();
-    let before: Vec<_> = (0..12).map(|n| version(n, 1, 3)).collect();
-    merge_into(&mut held, &before);
+fn mixed_batch() -> (EntryMap, Vec<(Key, Entry)>) {
+    let mut initial = EntryMap::new();
+    let initial_entries: Vec<_> = (0..12).map(|n| entry_version(n, 1, 3)).collect();
+    merge_into_model(&mut initial, &initial_entries);
     let kinds = [4, 4, 4, 2, 2, 1, 0, 5, 5, 3, 4, 2].into_iter().zip(0..);
-    let mut batch: Vec<_> = kinds.map(|(kind, n)| version(n, kind, 3)).collect();
-    batch.extend((20..32).map(|n| version(n, 1 + (n % 5) as u8, 3)));
-    batch.extend([version(3, 4, 3), version(20, 2, 3), version(21, 4, 3), version(3, 3, 3)]);
-    (held, batch)
+    let mut batch: Vec<_> = kinds.map(|(kind, n)| entry_version(n, kind, 3)).collect();
+    batch.extend((20..32).map(|n| entry_version(n, 1 + (n % 5) as u8, 3)));
+    batch.extend([
+        entry_version(3, 4, 3),
+        entry_version(20, 2, 3),
+        entry_version(21, 4, 3),
+        entry_version(3, 3, 3),
+    ]);
+    (initial, batch)
 }
 
 #[test]
-fn after_a_crash_a_batch_is_there_up_to_some_key_and_every_live_key_has_its_name() {
-    let (held, batch) = mixed_batch();
-    let mut whole = held.clone();
-    merge_into(&mut whole, &batch);
+fn crash_leaves_prefix_of_batch_with_all_live_keys_indexed() {
+    let (initial, batch) = mixed_batch();
+    let mut final_state = initial.clone();
+    merge_into_model(&mut final_state, &batch);
     let mut changed: Vec<&Key> =
-        whole.iter().filter(|(k, e)| held.get(*k) != Some(*e)).map(|(k, _)| k).collect();
+        final_state.iter().filter(|(k, e)| initial.get(*k) != Some(*e)).map(|(k, _)| k).collect();
     changed.sort_by_key(|key| (key.token(), (*key).clone()));
     // What is there once so many of the keys have been written.
-    let states: Vec<Map> = (0..=changed.len())
-        .map(|written| {
-            let mut state = held.clone();
-            state.extend(changed[..written].iter().map(|key| ((*key).clone(), whole[*key].clone())));
+    let states: Vec<EntryMap> = (0..=changed.len())
+        .map(|count| {
+            let mut state = initial.clone();
+            state.extend(changed[..count].iter().map(|key| ((*key).clone(), final_state[*key].clone())));
             state
         })
         .collect();
-    let filled = || {
+    let filled_store = || {
         let engine = Arc::new(MemoryEngine::new());
-        let store = open(engine.clone());
-        store.merge(&held.clone().into_iter().collect::<Vec<_>>()).unwrap();
+        let store = open_store(engine.clone());
+        store.merge(&initial.clone().into_iter().collect::<Vec<_>>()).unwrap();
         store.flush().unwrap();
         (engine, store)
     };
-    let mut seen = 0;
-    for kept in 0.. {
-        let (engine, store) = filled();
-        let applies = engine.calls().0;
+    let mut previous_state = 0;
+    for surviving_writes in 0.. {
+        let (engine, store) = filled_store();
+        let applies_before = engine.call_counts().0;
         store.merge(&batch).unwrap();
-        assert_eq!(engine.calls().0 - applies, 1, "one batch of the engine");
-        let writes = engine.unflushed();
-        engine.crash_keeping(kept);
-        let store = open(engine);
-        assert_eq!(store.opened().names_added, 0, "{kept} of {writes} writes kept");
+        assert_eq!(engine.call_counts().0 - applies_before, 1, "one batch of the engine");
+        let write_count = engine.unflushed_count();
+        engine.crash_keeping(surviving_writes);
+        let store = open_store(engine);
+        assert_eq!(
+            store.open_report().index_keys_added,
+            0,
+            "{surviving_writes} of {write_count} writes kept"
+        );
         let root = store.root();
         let state = states.iter().position(|state| root_of(state) == root).expect("no prefix of the keys");
-        assert!(state >= seen, "{state} after {seen}");
-        seen = state;
-        check(&store, &states[state]);
-        if kept == writes {
+        assert!(state >= previous_state, "{state} after {previous_state}");
+        previous_state = state;
+        check_store(&store, &states[state]);
+        if surviving_writes == write_count {
             assert_eq!(state, states.len() - 1);
             break;
         }
     }
     // The same where the engine fails: the store stops, and a restart shows a prefix.
-    for kept in 0..10 {
-        let (engine, store) = filled();
-        engine.fail_next_apply(kept * 5);
+    for surviving_writes in 0..10 {
+        let (engine, store) = filled_store();
+        engine.fail_next_apply(surviving_writes * 5);
         assert!(matches!(store.merge(&batch), Err(StoreError::Stopped(_))));
         assert!(matches!(store.merge(&batch), Err(StoreError::Stopped(_))));
         drop(store);
-        let store = open(engine);
+        let store = open_store(engine);
         let root = store.root();
-        check(&store, states.iter().find(|state| root_of(*state) == root).unwrap());
+        check_store(&store, states.iter().find(|state| root_of(*state) == root).unwrap());
         assert!(store.merge(&batch).is_ok());
-        check(&store, &whole);
+        check_store(&store, &final_state);
     }
 }
 
 #[test]
-fn sections_are_bounded_in_rows_and_bytes() {
+fn transactions_are_bounded_in_rows_and_bytes() {
     let engine = Arc::new(MemoryEngine::new());
-    let store = open(engine.clone());
-    let applies = |batch: &[(Key, Entry)]| {
-        let before = engine.calls().0;
+    let store = open_store(engine.clone());
+    let count_applies = |batch: &[(Key, Entry)]| {
+        let applies_before = engine.call_counts().0;
         store.merge(batch).unwrap();
-        engine.calls().0 - before
+        engine.call_counts().0 - applies_before
     };
-    let rows = |from: u16, count: u16, bytes| -> Vec<(Key, Entry)> {
-        (from..from + count).map(|number| version(number, 1, bytes)).collect()
+    let build_batch = |from: u16, count: u16, bytes| -> Vec<(Key, Entry)> {
+        (from..from + count).map(|n| entry_version(n, 1, bytes)).collect()
     };
-    assert_eq!(applies(&rows(0, 128, 10)), 1);
-    assert_eq!(applies(&rows(0, 128, 10)), 0, "nothing is written where nothing changes");
-    assert_eq!(applies(&rows(1_000, 129, 10)), 2);
-    assert_eq!(applies(&rows(2_000, 10, 100_000)), 4);
-    assert_eq!(applies(&rows(3_000, 2, 1_000_000)), 2);
-    assert_eq!(applies(&[]), 0);
+    assert_eq!(count_applies(&build_batch(0, 128, 10)), 1);
+    assert_eq!(count_applies(&build_batch(0, 128, 10)), 0, "nothing is written where nothing changes");
+    assert_eq!(count_applies(&build_batch(1_000, 129, 10)), 2);
+    assert_eq!(count_applies(&build_batch(2_000, 10, 100_000)), 4);
+    assert_eq!(count_applies(&build_batch(3_000, 2, 1_000_000)), 2);
+    assert_eq!(count_applies(&[]), 0);
 }
 
 #[test]
-fn a_damaged_record_stops_a_merge_before_anything_is_written() {
+fn corrupt_record_stops_merge_before_any_write() {
     let engine = Arc::new(MemoryEngine::new());
-    let store = open(engine.clone());
-    let batch: Vec<_> = (0..50).map(|number| version(number, 1, 9)).collect();
+    let store = open_store(engine.clone());
+    let batch: Vec<_> = (0..50).map(|n| entry_version(n, 1, 9)).collect();
     store.merge(&batch).unwrap();
     let victim = &batch[20].0;
-    let at = [&victim.token().0.to_be_bytes()[..], victim.as_bytes()].concat();
-    engine.damage(storage::Space::Entries, &at, Some(b"not a record".to_vec().into()));
-    let (root, applies) = (store.root(), engine.calls().0);
-    let newer: Vec<_> = (0..50).map(|number| version(number, 2, 9)).collect();
+    let engine_key = [&victim.token().0.to_be_bytes()[..], victim.as_bytes()].concat();
+    engine.corrupt(storage::Space::Entries, &engine_key, Some(b"not a record".to_vec().into()));
+    let (root, applies_before) = (store.root(), engine.call_counts().0);
+    let newer: Vec<_> = (0..50).map(|n| entry_version(n, 2, 9)).collect();
     assert!(matches!(store.merge(&newer), Err(StoreError::Corrupt { key, .. }) if key == *victim));
-    assert_eq!((store.root(), engine.calls().0), (root, applies));
-    assert!(store.failure().is_some());
+    assert_eq!((store.root(), engine.call_counts().0), (root, applies_before));
+    assert!(store.stop_reason().is_some());
 }
 
 /// What lies behind the last key is of use to nobody.
 #[test]
-fn where_one_entry_is_merged_nothing_else_is_read() {
+fn single_entry_merge_does_no_range_scan() {
     let engine = Arc::new(MemoryEngine::new());
-    let store = open(engine.clone());
-    let opened = engine.ranges();
-    (0..20).for_each(|number| assert_eq!(store.merge(&[version(number, 1, 8)]).unwrap().changed, [true]));
-    assert_eq!(engine.ranges(), opened);
-    let many: Vec<(Key, Entry)> = (20..60).map(|number| version(number, 1, 8)).collect();
+    let store = open_store(engine.clone());
+    let scans_at_open = engine.range_count();
+    (0..20).for_each(|n| assert_eq!(store.merge(&[entry_version(n, 1, 8)]).unwrap().changed, [true]));
+    assert_eq!(engine.range_count(), scans_at_open);
+    let many: Vec<(Key, Entry)> = (20..60).map(|n| entry_version(n, 1, 8)).collect();
     store.merge(&many).unwrap();
-    assert!(engine.ranges() > opened, "where many come, one look spares many reads");
+    assert!(engine.range_count() > scans_at_open, "where many come, one look spares many reads");
 }
 
 /// Each step of growth would read them again.
 #[test]
-fn entries_that_a_store_has_expected_are_not_read_as_it_fills() {
-    let ranges_read = |expected: u64| {
+fn presized_tree_needs_no_scans_while_filling() {
+    let count_scans = |expected_entries: u64| {
         let engine = Arc::new(MemoryEngine::new());
-        let store = open(engine.clone());
-        store.expect(expected);
-        let opened = engine.ranges();
-        (0..5_000).for_each(|number| drop(store.merge(&[version(number, 1, 8)]).unwrap()));
-        store.expect(0);
+        let store = open_store(engine.clone());
+        store.set_expected_entries(expected_entries);
+        let scans_at_open = engine.range_count();
+        (0..5_000).for_each(|n| drop(store.merge(&[entry_version(n, 1, 8)]).unwrap()));
+        store.set_expected_entries(0);
         assert!(!store.maintain().unwrap(), "there is nothing left to do");
-        engine.ranges() - opened
+        engine.range_count() - scans_at_open
     };
-    assert_eq!(ranges_read(5_000), 0);
-    assert!(ranges_read(0) > 100);
+    assert_eq!(count_scans(5_000), 0);
+    assert!(count_scans(0) > 100);
 }

@@ -9,71 +9,88 @@ use rand::{RngExt, SeedableRng};
 use storage::EngineKind;
 
 use crate::common::on_each_engine;
-use crate::disk::record::{Disk, Event, read};
-use crate::disk::{Child, assert_kept, durable};
+use crate::disk::replay::{DiskModel, TraceEvent, parse_trace};
+use crate::disk::{ChildProcess, assert_durable_writes_survive, parse_last_durable};
 
 /// Records so many writes in several runs, which are killed or end by themselves, and cuts the power at so many moments.
-fn cut_power(kind: EngineKind, writes: u64, runs: u64, cuts: usize, seed: u64) {
+fn run_power_cuts(kind: EngineKind, write_count: u64, run_count: u64, cut_count: usize, seed: u64) {
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let home = in_memory();
-    let (data, record) = (home.path().canonicalize().unwrap().join("data"), home.path().join("record"));
-    std::fs::create_dir(&data).unwrap();
-    for _ in 0..runs {
-        let output =
-            Child::new(kind, &data, writes / runs).recorded(&data, &record).command().output().unwrap();
+    let temp_dir = temp_dir_in_memory();
+    let (data_dir, trace_path) =
+        (temp_dir.path().canonicalize().unwrap().join("data"), temp_dir.path().join("record"));
+    std::fs::create_dir(&data_dir).unwrap();
+    for _ in 0..run_count {
+        let output = ChildProcess::new(kind, &data_dir, write_count / run_count)
+            .with_trace(&data_dir, &trace_path)
+            .into_command()
+            .output()
+            .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    let record = std::fs::read(record).unwrap();
-    let events = read(&record);
-    let mut moments: Vec<usize> = (0..cuts).map(|_| rng.random_range(0..events.len())).collect();
-    moments.sort_unstable();
-    let (mut disk, mut said) = (Disk::default(), String::new());
-    for (now, event) in events.iter().enumerate() {
-        while moments.first() == Some(&now) {
-            moments.remove(0);
-            try_state(kind, &disk, &record, &data, durable(&said), now, &mut rng);
+    let trace = std::fs::read(trace_path).unwrap();
+    let events = parse_trace(&trace);
+    let mut cut_points: Vec<usize> = (0..cut_count).map(|_| rng.random_range(0..events.len())).collect();
+    cut_points.sort_unstable();
+    let (mut disk, mut stdout) = (DiskModel::default(), String::new());
+    for (event_index, event) in events.iter().enumerate() {
+        while cut_points.first() == Some(&event_index) {
+            cut_points.remove(0);
+            check_power_cut(
+                kind,
+                &disk,
+                &trace,
+                &data_dir,
+                parse_last_durable(&stdout),
+                event_index,
+                &mut rng,
+            );
         }
-        disk.happens(event, &record);
-        if let Event::Said(text) = event {
-            said.push_str(text);
+        disk.apply_event(event, &trace);
+        if let TraceEvent::Stdout(text) = event {
+            stdout.push_str(text);
         }
     }
 }
 
 /// Nothing here needs a real disk: the syncs would take most of the time.
-fn in_memory() -> tempfile::TempDir {
-    let memory = Path::new("/dev/shm");
-    if memory.is_dir() { tempfile::tempdir_in(memory).unwrap() } else { tempfile::tempdir().unwrap() }
+fn temp_dir_in_memory() -> tempfile::TempDir {
+    let shm = Path::new("/dev/shm");
+    if shm.is_dir() { tempfile::tempdir_in(shm).unwrap() } else { tempfile::tempdir().unwrap() }
 }
 
-fn try_state(
+fn check_power_cut(
     kind: EngineKind,
-    disk: &Disk,
-    record: &[u8],
-    data: &Path,
-    durable: u64,
-    now: usize,
+    disk: &DiskModel,
+    trace: &[u8],
+    data_dir: &Path,
+    last_durable: u64,
+    event_index: usize,
     rng: &mut StdRng,
 ) {
-    let left = in_memory();
-    let what = disk.cut_power(record, data, left.path(), rng);
-    let last = assert_kept(kind, left.path(), durable, &format!("event {now}: {what}"));
-    println!("event {now}: {what}: {durable} were durable, {last} are there");
+    let crashed_dir = temp_dir_in_memory();
+    let description = disk.simulate_power_cut(trace, data_dir, crashed_dir.path(), rng);
+    let last_write = assert_durable_writes_survive(
+        kind,
+        crashed_dir.path(),
+        last_durable,
+        &format!("event {event_index}: {description}"),
+    );
+    println!("event {event_index}: {description}: {last_durable} were durable, {last_write} are there");
 }
 
 on_each_engine! {
     #[ignore = "takes twenty minutes: cargo test -p mangrove-storage busy_hour -- --ignored --nocapture"]
-    power_cuts_over_a_busy_hour_take_nothing_that_was_durable,
-    a_power_cut_takes_nothing_that_was_durable,
+    power_cuts_over_busy_hour_lose_no_durable_writes,
+    power_cut_loses_no_durable_writes,
 }
 
-fn power_cuts_over_a_busy_hour_take_nothing_that_was_durable(kind: EngineKind) {
+fn power_cuts_over_busy_hour_lose_no_durable_writes(kind: EngineKind) {
     for seed in 0..10 {
-        cut_power(kind, 6_000, 12, 30, seed);
+        run_power_cuts(kind, 6_000, 12, 30, seed);
     }
 }
 
-fn a_power_cut_takes_nothing_that_was_durable(kind: EngineKind) {
-    cut_power(kind, 240, 2, 12, 1);
+fn power_cut_loses_no_durable_writes(kind: EngineKind) {
+    run_power_cuts(kind, 240, 2, 12, 1);
 }

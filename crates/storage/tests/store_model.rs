@@ -7,7 +7,7 @@ use std::sync::Arc;
 use merkle::{RangeDigest, SnapshotReader, TokenPrefix};
 use model::{Entry, Key};
 use proptest::prelude::*;
-use storage::{MemoryEngine, Seq, Store, ViewId};
+use storage::{MemoryEngine, Seq, SnapshotId, Store};
 
 use crate::common::*;
 
@@ -18,7 +18,7 @@ enum Step {
     /// Entries of another replica: concurrent ones, and ones that are known here.
     Merge(Vec<(u16, u8)>),
     /// A caller that changes its mind, and one that fails.
-    Leave(u16),
+    NoOpUpdate(u16),
     Remove(u16),
     /// Many keys at once, so that the tree grows.
     Burst(u16, u16),
@@ -27,66 +27,66 @@ enum Step {
     Reopen,
     /// Keeps about this share of the unflushed writes.
     Crash(f64),
-    Freeze,
-    Release(prop::sample::Index),
-    CheckView(prop::sample::Index, u64, u64, usize),
+    TakeSnapshot,
+    ReleaseSnapshot(prop::sample::Index),
+    CheckSnapshot(prop::sample::Index, u64, u64, usize),
     List(Vec<u8>, usize),
 }
 
-fn steps() -> impl Strategy<Value = Vec<Step>> {
+fn any_steps() -> impl Strategy<Value = Vec<Step>> {
     let key = 0..40_u16;
-    let one = prop_oneof![
+    let any_step = prop_oneof![
         8 => key.clone().prop_map(Step::Put),
         4 => key.clone().prop_map(Step::Delete),
         4 => prop::collection::vec((key.clone(), 0..5_u8), 0..12).prop_map(Step::Merge),
-        1 => key.clone().prop_map(Step::Leave),
+        1 => key.clone().prop_map(Step::NoOpUpdate),
         1 => key.prop_map(Step::Remove),
         1 => (0..2000_u16, 50..250_u16).prop_map(|(from, count)| Step::Burst(from, count)),
         1 => Just(Step::Maintain),
         2 => Just(Step::Flush),
         1 => Just(Step::Reopen),
         2 => (0.0..1.0_f64).prop_map(Step::Crash),
-        2 => Just(Step::Freeze),
-        1 => any::<prop::sample::Index>().prop_map(Step::Release),
+        2 => Just(Step::TakeSnapshot),
+        1 => any::<prop::sample::Index>().prop_map(Step::ReleaseSnapshot),
         3 => (any::<prop::sample::Index>(), any::<u64>(), any::<u64>(), 1..70_usize)
-            .prop_map(|(i, a, b, limit)| Step::CheckView(i, a, b, limit)),
-        1 => (prop::collection::vec(b'0'..=b'3', 0..2), 1..10_usize).prop_map(|(p, n)| Step::List(p, n)),
+            .prop_map(|(i, a, b, limit)| Step::CheckSnapshot(i, a, b, limit)),
+        1 => (prop::collection::vec(b'0'..=b'3', 0..2), 1..10_usize).prop_map(|(prefix, limit)| Step::List(prefix, limit)),
     ];
-    prop::collection::vec(one, 1..60)
+    prop::collection::vec(any_step, 1..60)
 }
 
-fn name(i: u16) -> Key {
+fn nth_key(i: u16) -> Key {
     key(format!("{}/{i}", i % 4))
 }
 
 struct World {
     engine: Arc<MemoryEngine>,
     store: Store,
-    map: Map,
+    expected: EntryMap,
     /// The states after each write since the last flush, the flushed one first.
-    since_flush: Vec<Map>,
-    views: BTreeMap<ViewId, Map>,
+    states_since_flush: Vec<EntryMap>,
+    snapshots: BTreeMap<SnapshotId, EntryMap>,
     time: u64,
 }
 
 impl World {
     fn new() -> World {
         let engine = Arc::new(MemoryEngine::new());
-        let store = open(engine.clone());
+        let store = open_store(engine.clone());
         World {
             engine,
             store,
-            map: Map::new(),
-            since_flush: vec![Map::new()],
-            views: BTreeMap::new(),
+            expected: EntryMap::new(),
+            states_since_flush: vec![EntryMap::new()],
+            snapshots: BTreeMap::new(),
             time: 0,
         }
     }
 
-    fn wrote(&mut self, key: Key, entry: Entry, changed: bool) {
+    fn record_write(&mut self, key: Key, entry: Entry, changed: bool) {
         if changed {
-            self.map.insert(key, entry);
-            self.since_flush.push(self.map.clone());
+            self.expected.insert(key, entry);
+            self.states_since_flush.push(self.expected.clone());
         }
     }
 
@@ -97,131 +97,138 @@ impl World {
 
     fn write(&mut self, key: Key, value: Option<Vec<u8>>) {
         let dot = dot(self.tick(), 1);
-        let before = self.store.written();
-        let expected = written(self.map.get(&key).cloned().unwrap_or_default(), dot, value.as_deref());
+        let seq_before = self.store.last_seq();
+        let expected =
+            with_write(self.expected.get(&key).cloned().unwrap_or_default(), dot, value.as_deref());
         let updated = match value {
             Some(value) => put(&self.store, &key, dot, &value),
             None => delete(&self.store, &key, dot),
         };
         assert_eq!((updated.entry.clone(), updated.changed), (expected, true));
-        assert_eq!(updated.seq, Seq(before.0 + 1));
-        self.wrote(key, updated.entry, true);
+        assert_eq!(updated.seq, Seq(seq_before.0 + 1));
+        self.record_write(key, updated.entry, true);
     }
 
-    fn merge(&mut self, from: Vec<(u16, u8)>) {
-        let batch: Vec<(Key, Entry)> = from
+    fn merge(&mut self, specs: Vec<(u16, u8)>) {
+        let batch: Vec<(Key, Entry)> = specs
             .into_iter()
             .map(|(i, kind)| {
-                let known = self.map.get(&name(i)).cloned().unwrap_or_default();
+                let local = self.expected.get(&nth_key(i)).cloned().unwrap_or_default();
                 let time = self.tick();
-                let theirs = match kind {
-                    0 => known,
-                    1 => written(known, dot(time, 2), None),
+                let remote = match kind {
+                    0 => local,
+                    1 => with_write(local, dot(time, 2), None),
                     4 => Entry::default(),
-                    _ => single(dot(time, u64::from(kind)), &time.to_be_bytes()),
+                    _ => single_value(dot(time, u64::from(kind)), &time.to_be_bytes()),
                 };
-                (name(i), theirs)
+                (nth_key(i), remote)
             })
             .collect();
-        let merged = self.store.merge(&batch).unwrap();
-        assert_eq!((merged.clashes, merged.seq), (0, self.store.written()));
+        let outcome = self.store.merge(&batch).unwrap();
+        assert_eq!((outcome.dot_collisions, outcome.seq), (0, self.store.last_seq()));
         // In the order in which they are written: of one key, in that of the batch.
-        let mut in_order: Vec<_> = batch.into_iter().zip(merged.changed).collect();
+        let mut in_order: Vec<_> = batch.into_iter().zip(outcome.changed).collect();
         in_order.sort_by_key(|((key, _), _)| (key.token(), key.clone()));
-        for ((key, theirs), changed) in in_order {
-            let mut mine = self.map.get(&key).cloned().unwrap_or_default();
-            assert_eq!(mine.merge(&theirs).changed, changed);
-            self.wrote(key, mine, changed);
+        for ((key, remote), changed) in in_order {
+            let mut local = self.expected.get(&key).cloned().unwrap_or_default();
+            assert_eq!(local.merge(&remote).changed, changed);
+            self.record_write(key, local, changed);
         }
     }
 
-    fn leave(&mut self, key: &Key) {
-        let before = self.store.written();
-        let left = self.store.update(key, |_| Ok::<_, ()>(None)).unwrap();
-        assert_eq!((left.changed, left.seq), (false, before));
-        assert_eq!(left.entry, self.map.get(key).cloned().unwrap_or_default());
-        let same = self.store.update(key, |entry| Ok::<_, ()>(Some(entry))).unwrap();
-        assert_eq!(same, left);
+    fn check_no_op_update(&mut self, key: &Key) {
+        let seq_before = self.store.last_seq();
+        let skipped = self.store.update(key, |_| Ok::<_, ()>(None)).unwrap();
+        assert_eq!((skipped.changed, skipped.seq), (false, seq_before));
+        assert_eq!(skipped.entry, self.expected.get(key).cloned().unwrap_or_default());
+        let unchanged = self.store.update(key, |entry| Ok::<_, ()>(Some(entry))).unwrap();
+        assert_eq!(unchanged, skipped);
         assert!(self.store.update(key, |_| Err("no")).is_err());
-        assert_eq!(self.store.written(), before);
+        assert_eq!(self.store.last_seq(), seq_before);
     }
 
     fn remove(&mut self, key: &Key) {
         let removed = self.store.update(key, |_| Ok::<_, ()>(Some(Entry::default()))).unwrap();
-        assert_eq!(removed.changed, self.map.remove(key).is_some());
-        self.since_flush.push(self.map.clone());
+        assert_eq!(removed.changed, self.expected.remove(key).is_some());
+        self.states_since_flush.push(self.expected.clone());
     }
 
     fn flush(&mut self) {
         self.store.flush().unwrap();
-        assert_eq!(self.store.durable(), self.store.written());
-        self.since_flush = vec![self.map.clone()];
+        assert_eq!(self.store.durable_seq(), self.store.last_seq());
+        self.states_since_flush = vec![self.expected.clone()];
     }
 
     fn reopen(&mut self) {
-        self.store = open(self.engine.clone());
-        self.views.clear();
-        let report = self.store.opened();
-        assert_eq!((report.entries, report.corrupt_count, report.names_added), (self.map.len() as u64, 0, 0));
-        self.since_flush = vec![self.map.clone()];
-        assert_eq!(self.engine.unflushed(), 0, "what opening shows is durable");
+        self.store = open_store(self.engine.clone());
+        self.snapshots.clear();
+        let report = self.store.open_report();
+        assert_eq!(
+            (report.entries, report.corrupt_count, report.index_keys_added),
+            (self.expected.len() as u64, 0, 0)
+        );
+        self.states_since_flush = vec![self.expected.clone()];
+        assert_eq!(self.engine.unflushed_count(), 0, "what opening shows is durable");
     }
 
     /// What is there after a crash is the state after some write since the last flush.
-    fn crash(&mut self, kept: f64) {
-        self.engine.crash_keeping((self.engine.unflushed() as f64 * kept) as usize);
-        self.store = open(self.engine.clone());
-        self.views.clear();
+    fn crash(&mut self, surviving_fraction: f64) {
+        self.engine.crash_keeping((self.engine.unflushed_count() as f64 * surviving_fraction) as usize);
+        self.store = open_store(self.engine.clone());
+        self.snapshots.clear();
         let root = self.store.root();
-        let found = self.since_flush.iter().rposition(|map| root_of(map) == root);
-        self.map = self.since_flush[found.expect("no state since the last flush")].clone();
-        self.since_flush = vec![self.map.clone()];
-        assert_eq!(self.store.opened().names_added, 0);
+        let state_index = self.states_since_flush.iter().rposition(|state| root_of(state) == root);
+        self.expected = self.states_since_flush[state_index.expect("no state since the last flush")].clone();
+        self.states_since_flush = vec![self.expected.clone()];
+        assert_eq!(self.store.open_report().index_keys_added, 0);
     }
 
-    fn freeze(&mut self) {
-        match self.store.freeze() {
+    fn take_snapshot(&mut self) {
+        match self.store.take_snapshot() {
             Ok((id, seq)) => {
-                assert_eq!(seq, self.store.written());
-                self.views.insert(id, self.map.clone());
+                assert_eq!(seq, self.store.last_seq());
+                self.snapshots.insert(id, self.expected.clone());
             }
-            Err(error) => assert_eq!(self.views.len(), storage::VIEWS_MAX, "{error}"),
+            Err(error) => assert_eq!(self.snapshots.len(), storage::SNAPSHOTS_MAX, "{error}"),
         }
     }
 
-    fn pick(&self, index: prop::sample::Index) -> Option<(ViewId, &Map)> {
-        let views: Vec<_> = self.views.iter().collect();
-        (!views.is_empty()).then(|| *index.get(&views)).map(|(id, map)| (*id, map))
+    fn pick_snapshot(&self, index: prop::sample::Index) -> Option<(SnapshotId, &EntryMap)> {
+        let snapshots: Vec<_> = self.snapshots.iter().collect();
+        (!snapshots.is_empty()).then(|| *index.get(&snapshots)).map(|(id, contents)| (*id, contents))
     }
 
-    fn step(&mut self, step: Step) {
-        match step {
-            Step::Put(i) => self.write(name(i), Some(i.to_be_bytes().to_vec())),
-            Step::Delete(i) => self.write(name(i), None),
-            Step::Merge(from) => self.merge(from),
-            Step::Leave(i) => self.leave(&name(i)),
-            Step::Remove(i) => self.remove(&name(i)),
-            Step::Burst(from, count) => (from..from + count).for_each(|i| self.write(name(i), Some(vec![1]))),
+    fn apply(&mut self, apply: Step) {
+        match apply {
+            Step::Put(i) => self.write(nth_key(i), Some(i.to_be_bytes().to_vec())),
+            Step::Delete(i) => self.write(nth_key(i), None),
+            Step::Merge(specs) => self.merge(specs),
+            Step::NoOpUpdate(i) => self.check_no_op_update(&nth_key(i)),
+            Step::Remove(i) => self.remove(&nth_key(i)),
+            Step::Burst(from, count) => {
+                (from..from + count).for_each(|i| self.write(nth_key(i), Some(vec![1])))
+            }
             Step::Maintain => drop(self.store.maintain().unwrap()),
             Step::Flush => self.flush(),
             Step::Reopen => self.reopen(),
-            Step::Crash(kept) => self.crash(kept),
-            Step::Freeze => self.freeze(),
-            Step::Release(index) => {
-                if let Some((id, _)) = self.pick(index) {
-                    self.store.release(id);
-                    assert!(self.store.view(id).root().is_err());
-                    self.views.remove(&id);
+            Step::Crash(surviving_fraction) => self.crash(surviving_fraction),
+            Step::TakeSnapshot => self.take_snapshot(),
+            Step::ReleaseSnapshot(index) => {
+                if let Some((id, _)) = self.pick_snapshot(index) {
+                    self.store.release_snapshot(id);
+                    assert!(self.store.snapshot(id).root().is_err());
+                    self.snapshots.remove(&id);
                 }
             }
-            Step::CheckView(index, a, b, limit) => {
-                if let Some((id, map)) = self.pick(index) {
-                    check_view(&self.store, id, map, a, b, limit);
+            Step::CheckSnapshot(index, a, b, limit) => {
+                if let Some((id, contents)) = self.pick_snapshot(index) {
+                    check_snapshot(&self.store, id, contents, a, b, limit);
                 }
             }
             Step::List(prefix, limit) => {
                 let listed = list_all(&self.store, &prefix, limit);
-                let expected = live(&self.map).filter(|(key, _)| key.as_bytes().starts_with(&prefix));
+                let expected =
+                    live_entries(&self.expected).filter(|(key, _)| key.as_bytes().starts_with(&prefix));
                 assert!(listed.iter().map(|(k, e)| (k, e)).eq(expected));
             }
         }
@@ -229,10 +236,10 @@ impl World {
 }
 
 /// A view is the map it was frozen over: whole, in any range, page by page, and key by key.
-fn check_view(store: &Store, id: ViewId, map: &Map, a: u64, b: u64, limit: usize) {
-    let view = store.view(id);
+fn check_snapshot(store: &Store, id: SnapshotId, contents: &EntryMap, a: u64, b: u64, limit: usize) {
+    let snapshot = store.snapshot(id);
     let mut expected: Vec<(u64, Box<[u8]>, u128)> =
-        map.iter().map(|(k, e)| (k.token().0, k.as_bytes().into(), e.digest(k, &DIGEST_KEY))).collect();
+        contents.iter().map(|(k, e)| (k.token().0, k.as_bytes().into(), e.digest(k, &DIGEST_KEY))).collect();
     expected.sort();
     let sum = |prefix: TokenPrefix| {
         expected
@@ -240,37 +247,40 @@ fn check_view(store: &Store, id: ViewId, map: &Map, a: u64, b: u64, limit: usize
             .filter(|(token, ..)| prefix.contains(*token))
             .fold(RangeDigest::ZERO, |sum, (.., digest)| sum.add(RangeDigest::from_entry(*digest)))
     };
-    let opening = view.tree_summary().unwrap();
-    assert_eq!(opening.root, root_of(map));
-    let prefixes: Vec<TokenPrefix> = (0..=opening.leaf_bits)
+    let summary = snapshot.tree_summary().unwrap();
+    assert_eq!(summary.root, root_of(contents));
+    let prefixes: Vec<TokenPrefix> = (0..=summary.leaf_bits)
         .flat_map(|bits| [TokenPrefix::containing(a, bits), TokenPrefix::containing(b, bits)])
         .collect();
-    assert_eq!(view.ranges(&prefixes).unwrap(), prefixes.iter().map(|p| sum(*p)).collect::<Vec<_>>());
+    assert_eq!(
+        snapshot.ranges(&prefixes).unwrap(),
+        prefixes.iter().map(|prefix| sum(*prefix)).collect::<Vec<_>>()
+    );
 
     for (first, last) in [(0, u64::MAX), (a.min(b), a.max(b)), (a, a), (b.saturating_add(1), b)] {
-        let mut seen: Vec<(u64, Box<[u8]>, u128)> = Vec::new();
+        let mut all_pages: Vec<(u64, Box<[u8]>, u128)> = Vec::new();
         loop {
-            let after = seen.last().map(|(token, key, _)| (*token, key.clone()));
-            let page = view.entries(first, last, after.as_ref().map(|(t, k)| (*t, &**k)), limit).unwrap();
+            let after = all_pages.last().map(|(token, key, _)| (*token, key.clone()));
+            let page = snapshot.entries(first, last, after.as_ref().map(|(t, k)| (*t, &**k)), limit).unwrap();
             assert!(page.len() <= limit);
             let mut scanned = Vec::new();
             let mut visit = |token, key: &[u8], digest| scanned.push((token, key.into(), digest));
-            view.scan(first, last, after.as_ref().map(|(t, k)| (*t, &**k)), limit, &mut visit).unwrap();
+            snapshot.scan(first, last, after.as_ref().map(|(t, k)| (*t, &**k)), limit, &mut visit).unwrap();
             assert_eq!(scanned, page);
-            let more = page.len() == limit;
-            seen.extend(page);
-            if !more {
+            let has_more = page.len() == limit;
+            all_pages.extend(page);
+            if !has_more {
                 break;
             }
         }
-        let inside: Vec<_> =
+        let expected_in_range: Vec<_> =
             expected.iter().filter(|(token, ..)| (first..=last).contains(token)).cloned().collect();
-        assert_eq!(seen, inside);
+        assert_eq!(all_pages, expected_in_range);
     }
     for i in 0..60 {
-        let key = name(i);
-        let expected = map.get(&key).map(|entry| entry.digest(&key, &DIGEST_KEY));
-        assert_eq!(view.entry_digest(key.token().0, key.as_bytes()).unwrap(), expected);
+        let key = nth_key(i);
+        let expected = contents.get(&key).map(|entry| entry.digest(&key, &DIGEST_KEY));
+        assert_eq!(snapshot.entry_digest(key.token().0, key.as_bytes()).unwrap(), expected);
     }
 }
 
@@ -278,77 +288,80 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_is_what_was_written(steps in steps()) {
+    fn store_matches_model(steps in any_steps()) {
         let mut world = World::new();
         for step in steps {
-            world.step(step);
-            assert_eq!(world.store.root(), root_of(&world.map));
-            assert_eq!(world.store.counts(), counts_of(&world.map));
+            world.apply(step);
+            assert_eq!(world.store.root(), root_of(&world.expected));
+            assert_eq!(world.store.counts(), counts_of(&world.expected));
         }
-        assert_holds(&world.store, &world.map);
-        for (id, map) in &world.views {
-            check_view(&world.store, *id, map, 1 << 62, 3 << 62, 7);
+        assert_contents(&world.store, &world.expected);
+        for (id, contents) in &world.snapshots {
+            check_snapshot(&world.store, *id, contents, 1 << 62, 3 << 62, 7);
         }
         world.reopen();
-        assert_holds(&world.store, &world.map);
+        assert_contents(&world.store, &world.expected);
     }
 }
 
 #[test]
-fn the_tree_grows_under_writes_and_an_open_view() {
+fn tree_grows_while_snapshot_is_open() {
     let mut world = World::new();
-    (0..100).for_each(|i| world.write(name(i), Some(vec![0])));
-    world.freeze();
-    let (id, frozen) = world.views.iter().next().map(|(id, map)| (*id, map.clone())).unwrap();
-    let before = world.store.view(id).tree_summary().unwrap().leaf_bits;
+    (0..100).for_each(|i| world.write(nth_key(i), Some(vec![0])));
+    world.take_snapshot();
+    let (id, contents) = world.snapshots.iter().next().map(|(id, state)| (*id, state.clone())).unwrap();
+    let leaf_bits_before = world.store.snapshot(id).tree_summary().unwrap().leaf_bits;
     for i in 100..6000 {
-        world.map.clear();
-        world.since_flush.clear();
-        world.write(name(i), Some(vec![0]));
+        world.expected.clear();
+        world.states_since_flush.clear();
+        world.write(nth_key(i), Some(vec![0]));
         if i % 997 == 0 {
-            check_view(&world.store, id, &frozen, u64::from(i) << 48, u64::from(i) << 50, 64);
+            check_snapshot(&world.store, id, &contents, u64::from(i) << 48, u64::from(i) << 50, 64);
         }
     }
     while world.store.maintain().unwrap() {}
-    let (later, _) = world.store.freeze().unwrap();
-    assert!(world.store.view(later).tree_summary().unwrap().leaf_bits >= before + 4);
-    check_view(&world.store, id, &frozen, 5, u64::MAX - 5, 64);
-    let grown = world.store.root();
-    world.store = open(world.engine.clone());
-    assert_eq!(world.store.root(), grown);
+    let (later_id, _) = world.store.take_snapshot().unwrap();
+    assert!(world.store.snapshot(later_id).tree_summary().unwrap().leaf_bits >= leaf_bits_before + 4);
+    check_snapshot(&world.store, id, &contents, 5, u64::MAX - 5, 64);
+    let root_before_reopen = world.store.root();
+    world.store = open_store(world.engine.clone());
+    assert_eq!(world.store.root(), root_before_reopen);
     assert_eq!(world.store.counts().keys, 6000);
 }
 
 #[test]
-fn views_are_bounded_and_released() {
+fn snapshot_count_is_bounded_until_release() {
     let store = World::new().store;
-    let ids: Vec<ViewId> = (0..storage::VIEWS_MAX).map(|_| store.freeze().unwrap().0).collect();
-    assert!(store.freeze().is_err());
-    store.release(ids[3]);
-    store.release(ids[3]);
-    let (id, _) = store.freeze().unwrap();
+    let ids: Vec<SnapshotId> =
+        (0..storage::SNAPSHOTS_MAX).map(|_| store.take_snapshot().unwrap().0).collect();
+    assert!(store.take_snapshot().is_err());
+    store.release_snapshot(ids[3]);
+    store.release_snapshot(ids[3]);
+    let (id, _) = store.take_snapshot().unwrap();
     assert!(!ids.contains(&id));
-    assert!(store.view(ids[3]).root().is_err());
-    assert!(store.view(id).root().is_ok());
+    assert!(store.snapshot(ids[3]).root().is_err());
+    assert!(store.snapshot(id).root().is_ok());
 }
 
 #[test]
-fn a_view_stands_still_while_threads_write() {
+fn snapshot_is_stable_under_concurrent_writes() {
     let engine = Arc::new(MemoryEngine::new());
-    let store = open(engine);
-    let mut map = Map::new();
+    let store = open_store(engine);
+    let mut expected = EntryMap::new();
     for i in 0..400 {
-        map.insert(name(i), put(&store, &name(i), dot(u64::from(i) + 1, 1), b"before").entry);
+        expected.insert(nth_key(i), put(&store, &nth_key(i), dot(u64::from(i) + 1, 1), b"before").entry);
     }
-    let (id, _) = store.freeze().unwrap();
+    let (id, _) = store.take_snapshot().unwrap();
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..3_u16)
             .map(|writer| {
                 let store = &store;
                 scope.spawn(move || {
                     for i in 0..1500_u16 {
-                        let (key, dot) =
-                            (name((i * 7 + writer) % 900), dot(u64::from(i) + 1000, u64::from(writer) + 2));
+                        let (key, dot) = (
+                            nth_key((i * 7 + writer) % 900),
+                            dot(u64::from(i) + 1000, u64::from(writer) + 2),
+                        );
                         if i % 3 == 0 {
                             delete(store, &key, dot)
                         } else {
@@ -360,25 +373,25 @@ fn a_view_stands_still_while_threads_write() {
             .collect();
         let mut checks = 0_u64;
         while checks < 3 || !writers.iter().all(|writer| writer.is_finished()) {
-            check_view(&store, id, &map, checks << 57, checks << 59, 50);
+            check_snapshot(&store, id, &expected, checks << 57, checks << 59, 50);
             checks += 1;
         }
     });
-    check_view(&store, id, &map, 0, u64::MAX, 1000);
+    check_snapshot(&store, id, &expected, 0, u64::MAX, 1000);
 }
 
 #[test]
-fn a_page_of_a_listing_is_bounded_in_bytes() {
+fn listing_page_is_bounded_in_bytes() {
     let store = World::new().store;
     let value = vec![1; storage::LIST_BYTES_MAX / 3];
     for i in 0..7 {
         put(&store, &key([i]), dot(u64::from(i) + 1, 1), &value);
     }
-    let (keys, next) = page(&store, b"", None, 100).unwrap();
+    let (keys, next) = list_page(&store, b"", None, 100).unwrap();
     assert_eq!((keys.len(), next), (3, Some(key([3]))));
     assert_eq!(list_all(&store, b"", 100).len(), 7);
-    assert_eq!(page(&store, b"", Some(&[5]), 0).unwrap().0.len(), 1);
-    assert_eq!(page(&store, &[9], None, 5).unwrap().0.len(), 0);
-    assert_eq!(page(&store, &[2], Some(&[0]), 5).unwrap().0.len(), 1);
-    assert_eq!(page(&store, &[2], Some(&[3]), 5).unwrap().0.len(), 0);
+    assert_eq!(list_page(&store, b"", Some(&[5]), 0).unwrap().0.len(), 1);
+    assert_eq!(list_page(&store, &[9], None, 5).unwrap().0.len(), 0);
+    assert_eq!(list_page(&store, &[2], Some(&[0]), 5).unwrap().0.len(), 1);
+    assert_eq!(list_page(&store, &[2], Some(&[3]), 5).unwrap().0.len(), 0);
 }

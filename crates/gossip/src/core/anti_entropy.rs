@@ -48,7 +48,7 @@ impl Core {
 
     /// Names that wait in the store are written once no repair brings more.
     pub(super) fn maintenance_due(&mut self, env: Env<'_>) {
-        if !env.store.has_waiting_names() || self.is_repairing() || self.stopped.is_some() {
+        if !env.store.has_deferred_index_keys() || self.is_repairing() || self.stopped.is_some() {
             self.maintain_at = None;
         } else if self.maintain_at.is_none_or(|at| at <= env.now.mono) {
             self.maintain_at = Some(env.now.mono + MAINTAIN_EVERY);
@@ -58,7 +58,7 @@ impl Core {
 
     /// A write is seen however it came about, also one whose client did not wait for it.
     pub(super) fn note_writes(&mut self, env: Env<'_>) {
-        let written = env.store.counted();
+        let written = env.store.last_assigned_seq();
         if std::mem::replace(&mut self.noted, written) != written {
             self.sessions_needed(env);
             self.store_changed(env);
@@ -435,7 +435,7 @@ impl Core {
         match ending {
             Ending::Identical => {
                 // All is there that was to come, even if other sessions broke off before.
-                env.store.expect(0);
+                env.store.set_expected_entries(0);
                 // A few keys are writes that were under way as the views were frozen, but for one that came back.
                 let returned = std::mem::take(&mut self.peers.entry(peer).or_default().returned);
                 if tally.named > if returned { 0 } else { FEW_KEYS } {

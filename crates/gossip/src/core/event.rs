@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
-use storage::{Marks, Seq};
+use storage::{GcBounds, Seq};
 
 use crate::governor::Foreground;
 use crate::membership::Membership;
@@ -259,17 +259,17 @@ pub enum Action {
         /// Entries of the siblings to go, and of nothing else.
         entries: Vec<(Key, Entry)>,
     },
-    /// Move the store along to these marks, which are on disk: see `Store::advance`. One step, then
+    /// Move the store along to these marks, which are on disk: see `Store::advance_gc`. One step, then
     /// [`Event::Advanced`].
     Advance {
         /// Named in the event.
         op: u64,
         /// Watermark and horizon.
-        marks: Marks,
+        marks: GcBounds,
         /// How much to do at most.
         rows: usize,
     },
-    /// Take tombstones off the disk that left the tree by this watermark or an earlier one: see `Store::forget`. One
+    /// Take tombstones off the disk that left the tree by this watermark or an earlier one: see `Store::purge_tombstones`. One
     /// step, then [`Event::Forgot`].
     Forget {
         /// Named in the event.

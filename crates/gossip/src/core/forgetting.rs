@@ -7,7 +7,7 @@ use merkle::RangeDigest;
 use model::{Hlc, NodeId};
 use rand::RngExt;
 use rand::seq::IndexedRandom;
-use storage::Marks;
+use storage::GcBounds;
 
 use super::publishing::PublishTimer;
 use super::{Action, Core, Env, Op};
@@ -75,8 +75,8 @@ pub(super) struct Forgetting {
     goes_on_at: Option<Duration>,
     pub(super) waits: Option<Waits>,
     /// To where the store has been moved, and the action under way.
-    advanced: Marks,
-    advancing: Option<(u64, Marks)>,
+    advanced: GcBounds,
+    advancing: Option<(u64, GcBounds)>,
     /// The root before that action.
     root: Option<RangeDigest>,
     purges: VecDeque<Purge>,
@@ -258,7 +258,7 @@ impl Core {
         let horizon = self.reckon_horizon(env);
         let counts = self.config.rules.hold(Rule::H13);
         let watermark = if counts { reckoned.watermark } else { reckoned.unmet };
-        self.take_marks(Marks { watermark: watermark.unwrap_or_default(), horizon }, env);
+        self.take_marks(GcBounds { watermark: watermark.unwrap_or_default(), horizon }, env);
         self.forget_removed(env);
         self.publish_early(env);
     }
@@ -293,7 +293,7 @@ impl Core {
         let mut stands = horizon.millis();
         if time.now_ms >= stands.saturating_add(2 * STEP_MS) {
             stands = time.now_ms / STEP_MS * STEP_MS;
-            self.take_marks(Marks { horizon: Hlc::new(stands, 0), ..Marks::default() }, env);
+            self.take_marks(GcBounds { horizon: Hlc::new(stands, 0), ..GcBounds::default() }, env);
             self.tell_of_marks(env);
         }
         let left = stands.saturating_add(2 * STEP_MS).saturating_sub(time.now_ms);
@@ -302,9 +302,9 @@ impl Core {
 
     /// Watermark and horizon rise to at least these: on disk before they are used. What the watermark says that this
     /// node should hold, it must hold.
-    pub(super) fn take_marks(&mut self, marks: Marks, env: Env<'_>) {
+    pub(super) fn take_marks(&mut self, marks: GcBounds, env: Env<'_>) {
         let kept = &mut self.meta.stability;
-        let risen = Marks {
+        let risen = GcBounds {
             watermark: kept.watermark.max(marks.watermark),
             horizon: kept.horizon.max(marks.horizon),
         };
@@ -357,7 +357,7 @@ impl Core {
     /// later step takes off the disk.
     fn purge_late(&mut self, env: Env<'_>) {
         let idle = self.forgetting.purges.is_empty() && self.forgetting.advancing.is_none();
-        if idle && env.store.waiting().purged > 0 {
+        if idle && env.store.tombstone_stats().collected > 0 {
             let watermark = self.forgetting.advanced.watermark;
             self.forgetting.purges.push_back(Purge { watermark, at: env.now.mono });
         }
@@ -435,7 +435,7 @@ impl Core {
             return self.published(at, env);
         }
         // After the time was taken: a write with an earlier one is in the store, or holds up this answer.
-        let seq = env.store.written();
+        let seq = env.store.last_seq();
         let op = self.op(Op::Publish(at));
         self.forgetting.publishing = true;
         self.out.push_back(Action::AwaitDurable { op, seq });
@@ -531,7 +531,7 @@ impl Core {
         if is_all {
             self.forgetting.told.insert(peer, self.forgetting.known.learned());
         }
-        let Marks { watermark, horizon } = self.meta.stability.marks();
+        let GcBounds { watermark, horizon } = self.meta.stability.marks();
         let unproven = self.meta.stability.unproven.is_some();
         Stability { watermark, horizon, all_behind: self.all_behind(), unproven, published, vector, said }
     }

@@ -429,10 +429,10 @@ impl Core {
             self.changed = true;
             return;
         };
-        search.ended = !read.more;
+        search.ended = !read.has_more;
         search.after = read.rows.last().map(|(key, _)| key.clone()).or(search.after.take());
         let known = search.known;
-        let alone = |(key, stored): (Key, storage::Stored)| {
+        let alone = |(key, stored): (Key, storage::StoredEntry)| {
             let dots = stored.entry.siblings().iter().map(Sibling::dot);
             let dots: Vec<Dot> = dots.filter(|dot| !known.knows(*dot)).collect();
             (!dots.is_empty()).then(|| (key, split(&stored.entry, &dots).1))

@@ -238,7 +238,7 @@ impl Core {
             contacts: OnceLock::new(),
             names: OnceLock::new(),
             repair,
-            noted: env.store.counted(),
+            noted: env.store.last_assigned_seq(),
             first_answer_by: has_restarted.then_some(env.now.mono + FIRST_ANSWER_WITHIN),
             progress: false,
             published: env.now.mono,

@@ -110,7 +110,7 @@ impl Core {
         let is_clock_ahead = kept.published.millis() > env.now.wall_ms.saturating_add(SKEW_MS_MAX);
         let expiry_ms = env.time.expiry(kept.horizon, env.now, self.config.rules).now_ms;
         // An error has stopped the store, which ends publishing.
-        let has_expired = env.store.has_expired(Hlc::new(expiry_ms, 0)).unwrap_or(false);
+        let has_expired = env.store.has_expired_values(Hlc::new(expiry_ms, 0)).unwrap_or(false);
         let needs_watermark =
             env.store.counts().tombstones > 0 || !self.meta.caught_up || kept.unproven.is_some();
         let all_answer = self.live().len() + 1 >= self.meta.membership.len();

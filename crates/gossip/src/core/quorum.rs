@@ -317,7 +317,7 @@ impl Core {
         let ask = Ask::Keep { entry, told: vec![self.meta.node] };
         let ask = KeyAsk { number: 0, key: key.clone(), ask, trace: None };
         // Asked after the entry was read: nothing leaves before it is durable.
-        self.send(to, Frame::KeyAsk(Box::new(ask)), env.store.written());
+        self.send(to, Frame::KeyAsk(Box::new(ask)), env.store.last_seq());
     }
 
     /// Whether what is held here has seen all of this.
@@ -404,7 +404,7 @@ impl Core {
         };
         // Asked after the entry was read: nothing leaves before it is durable.
         let watermark = self.meta.stability.watermark;
-        self.send(to, Frame::KeyAnswer { number, watermark, answer }, env.store.written());
+        self.send(to, Frame::KeyAnswer { number, watermark, answer }, env.store.last_seq());
     }
 
     /// What a member has sent is in the store: it is answered once that is durable.
@@ -423,7 +423,7 @@ impl Core {
             self.answer_key(from, number, KeyAnswer::Kept);
         } else if number != 0 {
             let op = self.op(Op::Kept { from, number });
-            self.out.push_back(Action::AwaitDurable { op, seq: env.store.counted() });
+            self.out.push_back(Action::AwaitDurable { op, seq: env.store.last_assigned_seq() });
         }
     }
 
@@ -484,7 +484,7 @@ impl Core {
         let held = self.may_answer().then(|| held(env.store, asked.of)).flatten();
         let answer = Frame::RangeAnswer { number: asked.number, held: held.map(Box::new) };
         // Asked after it was read: nothing leaves before it is durable.
-        self.send(from, answer, env.store.written());
+        self.send(from, answer, env.store.last_seq());
     }
 
     pub(super) fn range_answered(&mut self, from: NodeId, number: u64, held: Option<Box<Held>>) {
@@ -498,9 +498,9 @@ impl Core {
 
 /// None where the store has stopped, or has no view to give.
 fn held(store: &Store, range: TokenPrefix) -> Option<Held> {
-    let (view, _) = store.freeze().ok()?;
-    let held = read(&store.view(view), range, names_max(store, range, TOLD_ENTRIES_MAX));
-    store.release(view);
+    let (view, _) = store.take_snapshot().ok()?;
+    let held = read(&store.snapshot(view), range, names_max(store, range, TOLD_ENTRIES_MAX));
+    store.release_snapshot(view);
     held.ok()
 }
 

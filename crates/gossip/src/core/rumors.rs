@@ -77,7 +77,7 @@ impl Core {
                 let items = std::mem::take(&mut items);
                 // A rumor in several frames is answered for none of them: it only spreads a little longer.
                 let rumor = Rumor { batch: push.batch, answer: false, told: push.told.clone(), items };
-                self.send(push.to, Frame::Rumor(rumor), store.written());
+                self.send(push.to, Frame::Rumor(rumor), store.last_seq());
                 bytes = 0;
             }
             bytes += weight;
@@ -86,7 +86,7 @@ impl Core {
         if !items.is_empty() {
             let rumor = Rumor { batch: push.batch, answer: whole, told: push.told, items };
             // Asked after the entries were read: nothing leaves before it is durable.
-            self.send(push.to, Frame::Rumor(rumor), store.written());
+            self.send(push.to, Frame::Rumor(rumor), store.last_seq());
         }
     }
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use model::Hlc;
-use storage::{Engine, Loss, SetAside, Store, StoreError};
+use storage::{DataLoss, Engine, LossHandler, Store, StoreError};
 
 use crate::core::Time;
 use crate::meta::Meta;
@@ -32,23 +32,23 @@ pub fn note_lost<E>(
 /// it in the record ([`note_lost`]).
 ///
 /// # Errors
-/// Those of [`Store::open_healing`].
+/// Those of [`Store::open_with_recovery`].
 pub fn open_store(
     engine: Arc<dyn Engine>,
     record: &mut Meta,
     progress: &mut dyn FnMut(u64),
     lost: &mut dyn FnMut(&mut Meta) -> Result<(), String>,
-    set_aside: SetAside<'_>,
+    set_aside: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
     let (key, marks) = (record.digest_key.clone(), record.stability.marks());
     let mut noted = false;
-    let mut taken_out = |loss: Loss<'_>| {
+    let mut taken_out = |loss: DataLoss<'_>| {
         if !std::mem::replace(&mut noted, true) {
             lost(record)?;
         }
         set_aside(loss)
     };
-    Store::open_healing(engine, key, marks, progress, &mut taken_out)
+    Store::open_with_recovery(engine, key, marks, progress, &mut taken_out)
 }
 
 /// The first timestamp of an incarnation: above all that the member has said of itself before (H11). None while no reservation for

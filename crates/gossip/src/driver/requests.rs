@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use model::{ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Preconditions, WriterId};
-use storage::{Store, UpdateError, Updated};
+use storage::{Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
 use crate::clock::{NeedReservation, Now};
@@ -115,7 +115,7 @@ pub struct Taker<'a> {
 #[derive(Debug)]
 pub struct Made {
     /// The entry, and the number to be durable before the client is told.
-    pub updated: Updated,
+    pub updated: UpdateOutcome,
     /// Whether nothing was shown under the key before.
     pub created: bool,
     /// The write's own dot. A delete of nothing leaves none.
@@ -150,7 +150,7 @@ impl Taker<'_> {
         let newest_seen = seen.map_or(Hlc::ZERO, |seen| seen.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
         let updated = self.store.update(key, |held| {
-            let (now, horizon) = ((self.now)(), self.store.marks().horizon);
+            let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
             let now_ms = self.time.expiry(horizon, now, self.limits.rules).now_ms;
             let shown = coordinator::shown(&held, now_ms);
             created = shown.is_empty();

@@ -1,7 +1,7 @@
 //! What the core wants done to the store ([`crate::core::Action`]), and the event by which it is told what came of it.
 
 use model::{Entry, Hlc, Key};
-use storage::{Marks, Store, StoreError};
+use storage::{GcBounds, Store, StoreError};
 
 use crate::core::Event;
 use crate::stability::take_out;
@@ -9,7 +9,7 @@ use crate::stability::take_out;
 /// Merges entries. Says, too, how many dots came with two contents, which a disk or a clone of a node is at fault for.
 pub fn merge(store: &Store, op: u64, entries: &[(Key, Entry)]) -> (Event, usize) {
     match store.merge(entries) {
-        Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.clashes),
+        Ok(merged) => (Event::Stored { op, changed: merged.changed }, merged.dot_collisions),
         Err(error) => (stopped(error), 0),
     }
 }
@@ -21,13 +21,13 @@ pub fn quarantined(store: &Store, op: u64, entries: &[(Key, Entry)]) -> Event {
 }
 
 /// Moves the store along to these marks by one step.
-pub fn advance(store: &Store, op: u64, marks: Marks, rows: usize) -> Event {
-    store.advance(marks, rows).map_or_else(stopped, |step| Event::Advanced { op, done: step.done })
+pub fn advance(store: &Store, op: u64, marks: GcBounds, rows: usize) -> Event {
+    store.advance_gc(marks, rows).map_or_else(stopped, |step| Event::Advanced { op, done: step.done })
 }
 
 /// Takes tombstones off the disk, one step of that.
 pub fn forget(store: &Store, op: u64, upto: Hlc, rows: usize) -> Event {
-    store.forget(upto, rows).map_or_else(stopped, |step| Event::Forgot { op, done: step.done })
+    store.purge_tombstones(upto, rows).map_or_else(stopped, |step| Event::Forgot { op, done: step.done })
 }
 
 /// Takes a step of what the store has put off.

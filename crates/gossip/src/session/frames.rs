@@ -6,7 +6,7 @@ use bytes::Bytes;
 use merkle::{DiffMessage, RangeDigest, TreeSummary};
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
-use storage::Marks;
+use storage::GcBounds;
 
 use super::packed::{Item, Malformed, unpack_data};
 use crate::membership::{Membership, MembershipVersion};
@@ -154,8 +154,8 @@ pub struct Stability {
 
 impl Stability {
     /// Watermark and horizon together.
-    pub fn marks(&self) -> Marks {
-        Marks { watermark: self.watermark, horizon: self.horizon }
+    pub fn marks(&self) -> GcBounds {
+        GcBounds { watermark: self.watermark, horizon: self.horizon }
     }
 }
 

@@ -10,7 +10,7 @@ use merkle::{
     SnapshotReader, TreeSummary,
 };
 use model::{Entry, Key, NodeId};
-use storage::{Seq, Store, View, ViewId};
+use storage::{Seq, SnapshotId, Store, StoreSnapshot};
 use tracing::field::Empty;
 
 use super::exchange::Exchange;
@@ -81,7 +81,7 @@ pub struct Session {
     prefer: MethodPreference,
     rules: Rules,
     phase: Phase,
-    view: ViewId,
+    view: SnapshotId,
     /// What is told leaves once this is durable: the frozen view, and whatever newer was read since.
     rests_on: Seq,
     mine: TreeSummary,
@@ -175,10 +175,10 @@ impl Session {
     }
 
     fn frozen(id: SessionId, begin: Begin, env: SessionEnv<'_>) -> Result<(Self, Seq), Failure> {
-        let (view, after) = env.store.freeze().map_err(Failure::Store)?;
-        let opening = merkle::SnapshotReader::tree_summary(&env.store.view(view));
+        let (view, after) = env.store.take_snapshot().map_err(Failure::Store)?;
+        let opening = merkle::SnapshotReader::tree_summary(&env.store.snapshot(view));
         let mine = opening.map_err(|_| {
-            env.store.release(view);
+            env.store.release_snapshot(view);
             Failure::ViewLost
         })?;
         let session = Self {
@@ -375,7 +375,7 @@ impl Session {
 
     /// Gives the view back to the store. The last thing done with a session.
     pub fn release(&self, store: &Store) {
-        store.release(self.view);
+        store.release_snapshot(self.view);
     }
 
     fn sends(&self, frames: Vec<SessionFrame>) -> Vec<Step> {
@@ -413,10 +413,10 @@ impl Session {
             self.tally.searches = 1;
             let reason = "one side holds next to nothing: it is sent everything in order".into();
             self.chosen(RepairMethod::Bulk, reason, self.mine.root.count.abs_diff(self.theirs.root.count));
-            self.phase = Phase::Exchanging(self.bulk(&env.store.view(self.view))?);
+            self.phase = Phase::Exchanging(self.bulk(&env.store.snapshot(self.view))?);
             if self.mine.root.count < self.theirs.root.count {
-                env.store.release(self.view);
-                env.store.expect(self.theirs.root.count);
+                env.store.release_snapshot(self.view);
+                env.store.set_expected_entries(self.theirs.root.count);
             }
             return self.pump(env);
         }
@@ -437,7 +437,7 @@ impl Session {
         far_fewer(mine, theirs) || (self.is_initiated() && !far_fewer(theirs, mine))
     }
 
-    fn bulk(&self, view: &View<'_>) -> Result<Exchange, Failure> {
+    fn bulk(&self, view: &StoreSnapshot<'_>) -> Result<Exchange, Failure> {
         let (mine, theirs) = (self.mine.root, self.theirs.root);
         if mine.count < theirs.count {
             let rows = view.entries(0, u64::MAX, None, FEW_MAX as usize).map_err(|_| Failure::ViewLost)?;
@@ -465,7 +465,7 @@ impl Session {
     /// Goes on searching with a message of the other side, or at the search's beginning without one, up to where it
     /// must wait or is done.
     fn find(&mut self, message: Search, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        let view: View<'_> = env.store.view(self.view);
+        let view: StoreSnapshot<'_> = env.store.snapshot(self.view);
         let Phase::Finding(finder) = &mut self.phase else {
             return Err(Failure::Protocol("a search message outside a search"));
         };
@@ -696,7 +696,7 @@ impl Session {
 
     /// Data of so many bytes of credit.
     fn data(&mut self, data: Data, credit: u64, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        let view = env.store.view(self.view);
+        let view = env.store.snapshot(self.view);
         let Phase::Exchanging(exchange) = &mut self.phase else {
             return Err(Failure::Protocol("data outside an exchange"));
         };
@@ -736,7 +736,7 @@ impl Session {
             let credit = self.flow.credit(env.allowed).into_iter().collect();
             return Ok(self.sends(credit));
         };
-        let view = env.store.view(self.view);
+        let view = env.store.snapshot(self.view);
         let mut exchange_env = ExchangeEnv::new(
             env.store,
             view,
@@ -750,7 +750,7 @@ impl Session {
         let (mut frames, alone) = (exchange_env.out, exchange_env.alone);
         if exchange_env.newer {
             // Asked after it was read: what is told of it leaves only once it is durable.
-            self.rests_on = env.store.written();
+            self.rests_on = env.store.last_seq();
         }
         let closed = exchange.close().filter(|_| self.own_close.is_none());
         frames.extend(self.flow.credit(env.allowed));
@@ -807,7 +807,7 @@ impl Session {
             return Vec::new();
         }
         if self.flushing.is_none() && self.merges.is_empty() {
-            let seq = store.written();
+            let seq = store.last_seq();
             self.flushing = Some(seq);
             return vec![Step::Flush(seq)];
         }

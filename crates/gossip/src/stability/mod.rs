@@ -25,7 +25,7 @@ pub use agreed::{Agreed, Evidence, PAIRS_MEMBERS_MAX, Pair, Word};
 pub use judge::{Judge, Judged, Ruling, Terms, rumor, split, take_out, without};
 use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
-use storage::Marks;
+use storage::GcBounds;
 pub use vector::{STEP_MS, Vector, in_steps, step};
 
 use crate::clock::Now;
@@ -71,8 +71,8 @@ pub struct Kept {
 
 impl Kept {
     /// Watermark and horizon together.
-    pub fn marks(&self) -> Marks {
-        Marks { watermark: self.watermark, horizon: self.horizon }
+    pub fn marks(&self) -> GcBounds {
+        GcBounds { watermark: self.watermark, horizon: self.horizon }
     }
 
     /// A new incarnation begins at `at`, its own time: an adoption. Until a session has completed no more is believed of the

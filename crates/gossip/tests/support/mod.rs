@@ -244,11 +244,11 @@ impl Cluster {
                     later.push(Event::Stored { op, changed });
                 }
                 Action::Advance { op, marks, rows } => {
-                    let done = node.store.advance(marks, rows).unwrap().done;
+                    let done = node.store.advance_gc(marks, rows).unwrap().done;
                     later.push(Event::Advanced { op, done });
                 }
                 Action::Forget { op, upto, rows } => {
-                    let done = node.store.forget(upto, rows).unwrap().done;
+                    let done = node.store.purge_tombstones(upto, rows).unwrap().done;
                     later.push(Event::Forgot { op, done });
                 }
                 Action::Maintain => drop(node.store.maintain().unwrap()),
@@ -277,7 +277,7 @@ impl Cluster {
         let (incarnation, gated, awaited) =
             (node.incarnation, std::mem::take(&mut node.gated), std::mem::take(&mut node.awaited));
         for (to, frame, after) in gated {
-            assert!(after <= self.nodes[&at].store.durable());
+            assert!(after <= self.nodes[&at].store.durable_seq());
             if self.hijacked == Some(to) {
                 self.intercepted.push_back((at, frame));
                 continue;

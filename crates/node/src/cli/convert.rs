@@ -9,7 +9,7 @@ use std::time::Instant;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, ValueHint};
 use command::progress::StatusLine;
-use storage::{Converted, DataDir, DirError, EngineError, EngineKind, EngineOptions};
+use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind, EngineOptions};
 
 use super::error::CliError;
 use super::output::{self, Colour, Screen, counted};
@@ -58,16 +58,16 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
         _ => return Err(none()),
     }
     let dir = DataDir::lock_as_owner(path).map_err(|error| match error {
-        DirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
+        DataDirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
             let failed = restart_as(arguments, uid, gid);
             CliError::Refused(format!("{error}, and the command cannot continue as that user: {failed}"))
         }
-        DirError::InUse { pid, .. } => {
-            CliError::Refused(DirError::InUse { path: arguments.data_dir.clone(), pid }.to_string())
+        DataDirError::InUse { pid, .. } => {
+            CliError::Refused(DataDirError::InUse { path: arguments.data_dir.clone(), pid }.to_string())
         }
         error => CliError::Refused(error.to_string()),
     })?;
-    let from = EngineKind::of(&dir.engine()).ok_or_else(none)?;
+    let from = EngineKind::detect(&dir.engine_path()).ok_or_else(none)?;
     let to = EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or(from);
     if from == to && !arguments.compact {
         return output::print(format!(
@@ -77,15 +77,16 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     let (began, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
-    let mut show = |done: Converted| progress.show(done.part, || counted(done.rows, "row", "rows"));
-    let converted = storage::convert(&dir.engine(), to, &options, &mut show);
+    let mut show =
+        |done: ConversionProgress| progress.show(done.token_fraction, || counted(done.rows, "row", "rows"));
+    let converted = storage::convert(&dir.engine_path(), to, &options, &mut show);
     drop(progress);
-    let Converted { rows, .. } = converted.map_err(|error| match error {
-        EngineError::Io { kind: ErrorKind::Unsupported, why, .. } => CliError::Refused(format!(
+    let ConversionProgress { rows, .. } = converted.map_err(|error| match error {
+        EngineError::Io { kind: ErrorKind::Unsupported, reason: why, .. } => CliError::Refused(format!(
             "{why}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
         )),
         error => {
-            let keeps = EngineKind::of(&dir.engine()).unwrap_or(from).name();
+            let keeps = EngineKind::detect(&dir.engine_path()).unwrap_or(from).name();
             // sled passes some errors of the operating system on as text.
             let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE);
             let why = if is_full {

@@ -317,7 +317,7 @@ impl Folder {
             if !folder.join("lock").is_file() {
                 continue;
             }
-            if let Err(error @ storage::DirError::InUse { .. }) = storage::DataDir::lock(&folder) {
+            if let Err(error @ storage::DataDirError::InUse { .. }) = storage::DataDir::lock(&folder) {
                 return Err(CliError::Refused(format!("nothing was emptied: {error}; stop that node first")));
             }
         }

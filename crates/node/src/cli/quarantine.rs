@@ -14,7 +14,7 @@ use http_api::rfc3339;
 use jiff::Timestamp;
 use model::{ClusterId, Key, Sibling};
 use serde::Serialize;
-use storage::{QuarantineError, QuarantineReader, Quarantined};
+use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
@@ -124,7 +124,7 @@ fn read(from: &From) -> Result<Told, CliError> {
     let mut values = Vec::new();
     for read in reader.by_ref() {
         match read {
-            Ok(Quarantined { at_ms, key, entry }) => {
+            Ok(QuarantinedEntry { at_ms, key, entry }) => {
                 let siblings = entry.siblings().iter().cloned();
                 values.extend(siblings.map(|sibling| Aside { at_ms, key: key.clone(), sibling }));
             }

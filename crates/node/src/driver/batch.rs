@@ -157,7 +157,7 @@ impl Done {
         let durable = match quorum.is_one() {
             true => member.durable(seq).await,
             // What is sent to others is on this node's disk, whenever its own clients are answered.
-            false => member.flusher.durable(seq).await,
+            false => member.flusher.wait_durable(seq).await,
         };
         if let Err(error) = durable {
             let error = member.write_failed(&error);

@@ -12,7 +12,7 @@ use gossip::core::{Event, Serving};
 use http_api::{DamageView, Moment};
 use jiff::Timestamp;
 use model::Key;
-use storage::{DamagedRecord, Engine, MovedAside, Scrub, ScrubNext, StoreError};
+use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
@@ -26,7 +26,7 @@ pub struct Damage {
     /// Since its process began.
     found: Mutex<Option<Found>>,
     /// Engine folders that were moved aside, whenever that was, until somebody has taken them away.
-    aside: Mutex<Arc<[MovedAside]>>,
+    aside: Mutex<Arc<[DamagedDir]>>,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -76,7 +76,7 @@ impl Damage {
     /// The file cannot be written.
     pub fn set_aside(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
         let file = files.keep_damaged(&Timestamp::now().to_string(), records)?;
-        for DamagedRecord { at, key, why, .. } in records {
+        for DamagedRecord { engine_key: at, key, reason: why, .. } in records {
             let key =
                 key.as_ref().map_or_else(|| format!("{} bytes that are no key", at.len()), Key::to_string);
             tracing::error!(%key, %why, kept = %file.display(), "a record is damaged, and taken out of the store");
@@ -85,7 +85,7 @@ impl Damage {
             found.records += records.len() as u64;
             found.keys.extend(records.iter().filter_map(|record| record.key.clone()));
             found.kept_in = Some(file.display().to_string());
-            if let Some(DamagedRecord { key, why, .. }) = records.first() {
+            if let Some(DamagedRecord { key, reason: why, .. }) = records.first() {
                 let key = key.as_ref().map_or("one of no key".to_owned(), Key::to_string);
                 found.what = match found.records {
                     1 => format!("the record of {key} was damaged: {why}"),
@@ -167,14 +167,15 @@ impl Damage {
 impl NodeState {
     /// The engine folders beside this node's that were moved aside and that no person has taken away yet, the oldest first.
     /// As of the last look at the disk, some tenths of a second ago; it waits for none.
-    pub fn moved_aside(&self) -> Arc<[MovedAside]> {
+    pub fn moved_aside(&self) -> Arc<[DamagedDir]> {
         Arc::clone(&self.damage.aside.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Takes in such a look, and says what is new: at each start all of them.
-    pub(super) fn set_moved_aside(&self, folders: Vec<MovedAside>) {
+    pub(super) fn set_moved_aside(&self, folders: Vec<DamagedDir>) {
         let known = self.moved_aside();
-        for MovedAside { folder, why, .. } in folders.iter().filter(|one| !known.contains(one)) {
+        for DamagedDir { path: folder, reason: why, .. } in folders.iter().filter(|one| !known.contains(one))
+        {
             let why = why.as_deref().unwrap_or("not noted");
             tracing::warn!(folder = %folder.display(), why, "an engine's folder was moved aside; look at it, then move or delete it");
         }
@@ -191,7 +192,7 @@ pub async fn until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     stopped.cancelled().await;
     let store = Arc::clone(&member.store);
     let given_up = move || {
-        let engine = store.give_up().filter(|_| store.opened().is_sound())?;
+        let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
         // What it was given before may still fail.
         let flushed =
             engine.flush().inspect_err(|error| tracing::error!(%error, "the engine has failed, too"));
@@ -200,7 +201,7 @@ pub async fn until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     if let Ok(Some(engine)) = tokio::task::spawn_blocking(given_up).await {
         return engine;
     }
-    let reason = member.store.failure().unwrap_or_default();
+    let reason = member.store.stop_reason().unwrap_or_default();
     let _ = member.events.send(Event::StoreStopped { reason }).await;
     std::future::pending().await
 }
@@ -214,15 +215,15 @@ const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 #[derive(Debug)]
 pub struct Scrubbing {
     bytes_per_second: u64,
-    scrub: Option<Mutex<Scrub>>,
+    scrub: Option<Mutex<ScrubScheduler>>,
 }
 
 impl Scrubbing {
     /// None a second: off. `began_ms` is when the store began to be opened.
     pub fn new(bytes_per_second: u64, store: &storage::Store, began_ms: u64) -> Scrubbing {
-        let proven_ms = store.opened().verified.then_some(began_ms);
+        let proven_ms = store.open_report().verified.then_some(began_ms);
         let scrub = NonZeroU64::new(bytes_per_second)
-            .map(|rate| Mutex::new(Scrub::new(rate, store.scrub_noted(), proven_ms)));
+            .map(|rate| Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), proven_ms)));
         Scrubbing { bytes_per_second, scrub }
     }
 
@@ -243,15 +244,15 @@ impl Scrubbing {
     pub fn view(&self, now_ms: u64) -> ScrubView {
         let scrub =
             self.scrub.as_ref().map(|scrub| scrub.lock().unwrap_or_else(PoisonError::into_inner).clone());
-        let counts = scrub.as_ref().map(Scrub::counts).unwrap_or_default();
+        let counts = scrub.as_ref().map(ScrubScheduler::counts).unwrap_or_default();
         ScrubView {
             bytes_per_second: self.bytes_per_second,
-            running: scrub.as_ref().is_some_and(Scrub::is_running),
+            running: scrub.as_ref().is_some_and(ScrubScheduler::is_running),
             entries: counts.entries,
             bytes: counts.bytes,
             passes: counts.passes,
             oldest_unverified_age_ms: scrub
-                .and_then(|scrub| scrub.proven_since_ms())
+                .and_then(|scrub| scrub.verified_since_ms())
                 .map(|since| now_ms.saturating_sub(since)),
         }
     }
@@ -269,18 +270,18 @@ fn run(member: &Weak<ActiveMember>) {
 fn step(member: &ActiveMember) -> Option<Duration> {
     let scrub = member.scrubbing.scrub.as_ref()?;
     let lock = || scrub.lock().unwrap_or_else(PoisonError::into_inner);
-    let next = lock().next(wall_ms());
+    let next = lock().next_action(wall_ms());
     let (after, bytes_max) = match next {
-        ScrubNext::Rest(time) => return Some(time),
-        ScrubNext::Read { after, bytes_max } => (after, bytes_max),
+        ScrubAction::Sleep(time) => return Some(time),
+        ScrubAction::Read { after, bytes_max } => (after, bytes_max),
     };
     let read = member.store.scrub(after.as_ref(), bytes_max).and_then(|read| {
         let now = wall_ms();
         let mut scrub = lock();
-        scrub.has_read(now, read);
-        let note = scrub.to_note(now).cloned();
+        scrub.record_batch(now, read);
+        let note = scrub.progress_to_save(now).cloned();
         drop(scrub);
-        note.map_or(Ok(()), |progress| member.store.note_scrub(&progress))
+        note.map_or(Ok(()), |progress| member.store.save_scrub_progress(&progress))
     });
     match read {
         Ok(()) => Some(Duration::ZERO),
@@ -294,7 +295,7 @@ fn step(member: &ActiveMember) -> Option<Duration> {
 /// Damage stops the store, as when a client's read meets it; the protocol must know.
 fn tell(member: &ActiveMember, error: &StoreError) {
     tracing::error!(%error, "the scrub has ended");
-    if let Some(reason) = member.store.failure() {
+    if let Some(reason) = member.store.stop_reason() {
         let _ = member.events.blocking_send(Event::StoreStopped { reason });
     }
 }

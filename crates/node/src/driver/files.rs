@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gossip::meta::Meta;
 use model::{ClusterId, Entry, Key, NodeId};
 use storage::small_file::{self, SmallFileError};
-use storage::{DamagedRecord, DataDir, DirError, EngineKind, Quarantine, QuarantineError};
+use storage::{DamagedRecord, DataDir, DataDirError, EngineKind, QuarantineError, QuarantineWriter};
 
 use super::clock::SharedClock;
 use crate::exit::Fatal;
@@ -29,7 +29,7 @@ pub struct NodeFiles {
     /// Held while the record is written.
     saving: Mutex<()>,
     /// Open once something has come into it.
-    quarantine: Mutex<Option<Quarantine>>,
+    quarantine: Mutex<Option<QuarantineWriter>>,
 }
 
 impl NodeFiles {
@@ -39,9 +39,9 @@ impl NodeFiles {
     /// It is in use, or cannot be written.
     pub fn open(path: &Path) -> Result<Self, Fatal> {
         let dir = DataDir::lock(path).map_err(|error| match error {
-            DirError::InUse { path, .. } => Fatal::DataDirInUse { path },
-            DirError::OtherOwner { path, uid, .. } => Fatal::OtherOwner { path, uid },
-            DirError::NotWritable { path, source } => {
+            DataDirError::InUse { path, .. } => Fatal::DataDirInUse { path },
+            DataDirError::OtherOwner { path, uid, .. } => Fatal::OtherOwner { path, uid },
+            DataDirError::NotWritable { path, source } => {
                 let may_pass = matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
                 Fatal::DataDirUnusable { path, reason: source.to_string(), may_pass }
             }
@@ -55,7 +55,7 @@ impl NodeFiles {
     /// One of them is missing.
     pub fn require_data(path: &Path) -> Result<(), Fatal> {
         match path.join(MEMBER).try_exists() {
-            Ok(true) if EngineKind::of(&path.join("engine")).is_some() => Ok(()),
+            Ok(true) if EngineKind::detect(&path.join("engine")).is_some() => Ok(()),
             Ok(_) => Err(Fatal::DataDirEmpty { path: path.into() }),
             Err(error) => {
                 Err(Fatal::DataDirUnusable { path: path.into(), reason: error.to_string(), may_pass: false })
@@ -104,7 +104,7 @@ impl NodeFiles {
     /// # Errors
     /// The file cannot be read or written, or is damaged.
     pub fn node_id(&self, member: Option<&Meta>) -> Result<NodeId, Fatal> {
-        let path = self.dir.file(NODE);
+        let path = self.dir.file_path(NODE);
         let damaged = || self.damaged_file(format!("{} is damaged", self.path().join(NODE).display()));
         if let Some(kept) = small_file::load(&path).map_err(|error| self.unread(error))? {
             let bytes: [u8; 8] = kept.bytes.try_into().map_err(|_| damaged())?;
@@ -118,8 +118,8 @@ impl NodeFiles {
     /// Leaves a marker beside the data directory, by which a later start recognizes an unmounted volume. If that fails, the first
     /// start logs a warning, unless `require_data` gives the same protection.
     pub fn mark_beside(&self, require_data: bool) {
-        let Err(error) = storage::mark_beside(self.dir.path(), NODE) else { return };
-        if require_data || self.dir.file(MEMBER).exists() {
+        let Err(error) = storage::write_location_markers(self.dir.path(), NODE) else { return };
+        if require_data || self.dir.file_path(MEMBER).exists() {
             tracing::debug!(%error, "the marker beside the data directory cannot be written");
         } else {
             tracing::warn!(
@@ -135,7 +135,7 @@ impl NodeFiles {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn meta(&self) -> Result<Option<Meta>, Fatal> {
-        let path = self.dir.file(MEMBER);
+        let path = self.dir.file_path(MEMBER);
         let kept = small_file::load(&path).map_err(|error| self.unread(error))?;
         kept.map(|kept| Meta::decode(&kept.bytes)).transpose().map_err(|error| {
             self.damaged_file(format!("{} is damaged: {error}", self.path().join(MEMBER).display()))
@@ -147,7 +147,7 @@ impl NodeFiles {
     /// # Errors
     /// The file cannot be read, or is damaged.
     pub fn open_clock(&self) -> Result<Arc<SharedClock>, Fatal> {
-        SharedClock::open(self.dir.file("clock")).map_err(|error| self.unread(error))
+        SharedClock::open(self.dir.file_path("clock")).map_err(|error| self.unread(error))
     }
 
     /// Puts the record on disk.
@@ -156,7 +156,7 @@ impl NodeFiles {
     /// The disk refuses; the former record stays.
     pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
         let _one_at_a_time = self.saving.lock();
-        small_file::save(&self.dir.file(MEMBER), FORM, &meta.encode())
+        small_file::save(&self.dir.file_path(MEMBER), FORM, &meta.encode())
     }
 
     /// Appends values that only this node still had to the quarantine file. They are durable when this returns.
@@ -171,9 +171,9 @@ impl NodeFiles {
     ) -> Result<(), QuarantineError> {
         let mut open = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
         // What a failed try has left in the file is looked at by the next opening.
-        let mut file = match open.take().filter(Quarantine::is_in_place) {
+        let mut file = match open.take().filter(QuarantineWriter::is_in_place) {
             Some(file) => file,
-            None => Quarantine::open(&self.dir.file("quarantine"), cluster)?,
+            None => QuarantineWriter::open(&self.dir.file_path("quarantine"), cluster)?,
         };
         file.append(at_ms, entries)?;
         *open = Some(file);
@@ -182,7 +182,7 @@ impl NodeFiles {
 
     /// How many bytes of values are in the quarantine file.
     pub fn quarantine_bytes(&self) -> u64 {
-        storage::quarantine_bytes(&self.dir.file("quarantine"))
+        storage::quarantine_bytes(&self.dir.file_path("quarantine"))
     }
 
     /// Appends the bytes of damaged records to their file, durably, and returns the file's path for messages.
@@ -191,20 +191,20 @@ impl NodeFiles {
     /// The file cannot be written. The text names it.
     pub fn keep_damaged(&self, when: &str, records: &[DamagedRecord]) -> Result<PathBuf, String> {
         let shown = self.path().join(DAMAGED);
-        match storage::keep_damaged(&self.dir.file(DAMAGED), when, records) {
+        match storage::save_damaged_records(&self.dir.file_path(DAMAGED), when, records) {
             Ok(()) => Ok(shown),
             Err(error) => Err(format!("{}: {error}", shown.display())),
         }
     }
 
-    /// The path of the engine's folder, for file operations only: see [`DataDir::engine`].
+    /// The path of the engine's folder, for file operations only: see [`DataDir::engine_path`].
     pub fn engine(&self) -> PathBuf {
-        self.dir.engine()
+        self.dir.engine_path()
     }
 
     /// Whether there is an engine's folder with anything in it.
     pub fn has_engine(&self) -> bool {
-        EngineKind::has_data(&self.dir.engine())
+        EngineKind::has_data(&self.dir.engine_path())
     }
 
     /// The path of the data directory, for messages only: see [`DataDir::path`].
@@ -221,10 +221,10 @@ impl NodeFiles {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable(error)),
             _ => Ok(()),
         };
-        gone(std::fs::remove_file(self.dir.file(MEMBER)))?;
+        gone(std::fs::remove_file(self.dir.file_path(MEMBER)))?;
         self.dir.unwatch_engine();
         // The folder itself stays, because it may be a link or a mount point.
-        let entries = std::fs::read_dir(self.dir.engine());
+        let entries = std::fs::read_dir(self.dir.engine_path());
         gone(entries.and_then(|mut entries| {
             entries.try_for_each(|entry| {
                 let path = entry?.path();

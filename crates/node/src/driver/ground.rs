@@ -96,7 +96,9 @@ async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<St
         loop {
             tokio::time::sleep(PATH_CHECK_INTERVAL).await;
             let files = Arc::clone(&files);
-            if let Ok(Some(why)) = tokio::task::spawn_blocking(move || files.dir().displaced()).await {
+            if let Ok(Some(why)) =
+                tokio::task::spawn_blocking(move || files.dir().displacement_reason()).await
+            {
                 return why;
             }
         }
@@ -170,7 +172,7 @@ pub fn gate(holder: Arc<OnceLock<Arc<NodeState>>>) -> DurableGate {
         let member = holder.get().and_then(|node_state| node_state.member());
         async move {
             match member {
-                Some(member) => member.flusher.durable(seq).await.map_err(|error| error.to_string()),
+                Some(member) => member.flusher.wait_durable(seq).await.map_err(|error| error.to_string()),
                 None => Err("there is no store yet".to_owned()),
             }
         }

@@ -241,7 +241,7 @@ fn keys_alone(store: &Store, known: Known) -> Result<u64, StoreError> {
         let alone = |entry: &model::Entry| entry.siblings().iter().any(|sibling| !known.knows(sibling.dot()));
         keys += read.rows.iter().filter(|(_, stored)| alone(&stored.entry)).count() as u64;
         after = read.rows.into_iter().next_back().map(|(key, _)| key);
-        if !read.more {
+        if !read.has_more {
             return Ok(keys);
         }
     }

@@ -9,7 +9,7 @@ use gossip::coordinator;
 use gossip::driver::requests::Change;
 use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Entry, Hlc, Key, Preconditions};
-use storage::{LIST_BYTES_MAX, Listing, Page, Row};
+use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 
 use super::member::ActiveMember;
 use super::service::{NodeService, Taking, apply, failed};
@@ -28,11 +28,12 @@ pub(super) async fn list(service: &NodeService, request: ListRequest) -> Result<
     let member = service.serving()?;
     let time = member.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
-    let listing = Listing { reverse, delimiter, entries: show != Show::Keys, now, ..within(range) };
+    let listing =
+        ListingQuery { reverse, delimiter, include_entries: show != Show::Keys, now, ..within(range) };
     let shown = move |row| match row {
-        Row::Folder(folder) => Some(ListRow::Folder(folder)),
-        Row::Key(key, None) => Some(ListRow::Key(key, None)),
-        Row::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(item(&entry, time, show)?))),
+        ListingRow::CommonPrefix(folder) => Some(ListRow::Folder(folder)),
+        ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
+        ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(item(&entry, time, show)?))),
     };
     read(member, listing, limit, move |page| ListPage {
         rows: page.rows.into_iter().filter_map(shown).collect(),
@@ -43,10 +44,10 @@ pub(super) async fn list(service: &NodeService, request: ListRequest) -> Result<
 
 pub(super) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
     let now = Hlc::new(service.serving()?.expiry_time().now_ms, u16::MAX);
-    let mut listing = Listing { now, ..within(range) };
+    let mut listing = ListingQuery { now, ..within(range) };
     let mut count = 0;
     loop {
-        let counted = |page: Page| (page.rows.len() as u64, page.next);
+        let counted = |page: ListingPage| (page.rows.len() as u64, page.next);
         let (keys, next) = read(service.serving()?, listing.clone(), KEYS_A_COUNT, counted).await?;
         count += keys;
         let Some(next) = next else { return Ok(count) };
@@ -62,7 +63,7 @@ pub(super) async fn delete_range(
 ) -> Result<RangeDeleted, ServiceError> {
     let until = Instant::now() + DELETE_TIME_MAX;
     // What has expired here may be shown elsewhere: it is deleted, too.
-    let mut listing = Listing { now: Hlc::ZERO, ..within(range) };
+    let mut listing = ListingQuery { now: Hlc::ZERO, ..within(range) };
     let (mut deleted, mut left) = (RangeDeleted::default(), limit);
     loop {
         let some = usize::try_from(left).map_or(KEYS_A_FLUSH, |left| left.min(KEYS_A_FLUSH));
@@ -86,17 +87,17 @@ pub(super) async fn delete_range(
 /// where the next ones begin.
 async fn some_deleted(
     service: &NodeService,
-    listing: &Listing,
+    listing: &ListingQuery,
     keys_max: usize,
 ) -> Result<(u64, u64, Option<Key>), ServiceError> {
     let taker: Taking = service.taking()?;
     let member = &taker.0;
-    let Page { rows, next } = read(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
+    let ListingPage { rows, next } = read(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
     let _under_way = member.writes.enter().ok_or_else(|| service.not_ready())?;
     let (mut next, mut last) = (next, None);
     let (mut gone, mut passed, mut changed) = (0, 0, Vec::new());
     for (row, at) in rows.iter().zip(1..) {
-        let Row::Key(key, _) = row else { continue };
+        let ListingRow::Key(key, _) = row else { continue };
         let (was_empty, updated) =
             match apply(&taker, key, None, &Preconditions::default(), &Change::Delete).await {
                 Ok(applied) => applied,
@@ -122,17 +123,17 @@ async fn some_deleted(
     Ok((gone, passed as u64, next))
 }
 
-fn within(range: KeyRange) -> Listing {
+fn within(range: KeyRange) -> ListingQuery {
     let KeyRange { prefix, start, end } = range;
-    Listing { prefix, start, end, ..Listing::default() }
+    ListingQuery { prefix, start, end, ..ListingQuery::default() }
 }
 
 /// Reads a page, and makes of it what is wanted, off the runtime's threads.
 async fn read<T: Send + 'static>(
     member: Arc<ActiveMember>,
-    listing: Listing,
+    listing: ListingQuery,
     limit: usize,
-    make: impl FnOnce(Page) -> T + Send + 'static,
+    make: impl FnOnce(ListingPage) -> T + Send + 'static,
 ) -> Result<T, ServiceError> {
     let page = move || member.store.list(&listing, limit, LIST_BYTES_MAX).map(make);
     let page = tokio::task::spawn_blocking(page).await;

@@ -127,8 +127,8 @@ impl Drop for WriteUnderWay<'_> {
 impl ActiveMember {
     /// Waits until all that can be read now is durable.
     pub async fn durable_now(&self) -> Result<(), StoreError> {
-        let written = self.at_disk.run(|| self.store.written()).await;
-        self.flusher.durable(written).await
+        let written = self.at_disk.run(|| self.store.last_seq()).await;
+        self.flusher.wait_durable(written).await
     }
 
     /// Waits until a write may be acknowledged.
@@ -136,20 +136,20 @@ impl ActiveMember {
         if self.acknowledge_early {
             return Ok(());
         }
-        self.flusher.durable(seq).await
+        self.flusher.wait_durable(seq).await
     }
 
     /// Where a write would have to wait for the disk, waits off the runtime's threads: others are answered meanwhile. [`AtDisk`] is
     /// for what is mostly over at once. Here all writers wait, and long: they would take every place there from those who read.
     pub async fn catch_up(&self) {
-        if self.store.keeps_up() {
+        if self.store.has_write_capacity() {
             return;
         }
         let _first = self.writes.at_disk.lock().await;
-        if !self.store.keeps_up() {
+        if !self.store.has_write_capacity() {
             let store = Arc::clone(&self.store);
             // Of a panic the write itself tells.
-            let _ = tokio::task::spawn_blocking(move || store.catch_up()).await;
+            let _ = tokio::task::spawn_blocking(move || store.wait_for_write_capacity()).await;
         }
     }
 }

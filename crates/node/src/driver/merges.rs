@@ -125,7 +125,7 @@ fn ended<E>(_: E) -> String {
 #[cfg(test)]
 mod tests {
     use model::{Context, DigestKey, Dot, Expiry, Hlc, Sibling, WriterId};
-    use storage::{Marks, MemoryEngine};
+    use storage::{GcBounds, MemoryEngine};
 
     use super::*;
 
@@ -134,8 +134,12 @@ mod tests {
         let (mut entry, dot) = (Entry::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) });
         entry.write(&Context::default(), dot, Some(Sibling::new(dot, "v".into(), None, Expiry::NEVER)));
         let roots = [1, 2, 16].map(|cores| {
-            let store =
-                Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {});
+            let store = Store::open(
+                Arc::new(MemoryEngine::new()),
+                DigestKey([7; 32]),
+                GcBounds::default(),
+                &mut |_| {},
+            );
             let (store, (tell, mut told)) =
                 (Arc::new(store.unwrap()), tokio::sync::mpsc::unbounded_channel());
             let mut merges = Merges::start(Arc::clone(&store), tell, cores);

@@ -208,7 +208,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     tokio::join!(node.transport.shutdown(LEAVE_TIME_MAX), traces::finish(sending));
     let Some(member) = node.node_state.member() else { return ended };
     // Nothing is written from here on.
-    let flushed = tokio::task::spawn_blocking(move || member.store.note_clean_stop()).await;
+    let flushed = tokio::task::spawn_blocking(move || member.store.record_clean_stop()).await;
     ended.and(match flushed {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(Fatal::Failed(error.to_string())),

@@ -9,7 +9,8 @@ use gossip::driver::opening;
 use gossip::meta::Meta;
 use gossip::rules::Rules;
 use storage::{
-    Engine, EngineError, EngineKind, EngineOptions, Loss, OpenedEngine, Store, Unreadable, marked_elsewhere,
+    DataLoss, Engine, EngineError, EngineKind, EngineOptions, OpenedEngine, ReadFailure, Store,
+    find_missing_data_marker,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -124,7 +125,7 @@ impl Opening {
         for may_mend in [true, false] {
             let Some(why) = unreadable(&store).filter(|_| self.meta.has_others()) else { break };
             // Where the engine reads all that it holds, and records are damaged, a copy would hold the same.
-            let mend = may_mend && store.opened().unreadable.is_some();
+            let mend = may_mend && store.open_report().read_failure.is_some();
             // Its threads and files must be gone before the folder is; an engine in that state may panic on its way.
             if catch_unwind(AssertUnwindSafe(|| drop(store))).is_err() {
                 tracing::warn!("the engine panicked as it was closed");
@@ -138,7 +139,7 @@ impl Opening {
 
     /// The engine that made the folder. A new one is made by that which was asked for.
     fn kind(&self) -> Result<EngineKind, Fatal> {
-        match (EngineKind::of(&self.files.engine()), self.asked) {
+        match (EngineKind::detect(&self.files.engine()), self.asked) {
             (Some(made), Some(asked)) if made != asked => {
                 let (made, asked) = (made.name(), asked.name());
                 Err(Fatal::OtherEngine { path: self.files.path(), made, asked })
@@ -149,7 +150,7 @@ impl Opening {
 
     /// Only where others can fill it an empty engine may take the place of one that holds something.
     fn options(&self) -> EngineOptions {
-        EngineOptions { cache_bytes: self.cache_bytes, may_begin_empty: self.meta.has_others() }
+        EngineOptions { cache_bytes: self.cache_bytes, allow_empty_replacement: self.meta.has_others() }
     }
 
     fn open_folder(&mut self, kind: EngineKind) -> Result<Store, Fatal> {
@@ -164,7 +165,7 @@ impl Opening {
         if created || losses.is_some() {
             self.note_lost()?;
         }
-        storage::forget_losses(&dir).map_err(|error| self.unusable(error))?;
+        storage::clear_losses(&dir).map_err(|error| self.unusable(error))?;
         self.open_in(engine)
     }
 
@@ -175,17 +176,17 @@ impl Opening {
             node_state.set_starting(format!("opening the store: {entries} entries read"));
         };
         let mut lost = |record: &mut Meta| note_lost(files, record).map_err(|error| error.to_string());
-        let mut set_aside = |loss: Loss<'_>| match loss {
-            Loss::Gap => {
-                node_state.damage.lost(Loss::GAP);
+        let mut set_aside = |loss: DataLoss<'_>| match loss {
+            DataLoss::Gap => {
+                node_state.damage.lost(DataLoss::GAP_MESSAGE);
                 Ok(())
             }
-            Loss::Damaged(records) => node_state.damage.set_aside(files, records),
+            DataLoss::Damaged(records) => node_state.damage.set_aside(files, records),
         };
         let opened = opening::open_store(engine, &mut self.meta, &mut progress, &mut lost, &mut set_aside);
         let store = opened.map_err(|error| self.unusable(error))?;
-        let report = store.opened();
-        if report.wrong_identity {
+        let report = store.open_report();
+        if report.wrong_digest_key {
             let (failed, all) = (report.corrupt_count, report.corrupt_count + report.entries);
             let why =
                 format!("{failed} of its {all} records do not match the digest key in the file `member`");
@@ -212,11 +213,11 @@ fn note_lost(files: &NodeFiles, record: &mut Meta) -> Result<(), Fatal> {
 
 /// Why the engine of this store cannot be read, if what is on disk is at fault.
 fn unreadable(store: &Store) -> Option<String> {
-    let report = store.opened();
-    match &report.unreadable {
-        Some(Unreadable { why, is_damage: true }) => Some(why.clone()),
-        Some(Unreadable { is_damage: false, .. }) => None,
-        None => store.failure(),
+    let report = store.open_report();
+    match &report.read_failure {
+        Some(ReadFailure { reason: why, is_damage: true }) => Some(why.clone()),
+        Some(ReadFailure { is_damage: false, .. }) => None,
+        None => store.stop_reason(),
     }
 }
 
@@ -229,7 +230,7 @@ const LOOKED_EVERY: Duration = Duration::from_secs(1);
 /// A folder that was moved away counts where nobody could fill a new one. Where there are seeds it is how a node is replaced.
 pub(super) async fn until_there(settings: &Settings, shutdown: &CancellationToken) -> bool {
     let (dir, mut told) = (&settings.data_dir, false);
-    while let Some(mark) = marked_elsewhere(dir, NODE, settings.join.is_empty()) {
+    while let Some(mark) = find_missing_data_marker(dir, NODE, settings.join.is_empty()) {
         if !std::mem::replace(&mut told, true) {
             let why = format!(
                 "the data directory {} is empty, and what it held was not deleted: its disk is not mounted, or it was moved. \

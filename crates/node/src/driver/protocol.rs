@@ -239,7 +239,7 @@ impl Runtime for Machine<'_> {
             };
             let _ = tell.send(event);
         };
-        self.protocol.member.flusher.when_durable(seq, Box::new(then));
+        self.protocol.member.flusher.on_durable(seq, Box::new(then));
     }
 
     fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {

@@ -6,7 +6,7 @@ use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::Cause;
 use http_api::{Moment, Warning, sentence};
-use storage::MovedAside;
+use storage::DamagedDir;
 
 use super::leave_evict::waiting;
 use super::member::{ActiveMember, NodeState};
@@ -25,7 +25,7 @@ impl NodeState {
             let left = status.leaving.is_some();
             return Some(if left { waiting(&status).1 } else { member.removed(&status) });
         }
-        if let Some(reason) = member.store.failure() {
+        if let Some(reason) = member.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
         }
         if let Some(reason) = member.clock.failure() {
@@ -105,7 +105,7 @@ impl NodeState {
     }
 }
 
-fn moved_aside(MovedAside { folder, at_ms, why }: &MovedAside) -> Warning {
+fn moved_aside(DamagedDir { path: folder, moved_at_ms: at_ms, reason: why }: &DamagedDir) -> Warning {
     let why = why.as_deref().unwrap_or("the reason is not noted there");
     Warning {
         kind: WarningType::StoreMovedAside.name().to_owned(),

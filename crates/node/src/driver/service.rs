@@ -19,7 +19,7 @@ use http_api::{
     TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
 };
 use model::{ClientContext, Entry, Key, Preconditions, Sibling, SpanRef, TraceParent, context_token};
-use storage::{StoreError, UpdateError, Updated};
+use storage::{StoreError, UpdateError, UpdateOutcome};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
@@ -132,7 +132,7 @@ impl NodeService {
         // What is sent to others is on this node's disk, whenever its own clients are answered.
         let durable = match quorum.is_one() {
             true => member.durable(updated.seq).await,
-            false => member.flusher.durable(updated.seq).await,
+            false => member.flusher.wait_durable(updated.seq).await,
         };
         durable.map_err(|error| member.write_failed(&error))?;
         if updated.changed && quorum.is_one() {
@@ -154,7 +154,7 @@ pub(super) async fn apply(
     token: Option<&str>,
     conditions: &Preconditions,
     change: &Change,
-) -> Result<(bool, Updated), ServiceError> {
+) -> Result<(bool, UpdateOutcome), ServiceError> {
     let seen = token.map(|text| member.open_token(key, text)).transpose()?;
     let write = || {
         let taker = requests::Taker {
@@ -171,12 +171,12 @@ pub(super) async fn apply(
         member.catch_up().await;
         match member.at_disk.write(write).await {
             Ok(made) => return Ok((made.created, made.updated)),
-            Err(UpdateError::Decision(Unwritten::Refused(refusal))) => return Err(refused(refusal)),
-            Err(UpdateError::Decision(Unwritten::Condition(held))) => {
+            Err(UpdateError::Rejected(Unwritten::Refused(refusal))) => return Err(refused(refusal)),
+            Err(UpdateError::Rejected(Unwritten::Condition(held))) => {
                 return Err(member.condition_failed(key, &held));
             }
             Err(UpdateError::Store(error)) => return Err(member.write_failed(&error)),
-            Err(UpdateError::Decision(Unwritten::Clock(need))) => reserve(member, need).await?,
+            Err(UpdateError::Rejected(Unwritten::Clock(need))) => reserve(member, need).await?,
         }
     }
 }
@@ -240,7 +240,7 @@ impl Service for NodeService {
         let seen = options.context.map(|text| member.open_token(&key, &text)).transpose()?;
         let held = member.at_disk.run(|| member.store.get(&key)).await;
         let mut held = held.map_err(|error| failed(&error))?;
-        let horizon = member.store.marks().horizon;
+        let horizon = member.store.gc_bounds().horizon;
         let now_ms = member.expiry_time().now_ms;
         let knows = |seen: &ClientContext| seen.is_satisfied_by(held.as_ref(), watermark, horizon, now_ms);
         let is_known = seen.as_ref().is_none_or(knows);
@@ -441,12 +441,12 @@ pub(super) fn version(sibling: &Sibling, time: ExpiryTime) -> Version {
 impl ActiveMember {
     /// By what values expire here now.
     pub(super) fn expiry_time(&self) -> ExpiryTime {
-        self.clock.expiry(self.store.marks().horizon, self.line.now(), self.limits.rules)
+        self.clock.expiry(self.store.gc_bounds().horizon, self.line.now(), self.limits.rules)
     }
 
     /// A failed write stops the store; the protocol must know.
     pub(super) fn write_failed(&self, error: &StoreError) -> ServiceError {
-        if let Some(reason) = self.store.failure() {
+        if let Some(reason) = self.store.stop_reason() {
             let _ = self.events.try_send(Event::StoreStopped { reason });
         }
         failed(error)

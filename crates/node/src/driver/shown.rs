@@ -11,7 +11,7 @@ use http_api::{
 };
 use model::hex::hex;
 use model::{Hlc, NodeId};
-use storage::Waiting;
+use storage::TombstoneStats;
 
 use super::clock::wall_ms;
 use super::member::NodeState;
@@ -67,7 +67,7 @@ impl NodeState {
             keys: counts.keys,
             tombstones: counts.tombstones,
             tree_bytes: member.store.tree_bytes() as u64,
-            forgetting: forgetting_view(&status, member.store.waiting(), wall_ms(), &member.refusals),
+            forgetting: forgetting_view(&status, member.store.tombstone_stats(), wall_ms(), &member.refusals),
             scrub: Some(member.scrubbing.view(wall_ms())),
             damage: self.damage.view(),
             quarantine_bytes: member.files.quarantine_bytes(),
@@ -118,7 +118,7 @@ fn removed_view(removed: &RemovedStatus) -> RemovedView {
     RemovedView { id, name, at: Some(Moment(at.millis())), by }
 }
 
-fn forgetting_view(status: &Status, waiting: Waiting, now_ms: u64, refusals: &Refusals) -> Forgetting {
+fn forgetting_view(status: &Status, waiting: TombstoneStats, now_ms: u64, refusals: &Refusals) -> Forgetting {
     let forgetting = &status.forgetting;
     let known = |at: Hlc| (at != Hlc::ZERO).then(|| Moment(at.millis()));
     let name = |id: NodeId| status.members.iter().find(|member| member.id == id).map(|m| m.name.clone());
@@ -145,8 +145,8 @@ fn forgetting_view(status: &Status, waiting: Waiting, now_ms: u64, refusals: &Re
         waiting: WaitingTombstones {
             tombstones: waiting.tombstones,
             tombstone_bytes: waiting.tombstone_bytes,
-            purged: waiting.purged,
-            purged_bytes: waiting.purged_bytes,
+            purged: waiting.collected,
+            purged_bytes: waiting.collected_bytes,
         },
     }
 }
@@ -237,7 +237,8 @@ mod tests {
     fn where_deletes_are_not_forgotten_a_watermark_that_was_heard_lags_behind_nothing() {
         let mut status = status_of_nobody();
         status.forgetting.watermark = Hlc::new(4_000, 0);
-        let view = |status: &Status| forgetting_view(status, Waiting::default(), 9_000, &Refusals::default());
+        let view =
+            |status: &Status| forgetting_view(status, TombstoneStats::default(), 9_000, &Refusals::default());
         assert_eq!((view(&status).watermark, view(&status).watermark_lag_ms), (Some(Moment(4_000)), None));
         status.forgetting.on = true;
         status.forgetting.waits = Some(Waits { member: NodeId(2), since: Hlc::ZERO });

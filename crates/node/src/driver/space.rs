@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http_api::ServiceError;
-use storage::{DiskState, DiskUse, Reclaimer, Reserve, Store};
+use storage::{CompactionScheduler, DiskState, DiskUsage, Reserve, Store};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -70,12 +70,12 @@ impl Default for Space {
 struct Measurement {
     free: u64,
     size: u64,
-    engine: DiskUse,
+    engine: DiskUsage,
 }
 
 impl Measurement {
     fn take(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
-        let engine = store.map(Store::disk_use).unwrap_or_default();
+        let engine = store.map(Store::disk_usage).unwrap_or_default();
         // The engine's folder may be on a disk of its own, and does not exist before the first opening.
         let (free, size) = engine_dir.ancestors().take(2).find_map(measures::room)?;
         Some(Self { free, size, engine })
@@ -202,10 +202,10 @@ struct Monitor {
 
 impl Monitor {
     fn measure(&self) -> Option<Measurement> {
-        self.node_state.set_moved_aside(storage::moved_aside(&self.shown_dir));
+        self.node_state.set_moved_aside(storage::list_damaged_dirs(&self.shown_dir));
         let store = self.node_state.member().map(|member| Arc::clone(&member.store));
         if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
-            store.use_reserve(Arc::clone(reserve));
+            store.set_reserve(Arc::clone(reserve));
             reserve.adjust();
         }
         let measured = Measurement::take(&self.engine_dir, store.as_deref())?;
@@ -227,14 +227,18 @@ fn reclaim(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
             continue;
         };
         current.take_if(|(known, _)| *known != incarnation);
-        let (_, reclaimer) = current.get_or_insert_with(|| (incarnation, Reclaimer::new(&store)));
+        let (_, reclaimer) = current.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
         let space = &node_state.space;
         let is_low = space.was_over_budget.swap(false, Ordering::Relaxed) || space.room().is_err();
         let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
-        let before = store.disk_use().stored;
+        let before = store.disk_usage().stored;
         // A store that fails reports that itself.
         if let Ok(true) = reclaimer.step(&store, disk) {
-            tracing::info!(bytes_before = before, bytes = store.disk_use().stored, "the store was compacted");
+            tracing::info!(
+                bytes_before = before,
+                bytes = store.disk_usage().stored,
+                "the store was compacted"
+            );
             space.measure_now.notify_one();
         }
     }
@@ -258,7 +262,7 @@ mod tests {
     use super::*;
 
     fn disk(free: u64, size: u64, headroom: u64, reusable: u64) -> Measurement {
-        Measurement { free, size, engine: DiskUse { stored: 0, headroom, reusable } }
+        Measurement { free, size, engine: DiskUsage { stored: 0, headroom, reusable } }
     }
 
     #[test]

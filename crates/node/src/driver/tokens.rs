@@ -18,7 +18,7 @@ use model::{
     Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
 };
 use serde::{Deserialize, Serialize};
-use storage::{LIST_BYTES_MAX, Listing, Row};
+use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
 use super::member::ActiveMember;
 use super::service::{NodeService, failed, put};
@@ -169,12 +169,18 @@ pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<()
 fn listed(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, ServiceError> {
     let time = member.expiry_time();
     let now = Hlc::new(time.now_ms, u16::MAX);
-    let mut listing = Listing { prefix: folder(), entries: true, now, reserved: true, ..Listing::default() };
+    let mut listing = ListingQuery {
+        prefix: folder(),
+        include_entries: true,
+        now,
+        reserved: true,
+        ..ListingQuery::default()
+    };
     let mut tokens = Vec::new();
     loop {
         let page = member.store.list(&listing, ROWS, LIST_BYTES_MAX).map_err(|error| failed(&error))?;
         for row in &page.rows {
-            if let Row::Key(key, Some(entry)) = row {
+            if let ListingRow::Key(key, Some(entry)) = row {
                 let name = key.as_bytes().strip_prefix(folder().as_slice()).unwrap_or_default();
                 let name = String::from_utf8_lossy(name);
                 tokens.extend(

@@ -13,7 +13,7 @@ use merkle::RangeDigest;
 use model::{
     Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
 };
-use storage::{Listing, Marks, Row, Seq, Store, StoreError, UpdateError};
+use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::clock::wall_ms;
@@ -78,7 +78,7 @@ impl<'a> Exporting<'a> {
             let more =
                 if self.prefix.is_empty() { self.by_token(&mut place)? } else { self.by_name(&mut place)? };
             // A store that met a damaged record may have it taken out meanwhile: then something is missing.
-            if let Some(reason) = self.store.failure() {
+            if let Some(reason) = self.store.stop_reason() {
                 return Err(StoreError::Stopped(reason.into()));
             }
             if !self.out.is_empty() && to.blocking_send(Ok(std::mem::take(&mut self.out).into())).is_err() {
@@ -103,18 +103,23 @@ impl<'a> Exporting<'a> {
             self.add(key, &stored.entry, stored.digest);
         }
         *place = read.rows.into_iter().next_back().map(|(key, _)| key).or(place.take());
-        Ok(read.more)
+        Ok(read.has_more)
     }
 
     /// Adds the next entries in key order. `place` is where to go on. False at the end.
     fn by_name(&mut self, place: &mut Option<Key>) -> Result<bool, StoreError> {
         let start = place.as_ref().map(|key| key.as_bytes().to_vec());
         // What has expired and is still in the store is part of its root, too.
-        let listing = Listing { prefix: self.prefix.clone(), start, entries: true, ..Listing::default() };
+        let listing = ListingQuery {
+            prefix: self.prefix.clone(),
+            start,
+            include_entries: true,
+            ..ListingQuery::default()
+        };
         let page = self.store.list(&listing, PIECE_ROWS, PIECE_BYTES)?;
         let digest_key = model::DigestKey(*self.with);
         for row in &page.rows {
-            if let Row::Key(key, Some(entry)) = row {
+            if let ListingRow::Key(key, Some(entry)) = row {
                 self.add(key, entry, entry.digest(key, &digest_key));
             }
         }
@@ -241,8 +246,8 @@ impl Importing<'_> {
                     self.tell(key, &fates);
                     return Ok(());
                 }
-                Err(UpdateError::Decision(Halt::Clock(need))) => reserve(member, need).await?,
-                Err(UpdateError::Decision(Halt::Refused(refusal))) => {
+                Err(UpdateError::Rejected(Halt::Clock(need))) => reserve(member, need).await?,
+                Err(UpdateError::Rejected(Halt::Refused(refusal))) => {
                     self.refuse(key, refusal.to_string());
                     return Ok(());
                 }
@@ -254,7 +259,7 @@ impl Importing<'_> {
     /// The entry held with those values that come; none where none does.
     fn folded(&self, held: Entry, exported: &Entry, fates: &mut Vec<Fate>) -> Result<Option<Entry>, Halt> {
         let member = self.member;
-        let marks = Marks { watermark: self.watermark, horizon: member.store.marks().horizon };
+        let marks = GcBounds { watermark: self.watermark, horizon: member.store.gc_bounds().horizon };
         let at = Circumstances { is_ours: self.is_ours, marks, wall_ms: member.expiry_time().now_ms };
         *fates = match self.restore {
             true => import::restoring(&held, exported, at),

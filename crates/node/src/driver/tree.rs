@@ -13,7 +13,7 @@ use gossip::ranges::{self, Held, RangeWanted, TOLD_ENTRIES_MAX};
 use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath};
 use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
-use storage::{Store, ViewId};
+use storage::{SnapshotId, Store};
 use tokio::sync::Semaphore;
 
 use super::member::ActiveMember;
@@ -31,12 +31,12 @@ const PEER_WITHIN: Duration = Duration::from_secs(3);
 /// A frozen view that is given back however its reading ends.
 struct OpenView<'a> {
     store: &'a Store,
-    id: ViewId,
+    id: SnapshotId,
 }
 
 impl Drop for OpenView<'_> {
     fn drop(&mut self) {
-        self.store.release(self.id);
+        self.store.release_snapshot(self.id);
     }
 }
 
@@ -112,10 +112,10 @@ async fn held(
     let read = tokio::task::spawn_blocking(move || {
         // It goes on although its client has gone away.
         let _place = place;
-        let (id, _) = member.store.freeze().map_err(|error| failed(&error))?;
+        let (id, _) = member.store.take_snapshot().map_err(|error| failed(&error))?;
         let open = OpenView { store: &member.store, id };
         let names_max = ranges::names_max(&member.store, range, most);
-        ranges::read(&open.store.view(id), range, names_max).map_err(|lost| lost_view(&lost))
+        ranges::read(&open.store.snapshot(id), range, names_max).map_err(|lost| lost_view(&lost))
     });
     read.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
@@ -148,7 +148,7 @@ pub fn shown_hash(digest: u128, with: &[u8; 32]) -> ShownHash {
 #[cfg(test)]
 mod tests {
     use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
-    use storage::{Marks, MemoryEngine};
+    use storage::{GcBounds, MemoryEngine};
 
     use super::*;
 
@@ -163,7 +163,7 @@ mod tests {
 
     fn store(keys: u64) -> Store {
         let engine = Arc::new(MemoryEngine::new());
-        let store = Store::open(engine, KEY, Marks::default(), &mut |_| {}).unwrap();
+        let store = Store::open(engine, KEY, GcBounds::default(), &mut |_| {}).unwrap();
         for number in 0..keys {
             let key = Key::new(format!("k{number}")).unwrap();
             store.update(&key, |_| Ok::<_, ()>(Some(entry(number)))).unwrap();
@@ -172,10 +172,10 @@ mod tests {
     }
 
     fn at(store: &Store, digits: u8, value: u64) -> Read {
-        let (id, _) = store.freeze().unwrap();
+        let (id, _) = store.take_snapshot().unwrap();
         let open = OpenView { store, id };
         let range = TokenPrefix::new(digits * 4, value).unwrap();
-        shown(ranges::read(&open.store.view(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
+        shown(ranges::read(&open.store.snapshot(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
     }
 
     /// Down to single tokens, far below the leaves: each part is told as its parent told it, and the entries add up.
@@ -201,7 +201,7 @@ mod tests {
             parts = next;
         }
         assert!(
-            (0..40).all(|_| store.freeze().map(|(id, _)| store.release(id)).is_ok()),
+            (0..40).all(|_| store.take_snapshot().map(|(id, _)| store.release_snapshot(id)).is_ok()),
             "views are given back"
         );
     }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gossip::meta::Meta;
 use gossip::quorum::Unmet;
 use model::{ClusterId, Context, Dot, Entry, Hlc, HowMany, Key, NodeId, Sibling};
-use storage::{Engine, Marks, Space};
+use storage::{Engine, GcBounds, Space};
 
 use crate::client::Request;
 use crate::disk::{key_at, place, places};
@@ -25,11 +25,11 @@ pub(crate) type OnDisk = BTreeMap<Key, Entry>;
 /// What would be there after a crash now.
 pub(crate) fn on_disk(host: &Host) -> Result<Option<(ClusterId, OnDisk)>, String> {
     let (Some(meta), Some(engine)) = (host.record(), &host.disk.engine) else { return Ok(None) };
-    let durable = engine.durable();
+    let durable = engine.durable_copy();
     // What is damaged and was not found yet is lost already; so is what the next flush, or a crash that keeps it, puts in
     // the place of a sound record.
     let rotten = host.disk.rotten_in(&durable).into_iter().chain(host.disk.rotten_in(engine));
-    rotten.for_each(|at| durable.damage(Space::Entries, &at, None));
+    rotten.for_each(|at| durable.corrupt(Space::Entries, &at, None));
     let mut rows = OnDisk::new();
     for at in places(&durable).map_err(|error| error.to_string())? {
         let record = durable.get(Space::Entries, &at).map_err(|error| error.to_string())?;
@@ -81,12 +81,12 @@ impl World {
 
     /// The greatest watermark and horizon of a cluster that are on any disk now, but for one host's and those of removed
     /// members, who tell nobody.
-    pub(crate) fn marks_on_disks(&self, cluster: ClusterId, but: Option<HostId>) -> Marks {
+    pub(crate) fn marks_on_disks(&self, cluster: ClusterId, but: Option<HostId>) -> GcBounds {
         let others = self.hosts.iter().filter(|(id, _)| Some(**id) != but);
         let counts =
             |record: &Rc<Meta>| record.cluster == cluster && !self.ledger.removed.contains(&record.node);
         let records = others.filter_map(|(_, host)| host.record()).filter(counts);
-        records.map(|record| record.stability.marks()).fold(Marks::default(), |most, of| Marks {
+        records.map(|record| record.stability.marks()).fold(GcBounds::default(), |most, of| GcBounds {
             watermark: most.watermark.max(of.watermark),
             horizon: most.horizon.max(of.horizon),
         })

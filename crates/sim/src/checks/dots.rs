@@ -6,7 +6,7 @@ use gossip::core::Bounded;
 use gossip::membership::Membership;
 use gossip::meta::Meta;
 use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId};
-use storage::Marks;
+use storage::GcBounds;
 
 use super::acknowledged::entry_on_disk;
 use crate::host::{HostId, context};
@@ -121,7 +121,7 @@ impl World {
         if let Some(watch) = self.watch.as_mut().filter(|_| before.is_none()) {
             watch.got(self.now, host, key);
         }
-        let Marks { watermark, horizon } = member.store.marks();
+        let GcBounds { watermark, horizon } = member.store.gc_bounds();
         let in_tree = |entry: &&Entry| !is_purged(entry, watermark);
         let (was, is) = (before.as_ref().filter(in_tree), now.as_ref().filter(in_tree));
         let digest = |entry: Option<&Entry>| entry.map(|entry| entry.digest(key, &member.digest_key));

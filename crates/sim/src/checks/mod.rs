@@ -143,7 +143,7 @@ mod tests {
 
     fn judged(world: &mut World, entry: &Entry) -> Result<(), String> {
         let member = member(world);
-        let (cluster, watermark) = (member.cluster, member.store.marks().watermark);
+        let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
         let unreplicated = |_: Dot, _: &Written| false;
         covered(&world.ledger, cluster, &key(1), entry, watermark, &unreplicated)
     }
@@ -169,7 +169,7 @@ mod tests {
     fn a_dot_under_a_watermark_is_noticed() {
         let mut world = world();
         world.run_for(Duration::from_secs(60)).unwrap();
-        let watermark = member(&mut world).store.marks().watermark;
+        let watermark = member(&mut world).store.gc_bounds().watermark;
         assert!(watermark > Hlc::ZERO);
         world.check_new_dot(FIRST, Dot { hlc: watermark, writer: WriterId(77) });
         assert!(found(&world).contains("under a watermark"), "{}", found(&world));

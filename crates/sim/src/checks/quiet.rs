@@ -425,7 +425,7 @@ impl World {
         let waiting = self.waiting_for_ever();
         for (id, _, member) in self.serving().filter(|(_, _, member)| !waiting.contains(&member.cluster)) {
             let Some(goal) = goals.watermarks.get(&member.cluster) else { continue };
-            let stands = member.store.marks().watermark;
+            let stands = member.store.gc_bounds().watermark;
             if stands < *goal {
                 let waits = member.status.as_ref().and_then(|status| status.forgetting.waits);
                 let whom = waits.map_or("nobody".to_owned(), |waits| {

@@ -241,7 +241,7 @@ impl World {
         now: Option<&Entry>,
     ) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        let (cluster, watermark) = (member.cluster, member.store.marks().watermark);
+        let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
         match (before, now) {
             (Some(gone), None) if is_purged(gone, watermark) => {
                 member.seen.forgotten.entry(key.clone()).or_default().merge(gone.context());
@@ -382,7 +382,7 @@ impl World {
     /// A value was taken: it has not expired yet.
     pub(crate) fn check_lives(&mut self, host: HostId, dot: Dot, expiry: Expiry) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        let horizon = member.store.marks().horizon;
+        let horizon = member.store.gc_bounds().horizon;
         let found = if expiry.is_expired_at(horizon) {
             Err(format!("{host} took {dot}, which for everybody else had expired before, at {horizon}"))
         } else {

@@ -3,7 +3,7 @@
 
 use merkle::{KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, SnapshotReader, Tree, sketch_cell_count};
 use model::Entry;
-use storage::{Marks, View, read_all};
+use storage::{GcBounds, StoreSnapshot, read_all};
 
 use super::acknowledged::on_disk;
 use super::dots::is_purged;
@@ -18,7 +18,7 @@ impl World {
             return;
         }
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        let found = if member.store.failure().is_some() { Ok(()) } else { adds_up(member) };
+        let found = if member.store.stop_reason().is_some() { Ok(()) } else { adds_up(member) };
         self.judge("tree", found.map_err(|why| format!("{host}: {why}")));
     }
 
@@ -28,7 +28,7 @@ impl World {
             return;
         }
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        if member.store.failure().is_some() {
+        if member.store.stop_reason().is_some() {
             return;
         }
         let found = recomputed(member);
@@ -64,7 +64,7 @@ impl World {
     pub(crate) fn see_forgotten(&mut self, host: HostId) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         add_up(member);
-        let Marks { watermark, horizon } = member.store.marks();
+        let GcBounds { watermark, horizon } = member.store.gc_bounds();
         let expires = |entry: &Entry| entry.next_expiry().is_expired_at(horizon);
         let moved = |entry: &Entry| is_purged(entry, watermark) || expires(entry);
         let purged = member.seen.entries.iter().filter(|(_, entry)| moved(entry));
@@ -76,7 +76,7 @@ impl World {
 
 /// Adds up what was seen again: what is in the tree follows from the entries and the marks.
 fn add_up(member: &mut Member) {
-    let watermark = member.store.marks().watermark;
+    let watermark = member.store.gc_bounds().watermark;
     member.seen.root = merkle::RangeDigest::default();
     member.seen.tombstones = 0;
     for (key, entry) in member.seen.entries.iter().filter(|(_, entry)| !is_purged(entry, watermark)) {
@@ -104,18 +104,19 @@ fn adds_up(member: &Member) -> Result<(), String> {
 
 fn recomputed(member: &Member) -> Result<(), String> {
     // No more views are open than sessions are; where they are used up the cells are looked at another time.
-    let view = member.store.freeze().ok().map(|(view, _)| view);
-    let found = compared(member, view.map(|view| member.store.view(view)));
-    view.into_iter().for_each(|view| member.store.release(view));
+    let view = member.store.take_snapshot().ok().map(|(view, _)| view);
+    let found = compared(member, view.map(|view| member.store.snapshot(view)));
+    view.into_iter().for_each(|view| member.store.release_snapshot(view));
     found
 }
 
 /// Compares the store with a tree of as many leaves, made of what lies on the disk.
-fn compared(member: &Member, view: Option<View<'_>>) -> Result<(), String> {
+fn compared(member: &Member, view: Option<StoreSnapshot<'_>>) -> Result<(), String> {
     let rows = read_all(&*member.engine, &member.digest_key).map_err(|error| error.to_string())?;
-    let opening = view.as_ref().map(View::tree_summary).transpose().map_err(|error| error.to_string())?;
+    let opening =
+        view.as_ref().map(StoreSnapshot::tree_summary).transpose().map_err(|error| error.to_string())?;
     let mut tree = Tree::with_capacity(KEYS_PER_LEAF_MAX << opening.map_or(LEAF_BITS_MIN, |it| it.leaf_bits));
-    let watermark = member.store.marks().watermark;
+    let watermark = member.store.gc_bounds().watermark;
     for (key, entry) in &rows {
         if !is_purged(entry, watermark) {
             tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));

@@ -154,7 +154,7 @@ impl World {
 
     fn watermark_at(&self, host: HostId) -> Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
-        member.map_or(Hlc::ZERO, |member| member.store.marks().watermark)
+        member.map_or(Hlc::ZERO, |member| member.store.gc_bounds().watermark)
     }
 
     /// Waits until this host's watermark has passed all that was written so far.

@@ -220,7 +220,7 @@ mod tests {
             world.check_all().unwrap();
             let [one, two] = [1, 2].map(|host| &world.hosts[&h(host)].member().unwrap().store);
             assert_eq!((two.root(), two.counts().keys), (one.root(), KEYS.into()), "seed {seed}");
-            assert!(!two.has_waiting_names(), "seed {seed}");
+            assert!(!two.has_deferred_index_keys(), "seed {seed}");
         }
         assert!(overtaken > 0);
     }

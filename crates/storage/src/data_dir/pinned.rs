@@ -10,13 +10,13 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-const DESCRIPTORS: &str = "/proc/self/fd";
+const PROC_FD_DIR: &str = "/proc/self/fd";
 
 /// An open directory. Paths derived from it are valid until it is dropped.
 #[derive(Debug)]
 pub(crate) struct PinnedDir {
     /// The path by which a later start would look for the directory.
-    name: PathBuf,
+    original_path: PathBuf,
     path: PathBuf,
     /// The device and the inode.
     id: (u64, u64),
@@ -26,13 +26,14 @@ pub(crate) struct PinnedDir {
 impl PinnedDir {
     pub(crate) fn open(dir: &Path) -> io::Result<PinnedDir> {
         let handle = File::open(dir)?;
-        let id = id(&handle.metadata()?);
-        let leads_here = |path: &PathBuf| fs::metadata(path).is_ok_and(|found| self::id(&found) == id);
-        let by_descriptor = Path::new(DESCRIPTORS).join(handle.as_raw_fd().to_string());
+        let id = file_id(&handle.metadata()?);
+        let is_same_dir =
+            |path: &PathBuf| fs::metadata(path).is_ok_and(|metadata| self::file_id(&metadata) == id);
+        let fd_path = Path::new(PROC_FD_DIR).join(handle.as_raw_fd().to_string());
         // The absolute path is unusable if this user may not search a parent of the working directory.
-        let name = std::path::absolute(dir).ok().filter(leads_here).unwrap_or_else(|| dir.into());
-        let path = Some(by_descriptor).filter(leads_here).unwrap_or_else(|| dir.into());
-        Ok(PinnedDir { name, path, id, _handle: handle })
+        let original_path = std::path::absolute(dir).ok().filter(is_same_dir).unwrap_or_else(|| dir.into());
+        let path = Some(fd_path).filter(is_same_dir).unwrap_or_else(|| dir.into());
+        Ok(PinnedDir { original_path, path, id, _handle: handle })
     }
 
     /// The path for all file operations in the directory.
@@ -41,10 +42,10 @@ impl PinnedDir {
     }
 
     /// Explains why the directory's name no longer leads to it, if that is so. An I/O error proves nothing and is ignored.
-    pub(crate) fn displaced(&self) -> Option<&'static str> {
-        match fs::metadata(&self.name) {
-            Ok(found) if id(&found) == self.id => None,
-            Ok(found) if found.dev() != self.id.0 => {
+    pub(crate) fn displacement_reason(&self) -> Option<&'static str> {
+        match fs::metadata(&self.original_path) {
+            Ok(metadata) if file_id(&metadata) == self.id => None,
+            Ok(metadata) if metadata.dev() != self.id.0 => {
                 Some("now leads to another file system: a volume was mounted or unmounted, or a link was changed")
             }
             Ok(_) => Some("now leads to another directory: it was replaced, or another one was mounted over it"),
@@ -54,16 +55,16 @@ impl PinnedDir {
     }
 }
 
-fn id(metadata: &Metadata) -> (u64, u64) {
+fn file_id(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
 /// Returns the path to print in messages: a path below a [`PinnedDir`] is translated back to the directory's name.
-pub(crate) fn shown(path: &Path) -> PathBuf {
-    let translated = path.strip_prefix(DESCRIPTORS).ok().and_then(|rest| {
-        let mut parts = rest.iter();
-        let mut dir = fs::read_link(Path::new(DESCRIPTORS).join(parts.next()?)).ok()?;
-        dir.extend(parts);
+pub(crate) fn display_path(path: &Path) -> PathBuf {
+    let translated = path.strip_prefix(PROC_FD_DIR).ok().and_then(|rest| {
+        let mut components = rest.iter();
+        let mut dir = fs::read_link(Path::new(PROC_FD_DIR).join(components.next()?)).ok()?;
+        dir.extend(components);
         Some(dir)
     });
     translated.unwrap_or_else(|| path.into())

@@ -11,16 +11,16 @@ use rustix::fs::{SeekFrom as Seek, seek};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
-use super::FLUSHES;
-use crate::data_dir::shown;
+use super::FLUSH_COUNT_KEY;
+use crate::data_dir::display_path;
 
 /// How many trees there are, the engine's own list of them included.
-const TREES: usize = 4;
+const TREE_COUNT: usize = 4;
 /// What ends a table, in bytes: a mark of four, two of one, a sum of 16, where its list of parts begins, and how long that is.
-const TABLE_END_BYTES: u64 = 38;
+const TABLE_TRAILER_BYTES: u64 = 38;
 const JOURNAL_BUFFER_BYTES: usize = 256 << 10;
 /// So much of a file is searched at a time.
-const SEARCHED_BYTES: u64 = 1 << 20;
+const SEARCH_BUFFER_BYTES: u64 = 1 << 20;
 /// No real sequence number is this high. The engine panics when its counter reaches twice this.
 const SEQUENCE_MAX: u64 = 1 << 62;
 
@@ -28,19 +28,19 @@ const SEQUENCE_MAX: u64 = 1 << 62;
 ///
 /// # Errors
 /// When the system refuses to read them.
-pub(super) fn trees(dir: &Path) -> io::Result<Result<(), String>> {
+pub(super) fn verify_trees(dir: &Path) -> io::Result<Result<(), String>> {
     if !dir.join("version").is_file() {
         return Ok(Err("the file version is not there".into()));
     }
-    for number in 0..TREES {
+    for number in 0..TREE_COUNT {
         let tree = dir.join(format!("keyspaces/{number}"));
-        if !list_is_whole(&tree)? {
-            return Ok(Err(format!("the list of tables in {} is damaged", shown(&tree).display())));
+        if !is_manifest_intact(&tree)? {
+            return Ok(Err(format!("the list of tables in {} is damaged", display_path(&tree).display())));
         }
         for table in fs::read_dir(tree.join("tables"))? {
             let table = table?.path();
-            if table.is_file() && !parts_are_few(&table)? {
-                return Ok(Err(format!("the table {} is damaged", shown(&table).display())));
+            if table.is_file() && !has_valid_section_count(&table)? {
+                return Ok(Err(format!("the table {} is damaged", display_path(&table).display())));
             }
         }
     }
@@ -48,103 +48,110 @@ pub(super) fn trees(dir: &Path) -> io::Result<Result<(), String>> {
 }
 
 /// The file `current` has the number of the newest list, and its sum.
-fn list_is_whole(tree: &Path) -> io::Result<bool> {
-    let Some(current) = read(&tree.join("current"))? else { return Ok(false) };
+fn is_manifest_intact(tree: &Path) -> io::Result<bool> {
+    let Some(current) = read_if_file(&tree.join("current"))? else { return Ok(false) };
     let Some((number, rest)) = current.split_first_chunk::<8>() else { return Ok(false) };
-    let Some((sum, _)) = rest.split_first_chunk::<16>() else { return Ok(false) };
-    let list = read(&tree.join(format!("v{}", u64::from_le_bytes(*number))))?;
-    Ok(list.is_some_and(|list| xxh3_128(&list) == u128::from_le_bytes(*sum)))
+    let Some((checksum, _)) = rest.split_first_chunk::<16>() else { return Ok(false) };
+    let manifest = read_if_file(&tree.join(format!("v{}", u64::from_le_bytes(*number))))?;
+    Ok(manifest.is_some_and(|manifest| xxh3_128(&manifest) == u128::from_le_bytes(*checksum)))
 }
 
-fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+fn read_if_file(path: &Path) -> io::Result<Option<Vec<u8>>> {
     if path.is_file() { fs::read(path).map(Some) } else { Ok(None) }
 }
 
 /// Whether a table says that it has no more parts than there is room for. All else the engine checks; and a table that is not whole
 /// may be one that no list names.
-fn parts_are_few(table: &Path) -> io::Result<bool> {
+fn has_valid_section_count(table: &Path) -> io::Result<bool> {
     let mut file = File::open(table)?;
-    let Some(end) = file.metadata()?.len().checked_sub(TABLE_END_BYTES) else { return Ok(true) };
-    let mut begins = [0; 8];
-    file.seek(SeekFrom::Start(end + 22))?;
-    file.read_exact(&mut begins)?;
-    let begins = u64::from_le_bytes(begins);
-    let Some(room) = end.checked_sub(begins).filter(|room| *room >= 8) else { return Ok(true) };
-    let mut parts = [0; 8];
-    file.seek(SeekFrom::Start(begins))?;
-    file.read_exact(&mut parts)?;
-    let [mark @ .., a, b, c, d] = parts;
-    Ok(mark != *b"TOC!" || u64::from(u32::from_le_bytes([a, b, c, d])) <= room)
+    let Some(trailer_offset) = file.metadata()?.len().checked_sub(TABLE_TRAILER_BYTES) else {
+        return Ok(true);
+    };
+    let mut offset_bytes = [0; 8];
+    file.seek(SeekFrom::Start(trailer_offset + 22))?;
+    file.read_exact(&mut offset_bytes)?;
+    let toc_offset = u64::from_le_bytes(offset_bytes);
+    let Some(toc_bytes) = trailer_offset.checked_sub(toc_offset).filter(|toc_bytes| *toc_bytes >= 8) else {
+        return Ok(true);
+    };
+    let mut toc_header = [0; 8];
+    file.seek(SeekFrom::Start(toc_offset))?;
+    file.read_exact(&mut toc_header)?;
+    let [magic @ .., a, b, c, d] = toc_header;
+    Ok(magic != *b"TOC!" || u64::from(u32::from_le_bytes([a, b, c, d])) <= toc_bytes)
 }
 
 /// Returns the number of the last flush that the tables of every tree contain, without the journals.
 ///
 /// The trees are opened without the engine, which would start to write tables from the journals and so hide a gap in them.
-pub(super) fn flushes_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
-    let mut flushes = u64::MAX;
-    for number in 1..TREES {
+pub(super) fn last_flush_in_tables(dir: &Path) -> lsm_tree::Result<u64> {
+    let mut min_flush_count = u64::MAX;
+    for number in 1..TREE_COUNT {
         let counter = SequenceNumberCounter::default;
         let tree = Config::new(dir.join(format!("keyspaces/{number}")), counter(), counter()).open()?;
-        let value = tree.get(FLUSHES, SeqNo::MAX)?;
-        flushes =
-            flushes.min(value.and_then(|value| value.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes));
+        let value = tree.get(FLUSH_COUNT_KEY, SeqNo::MAX)?;
+        min_flush_count = min_flush_count
+            .min(value.and_then(|value| value.as_ref().try_into().ok()).map_or(0, u64::from_be_bytes));
     }
-    Ok(flushes)
+    Ok(min_flush_count)
 }
 
 /// How far a journal can be read.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Readable {
+pub(super) struct JournalScan {
     /// Behind its last whole batch, in bytes.
-    pub(super) end: u64,
+    pub(super) valid_end: u64,
     /// What is behind that, up to the last byte that is not zero: room is made for a journal before it is written.
-    pub(super) behind: u64,
+    pub(super) trailing_bytes: u64,
     /// Whether it ends at a batch whose sequence number cannot be trusted. A crash never causes that.
     pub(super) out_of_order: bool,
     /// The numbers of the first and the last flush before `end`.
-    flushes: Option<(u64, u64)>,
+    flush_range: Option<(u64, u64)>,
 }
 
 /// Reads all journals of a folder, which are given in ascending order.
 ///
 /// The checksum of a batch does not cover its sequence number, although that number decides which write of a key wins and which
 /// batches are replayed. So the numbers must ascend. If two do not, either may be the damaged one, and both batches are unreadable.
-pub(super) fn journals(files: &[File]) -> io::Result<Vec<Readable>> {
-    let mut all: Vec<Readable> = Vec::with_capacity(files.len());
+pub(super) fn scan_journals(files: &[File]) -> io::Result<Vec<JournalScan>> {
+    let mut scans: Vec<JournalScan> = Vec::with_capacity(files.len());
     // The sequence number of the previous batch, the index of its journal, and that journal's state before it.
-    let mut previous: Option<(u64, usize, Readable)> = None;
+    let mut previous: Option<(u64, usize, JournalScan)> = None;
     for (index, file) in files.iter().enumerate() {
-        let (mut walk, mut read) = (Walk::from(file, 0)?, Readable::default());
-        while let Some(Batch { sequence, flush }) = walk.batch()? {
+        let (mut reader, mut scan) = (JournalReader::new(file, 0)?, JournalScan::default());
+        while let Some(JournalBatch { sequence, flush }) = reader.read_batch()? {
             if sequence > SEQUENCE_MAX {
-                read.out_of_order = true;
+                scan.out_of_order = true;
                 break;
             }
-            if let Some((_, journal, before)) = previous.take().filter(|(last, ..)| *last >= sequence) {
-                read.out_of_order = true;
-                *all.get_mut(journal).unwrap_or(&mut read) = Readable { out_of_order: true, ..before };
+            if let Some((_, journal_index, previous_scan)) =
+                previous.take().filter(|(last, ..)| *last >= sequence)
+            {
+                scan.out_of_order = true;
+                *scans.get_mut(journal_index).unwrap_or(&mut scan) =
+                    JournalScan { out_of_order: true, ..previous_scan };
                 break;
             }
-            previous = Some((sequence, index, read));
-            read.end = walk.place;
+            previous = Some((sequence, index, scan));
+            scan.valid_end = reader.offset;
             if let Some(flush) = flush {
-                read.flushes = Some((read.flushes.map_or(flush, |(first, _)| first), flush));
+                scan.flush_range = Some((scan.flush_range.map_or(flush, |(first, _)| first), flush));
             }
         }
-        all.push(read);
+        scans.push(scan);
     }
-    for (file, read) in files.iter().zip(&mut all) {
-        read.behind = last_written(file, read.end)? - read.end;
+    for (file, scan) in files.iter().zip(&mut scans) {
+        scan.trailing_bytes = end_of_written_data(file, scan.valid_end)? - scan.valid_end;
     }
-    Ok(all)
+    Ok(scans)
 }
 
 /// Returns the highest flush number that is missing before or between the journals, or 0 if there is none.
 ///
 /// The engine removes a journal once the tables contain all of it, and it does not notice a journal that is lost earlier.
-pub(super) fn last_missing_flush(journals: &[Readable]) -> u64 {
+pub(super) fn last_missing_flush(scans: &[JournalScan]) -> u64 {
     let (mut missing, mut expected) = (0, 0);
-    for (first, last) in journals.iter().filter_map(|journal| journal.flushes) {
+    for (first, last) in scans.iter().filter_map(|scan| scan.flush_range) {
         if first > expected {
             missing = first - 1;
         }
@@ -154,116 +161,117 @@ pub(super) fn last_missing_flush(journals: &[Readable]) -> u64 {
 }
 
 /// Behind the last byte that is not zero, from this place on. Room that was made and not written takes none on the disk.
-fn last_written(file: &File, from: u64) -> io::Result<u64> {
-    let (len, mut place, mut last) = (file.metadata()?.len(), from, from);
-    while place < len {
-        let begins = match seek(file, Seek::Data(place)) {
-            Ok(begins) => begins,
+fn end_of_written_data(file: &File, from: u64) -> io::Result<u64> {
+    let (len, mut offset, mut last) = (file.metadata()?.len(), from, from);
+    while offset < len {
+        let data_start = match seek(file, Seek::Data(offset)) {
+            Ok(data_start) => data_start,
             Err(Errno::NXIO) => break,
-            Err(_) => place,
+            Err(_) => offset,
         };
-        let ends = seek(file, Seek::Hole(begins)).map_or(len, |ends| ends.clamp(begins + 1, len));
-        let mut read = begins;
-        Walk::from(file, begins)?.each(ends - begins, |bytes| {
-            if let Some(at) = bytes.iter().rposition(|byte| *byte != 0) {
-                last = read + at as u64 + 1;
+        let data_end =
+            seek(file, Seek::Hole(data_start)).map_or(len, |data_end| data_end.clamp(data_start + 1, len));
+        let mut position = data_start;
+        JournalReader::new(file, data_start)?.visit_bytes(data_end - data_start, |bytes| {
+            if let Some(index) = bytes.iter().rposition(|byte| *byte != 0) {
+                last = position + index as u64 + 1;
             }
-            read += bytes.len() as u64;
+            position += bytes.len() as u64;
             true
         })?;
-        place = ends;
+        offset = data_end;
     }
     Ok(last)
 }
 
 /// Whether these bytes stand in this part of a file.
-pub(super) fn has(mut file: &File, from: u64, len: u64, bytes: &[u8]) -> io::Result<bool> {
+pub(super) fn contains_bytes(mut file: &File, from: u64, len: u64, needle: &[u8]) -> io::Result<bool> {
     file.seek(SeekFrom::Start(from))?;
-    let (mut rest, mut seen) = (file.take(len), Vec::new());
-    while Read::by_ref(&mut rest).take(SEARCHED_BYTES).read_to_end(&mut seen)? > 0 {
-        if seen.windows(bytes.len()).any(|part| part == bytes) {
+    let (mut rest, mut buffer) = (file.take(len), Vec::new());
+    while Read::by_ref(&mut rest).take(SEARCH_BUFFER_BYTES).read_to_end(&mut buffer)? > 0 {
+        if buffer.windows(needle.len()).any(|window| window == needle) {
             return Ok(true);
         }
-        seen.drain(..seen.len().saturating_sub(bytes.len() - 1));
+        buffer.drain(..buffer.len().saturating_sub(needle.len() - 1));
     }
     Ok(false)
 }
 
 /// A batch in a journal that matches its checksum.
-struct Batch {
+struct JournalBatch {
     sequence: u64,
     /// The number of the flush that it records, if it records one.
     flush: Option<u64>,
 }
 
-struct Walk<'a> {
-    from: BufReader<&'a File>,
-    place: u64,
+struct JournalReader<'a> {
+    reader: BufReader<&'a File>,
+    offset: u64,
     len: u64,
 }
 
-impl Walk<'_> {
-    fn from(mut file: &File, place: u64) -> io::Result<Walk<'_>> {
-        file.seek(SeekFrom::Start(place))?;
+impl JournalReader<'_> {
+    fn new(mut file: &File, offset: u64) -> io::Result<JournalReader<'_>> {
+        file.seek(SeekFrom::Start(offset))?;
         let len = file.metadata()?.len();
-        Ok(Walk { from: BufReader::with_capacity(JOURNAL_BUFFER_BYTES, file), place, len })
+        Ok(JournalReader { reader: BufReader::with_capacity(JOURNAL_BUFFER_BYTES, file), offset, len })
     }
 
     /// Reads the batch that begins here, if it is complete.
-    fn batch(&mut self) -> io::Result<Option<Batch>> {
-        let Some([1, a, b, c, d, sequence @ ..]) = self.take::<13>()? else { return Ok(None) };
-        let (mut sum, mut flush) = (Xxh3Default::new(), None);
+    fn read_batch(&mut self) -> io::Result<Option<JournalBatch>> {
+        let Some([1, a, b, c, d, sequence @ ..]) = self.read_array::<13>()? else { return Ok(None) };
+        let (mut hasher, mut flush) = (Xxh3Default::new(), None);
         for _ in 0..u32::from_le_bytes([a, b, c, d]) {
-            let Some(head) = self.take::<21>()? else { return Ok(None) };
+            let Some(header) = self.read_array::<21>()? else { return Ok(None) };
             // A value that is not compressed, so that it has one length.
-            let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = head else {
+            let [2, _, 0, _, _, _, _, _, _, _, _, k, l, _, _, _, _, v, w, x, y] = header else {
                 return Ok(None);
             };
-            sum.update(&head);
+            hasher.update(&header);
             let lengths = (u16::from_le_bytes([k, l]), u32::from_le_bytes([v, w, x, y]));
             if lengths == (1, 8) {
-                let Some(item @ [key, number @ ..]) = self.take::<9>()? else { return Ok(None) };
-                sum.update(&item);
-                if [key] == FLUSHES {
+                let Some(item @ [key, number @ ..]) = self.read_array::<9>()? else { return Ok(None) };
+                hasher.update(&item);
+                if [key] == FLUSH_COUNT_KEY {
                     flush = Some(u64::from_be_bytes(number));
                 }
                 continue;
             }
-            let bytes = u64::from(lengths.0) + u64::from(lengths.1);
+            let item_len = u64::from(lengths.0) + u64::from(lengths.1);
             let hash = |bytes: &[u8]| {
-                sum.update(bytes);
+                hasher.update(bytes);
                 true
             };
-            if bytes > self.len - self.place || !self.each(bytes, hash)? {
+            if item_len > self.len - self.offset || !self.visit_bytes(item_len, hash)? {
                 return Ok(None);
             }
         }
-        let Some([3, s @ .., b'F', b'J', b'L', 3]) = self.take::<13>()? else { return Ok(None) };
-        let batch = Batch { sequence: u64::from_le_bytes(sequence), flush };
-        Ok((u64::from_le_bytes(s) == sum.digest()).then_some(batch))
+        let Some([3, checksum @ .., b'F', b'J', b'L', 3]) = self.read_array::<13>()? else { return Ok(None) };
+        let batch = JournalBatch { sequence: u64::from_le_bytes(sequence), flush };
+        Ok((u64::from_le_bytes(checksum) == hasher.digest()).then_some(batch))
     }
 
     /// The next bytes, if there are so many.
-    fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
-        if self.len - self.place < N as u64 {
+    fn read_array<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
+        if self.len - self.offset < N as u64 {
             return Ok(None);
         }
         let mut bytes = [0; N];
-        self.from.read_exact(&mut bytes)?;
-        self.place += N as u64;
+        self.reader.read_exact(&mut bytes)?;
+        self.offset += N as u64;
         Ok(Some(bytes))
     }
 
     /// Shows the next so many bytes, piece by piece, for as long as that is wanted. Says whether it was to the end.
-    fn each(&mut self, mut bytes: u64, mut show: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
+    fn visit_bytes(&mut self, mut remaining: u64, mut visit: impl FnMut(&[u8]) -> bool) -> io::Result<bool> {
         use io::BufRead;
-        while bytes > 0 {
-            let piece = self.from.fill_buf()?;
-            let len = piece.len().min(usize::try_from(bytes).unwrap_or(usize::MAX));
-            let wanted = len > 0 && show(piece.get(..len).unwrap_or_default());
-            self.from.consume(len);
-            (self.place, bytes) = (self.place + len as u64, bytes - len as u64);
-            if !wanted {
+        while remaining > 0 {
+            let chunk = self.reader.fill_buf()?;
+            let len = chunk.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
+            let should_continue = len > 0 && visit(chunk.get(..len).unwrap_or_default());
+            self.reader.consume(len);
+            (self.offset, remaining) = (self.offset + len as u64, remaining - len as u64);
+            if !should_continue {
                 return Ok(false);
             }
         }

@@ -16,38 +16,38 @@ use fjall::compaction::filter::{
 use crate::reserve::free_bytes;
 
 /// Merges and new tables leave this many bytes free for the journal.
-pub(super) const FLOOR_BYTES: u64 = 4 << 20;
+pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
 /// A paused merge resumes once this much is free. That is more than the reserve file releases, which is meant for deletes.
-pub(super) const RESUME_BYTES: u64 = 40 << 20;
+pub(super) const RESUME_FREE_BYTES: u64 = 40 << 20;
 /// A merge checks the free space each time that it has written this many bytes.
-const CHECK_EVERY_BYTES: u64 = 256 << 10;
-const POLL: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-type Filters = Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync>;
+type FilterFactories = Arc<dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync>;
 
 /// The gate that all merges of one database pass.
 #[derive(Clone)]
-pub(super) struct MergeGate(Arc<State>);
+pub(super) struct MergeGate(Arc<GateState>);
 
-struct State {
+struct GateState {
     dir: PathBuf,
-    paused: AtomicUsize,
+    paused_merges: AtomicUsize,
     closed: AtomicBool,
 }
 
 impl MergeGate {
     pub(super) fn new(dir: &Path) -> MergeGate {
-        MergeGate(Arc::new(State { dir: dir.into(), paused: 0.into(), closed: false.into() }))
+        MergeGate(Arc::new(GateState { dir: dir.into(), paused_merges: 0.into(), closed: false.into() }))
     }
 
     /// Installs the gate in every tree, when passed to the database's builder.
-    pub(super) fn filters(&self) -> Filters {
+    pub(super) fn filter_factories(&self) -> FilterFactories {
         let factory: Arc<dyn Factory> = Arc::new(self.clone());
         Arc::new(move |_| Some(Arc::clone(&factory)))
     }
 
     pub(super) fn has_paused_merge(&self) -> bool {
-        self.0.paused.load(Ordering::Relaxed) > 0
+        self.0.paused_merges.load(Ordering::Relaxed) > 0
     }
 
     /// Aborts paused merges and pauses no more, because dropping the database waits for them.
@@ -56,23 +56,23 @@ impl MergeGate {
     }
 
     fn wait_for_space(&self, bytes: u64) -> io::Result<()> {
-        let State { dir, paused, closed } = &*self.0;
+        let GateState { dir, paused_merges, closed } = &*self.0;
         // Once the gate is closed, no write needs the floor, and a merge may run until it fails.
-        if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FLOOR_BYTES + bytes {
+        if closed.load(Ordering::Relaxed) || free_bytes(dir) >= FREE_BYTES_MIN + bytes {
             return Ok(());
         }
         tracing::warn!("the disk is full: a merge of tables is paused until there is space");
-        paused.fetch_add(1, Ordering::Relaxed);
-        while free_bytes(dir) < RESUME_BYTES + bytes {
+        paused_merges.fetch_add(1, Ordering::Relaxed);
+        while free_bytes(dir) < RESUME_FREE_BYTES + bytes {
             if closed.load(Ordering::Relaxed) {
                 return Err(io::Error::new(
                     io::ErrorKind::StorageFull,
                     "the engine closed during a paused merge",
                 ));
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
-        paused.fetch_sub(1, Ordering::Relaxed);
+        paused_merges.fetch_sub(1, Ordering::Relaxed);
         tracing::info!("the merge of tables resumes");
         Ok(())
     }
@@ -84,19 +84,19 @@ impl Factory for MergeGate {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Merge { gate: self.clone(), unchecked_bytes: 0 })
+        Box::new(GateFilter { gate: self.clone(), unchecked_bytes: 0 })
     }
 }
 
-struct Merge {
+struct GateFilter {
     gate: MergeGate,
     unchecked_bytes: u64,
 }
 
-impl CompactionFilter for Merge {
+impl CompactionFilter for GateFilter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
         self.unchecked_bytes += (item.key().len() + item.value()?.len()) as u64;
-        if self.unchecked_bytes >= CHECK_EVERY_BYTES {
+        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
             self.gate.wait_for_space(std::mem::take(&mut self.unchecked_bytes))?;
         }
         Ok(Verdict::Keep)

@@ -11,14 +11,14 @@ use std::path::Path;
 
 use fjall::AbstractTree;
 
-use super::folder::Threads;
-use super::{OpenDatabase, Trees, failed};
-use crate::engine::{Batch, Engine, EngineError, Part, Space, guarded};
-use crate::opening::{EngineOptions, Unopened};
-use crate::small_file::gone;
+use super::directory::WorkerThreads;
+use super::{OpenDatabase, Trees, to_engine_error};
+use crate::disk_engine::{EngineOptions, OpenError};
+use crate::engine::{Batch, Engine, EngineError, Space, ValuePart, catch_panic};
+use crate::small_file::ignore_not_found;
 
-const MARKER: &str = "verify-tables";
-const VERIFYING: &str = "verify the tables";
+const VERIFY_MARKER_FILE: &str = "verify-tables";
+const OPERATION: &str = "verify the tables";
 /// The copy is written in batches of about this many bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
@@ -26,7 +26,7 @@ const BATCH_BYTES: usize = 1 << 20;
 pub(super) fn request_verification(dir: &Path) {
     // The path may lead into a volume that was mounted over the folder.
     if dir.join("version").exists() {
-        let _ = File::create(dir.join(MARKER));
+        let _ = File::create(dir.join(VERIFY_MARKER_FILE));
     }
 }
 
@@ -34,27 +34,31 @@ pub(super) fn request_verification(dir: &Path) {
 ///
 /// Damage is an error only if all live rows can be read. Otherwise the store finds it, and can still serve the intact keys.
 pub(super) fn verify_if_requested(engine: &OpenDatabase) -> Result<(), EngineError> {
-    let marker = engine.dir.join(MARKER);
+    let marker = engine.dir.join(VERIFY_MARKER_FILE);
     if !marker.exists() {
         return Ok(());
     }
     tracing::info!("the engine failed in its last run: verifying all of its tables");
     let is_readable = |space| {
-        let all = Bound::Unbounded;
-        engine.range(space, all, all, Part::Whole, &mut |_, _| ControlFlow::Continue(())).is_ok()
+        let unbounded = Bound::Unbounded;
+        engine
+            .range(space, unbounded, unbounded, ValuePart::Full, &mut |_, _| ControlFlow::Continue(()))
+            .is_ok()
     };
-    match guarded(VERIFYING, || scan_tables(&engine.trees)) {
-        Ok(()) => gone(fs::remove_file(marker)).map_err(|error| EngineError::io(VERIFYING, &error)),
+    match catch_panic(OPERATION, || scan_tables(&engine.trees)) {
+        Ok(()) => {
+            ignore_not_found(fs::remove_file(marker)).map_err(|error| EngineError::io(OPERATION, &error))
+        }
         Err(error) if error.is_damage() && !Space::ALL.into_iter().all(is_readable) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
 fn scan_tables(trees: &Trees) -> Result<(), EngineError> {
-    for tree in trees.each() {
+    for tree in trees.all() {
         for table in tree.tree.current_version().iter_tables() {
-            let scanned = table.scan().and_then(|mut items| items.try_for_each(|item| item.map(drop)));
-            scanned.map_err(|error| failed(VERIFYING, error.into()))?;
+            let result = table.scan().and_then(|mut items| items.try_for_each(|item| item.map(drop)));
+            result.map_err(|error| to_engine_error(OPERATION, error.into()))?;
         }
     }
     Ok(())
@@ -63,39 +67,39 @@ fn scan_tables(trees: &Trees) -> Result<(), EngineError> {
 /// Copies the live rows of a folder that failed its verification into the empty folder `to`. Returns false, with `to` empty, if
 /// no verification was requested or live rows are damaged.
 pub(super) fn copy_live_rows(dir: &Path, to: &Path) -> io::Result<bool> {
-    if !dir.join(MARKER).exists() {
+    if !dir.join(VERIFY_MARKER_FILE).exists() {
         return Ok(false);
     }
     let options = EngineOptions { cache_bytes: 64 << 20, ..EngineOptions::default() };
-    let copied = OpenDatabase::open(dir, &options, Threads::None).and_then(|(source, _)| {
-        let (target, _) = OpenDatabase::open(to, &options, Threads::Running)?;
+    let copied = OpenDatabase::open(dir, &options, WorkerThreads::Disabled).and_then(|(source, _)| {
+        let (target, _) = OpenDatabase::open(to, &options, WorkerThreads::Enabled)?;
         Space::ALL
             .into_iter()
             .try_for_each(|space| copy_space(&source, &target, space))
-            .map_err(Unopened::of)?;
-        target.flush().map_err(Unopened::of)
+            .map_err(OpenError::from_engine_error)?;
+        target.flush().map_err(OpenError::from_engine_error)
     });
     match copied {
         Ok(()) => Ok(true),
-        Err(Unopened::Refused(error)) => Err(io::Error::other(error)),
-        Err(Unopened::Damaged(_)) => {
-            gone(fs::remove_dir_all(to))?;
+        Err(OpenError::Refused(error)) => Err(io::Error::other(error)),
+        Err(OpenError::Damaged(_)) => {
+            ignore_not_found(fs::remove_dir_all(to))?;
             fs::create_dir(to).map(|()| false)
         }
     }
 }
 
 fn copy_space(source: &OpenDatabase, target: &OpenDatabase, space: Space) -> Result<(), EngineError> {
-    let (mut batch, mut bytes, mut written) = (Batch::new(), 0, Ok(()));
-    source.range(space, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut |key, value| {
+    let (mut batch, mut bytes, mut write_result) = (Batch::new(), 0, Ok(()));
+    source.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut |key, value| {
         batch.put(space, key, value.to_vec());
         bytes += key.len() + value.len();
         if bytes >= BATCH_BYTES {
             bytes = 0;
-            written = target.apply(&std::mem::take(&mut batch));
+            write_result = target.apply(&std::mem::take(&mut batch));
         }
-        if written.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if write_result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
-    written?;
+    write_result?;
     target.apply(&batch)
 }

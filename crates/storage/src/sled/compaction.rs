@@ -13,17 +13,17 @@ use std::sync::atomic::Ordering;
 use sled::Tree;
 
 use super::{SEGMENT_BYTES, SledEngine};
-use crate::engine::{DiskUse, Upkeep};
-use crate::parts::{Stored, read};
+use crate::chunks::{EncodedValue, decode_value};
+use crate::engine::{DiskUsage, MaintenanceContext};
 use crate::reserve::free_bytes;
 
 const SEGMENT: u64 = SEGMENT_BYTES as u64;
 /// Deletes and compaction append to the log before they free any of it. This fraction of the file, and this many bytes, are kept
 /// free for them.
-const HEADROOM_FRACTION: u64 = 4;
+const HEADROOM_DIVISOR: u64 = 4;
 const HEADROOM_BYTES: u64 = 5 * SEGMENT;
 /// A compaction is worth its cost if it makes this fraction of the file reusable.
-const GAIN_FRACTION: u64 = 16;
+const GAIN_DIVISOR: u64 = 16;
 /// With at most this many live bytes, a compaction can shrink the file, and may take several passes for it.
 const SHRINKABLE_BYTES_MAX: u64 = 16 << 20;
 const PASSES_MAX: usize = 3;
@@ -32,41 +32,41 @@ const CHANGES_PER_REWRITE: usize = 10;
 /// A pass rewrites the page of one row in this many. Pages have 4 to 16 rows, so most are rewritten once.
 const ROWS_PER_REWRITE: usize = 6;
 /// A freed segment is truncated once the log has advanced by this many segments.
-const SETTLING_SEGMENTS: u64 = 3;
+const TRUNCATION_LAG_SEGMENTS: u64 = 3;
 /// A round moves one page for each this many bytes of the file, unless it has written [`ROUND_BYTES_MAX`] before.
 const BYTES_PER_MOVE: u64 = 32 << 10;
 const ROUND_BYTES_MAX: u64 = 8 * SEGMENT;
 /// On a low disk, one more page is moved for each this many bytes that other writes have added to the log.
 const LOGGED_BYTES_PER_MOVE: u64 = 2 << 10;
 /// If at most this fraction of the file is live, a compaction finds enough free segments inside it.
-const SPARSE_FRACTION: u64 = 8;
+const SPARSE_DIVISOR: u64 = 8;
 /// No work continues with less free space, since sled buffers a segment before it writes it.
-const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_EVERY_BYTES;
+const FREE_BYTES_MIN: u64 = SEGMENT + CHECK_INTERVAL_BYTES;
 /// The approximate size of a row in a page, apart from its key and value.
 const ROW_OVERHEAD_BYTES: usize = 16;
 /// The free space is checked each time that the log has advanced by this many bytes.
-const CHECK_EVERY_BYTES: u64 = 256 << 10;
+const CHECK_INTERVAL_BYTES: u64 = 256 << 10;
 /// An absent key of the tree `meta` whose removal takes much of the log.
-static PADDING: [u8; 16 << 10] = [0; 16 << 10];
+static PADDING_KEY: [u8; 16 << 10] = [0; 16 << 10];
 
 /// What the last pass found. It gives an estimate of the free segments inside the file.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Census {
+pub(super) struct LiveDataEstimate {
     live_bytes: u64,
     /// The length of the file. sled uses free segments before it extends the file, so growth disproves the estimate.
     file_bytes: u64,
 }
 
 /// Why a compaction ends early.
-enum Interrupted {
+enum CompactionError {
     /// The store is closing, or the compaction has run out of free space.
     Stopped,
     Failed(sled::Error),
 }
 
-impl From<sled::Error> for Interrupted {
+impl From<sled::Error> for CompactionError {
     fn from(error: sled::Error) -> Self {
-        Interrupted::Failed(error)
+        CompactionError::Failed(error)
     }
 }
 
@@ -76,145 +76,152 @@ fn row_bytes(key: &[u8], value_bytes: u64) -> u64 {
 
 impl SledEngine {
     /// Records that the stored form `before` was replaced by a value of this size, or removed.
-    pub(super) fn count_growth(&self, key: &[u8], before: Option<&[u8]>, value_bytes: Option<usize>) {
-        let removed = before.and_then(read).map_or(0, |stored| match stored {
-            Stored::Inline(value) => row_bytes(key, value.len() as u64),
-            Stored::Cut(head) => row_bytes(key, head.len),
+    pub(super) fn record_growth(&self, key: &[u8], previous: Option<&[u8]>, value_bytes: Option<usize>) {
+        let removed = previous.and_then(decode_value).map_or(0, |encoded| match encoded {
+            EncodedValue::Inline(value) => row_bytes(key, value.len() as u64),
+            EncodedValue::Chunked(header) => row_bytes(key, header.len),
         });
         let added = value_bytes.map_or(0, |bytes| row_bytes(key, bytes as u64));
         self.grown_bytes.fetch_add(added.cast_signed() - removed.cast_signed(), Ordering::Relaxed);
     }
 
-    pub(super) fn measure(&self) -> DiskUse {
+    pub(super) fn measure_disk_usage(&self) -> DiskUsage {
         let stored = self.file_bytes();
-        let mut census = self.census.lock().unwrap_or_else(PoisonError::into_inner);
-        census.take_if(|census| stored > census.file_bytes);
+        let mut estimate = self.live_estimate.lock().unwrap_or_else(PoisonError::into_inner);
+        estimate.take_if(|estimate| stored > estimate.file_bytes);
         // Later deletes count only after another pass.
         let grown = self.grown_bytes.load(Ordering::Relaxed).max(0).cast_unsigned();
-        let reusable =
-            census.map_or(0, |census| stored.saturating_sub(compact_bytes(census.live_bytes + grown)));
-        DiskUse { stored, headroom: stored / HEADROOM_FRACTION + HEADROOM_BYTES, reusable }
+        let reusable = estimate
+            .map_or(0, |estimate| stored.saturating_sub(compacted_bytes_max(estimate.live_bytes + grown)));
+        DiskUsage { stored, headroom: stored / HEADROOM_DIVISOR + HEADROOM_BYTES, reusable }
     }
 
     /// Returns false if there is too little free space to finish, or if neither the node nor the file system would gain any.
-    pub(super) fn compact_file(&self, upkeep: &Upkeep<'_>) -> sled::Result<bool> {
+    pub(super) fn compact_file(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<bool> {
         // An unfinished compaction has extended the file for nothing, so none begins that is not expected to fit.
         let (free, stored) = (free_bytes(&self.dir), self.file_bytes());
         let is_feasible = |live: u64| {
-            (free >= growth_bytes(live) + floor_bytes(live) || live <= stored / SPARSE_FRACTION)
-                && compact_bytes(live) + stored / GAIN_FRACTION <= stored
-                && (upkeep.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
+            (free >= growth_bytes(live) + reserved_free_bytes(live) || live <= stored / SPARSE_DIVISOR)
+                && compacted_bytes_max(live) + stored / GAIN_DIVISOR <= stored
+                && (maintenance.disk_is_low || live <= SHRINKABLE_BYTES_MAX)
         };
-        let Some(live) = self.count_live_bytes(&|live| is_feasible(live) && (upkeep.proceed)())? else {
+        let Some(live) =
+            self.count_live_bytes(&|live| is_feasible(live) && (maintenance.should_continue)())?
+        else {
             return Ok(false);
         };
         let passes = if live <= SHRINKABLE_BYTES_MAX { PASSES_MAX } else { 1 };
-        self.run(upkeep, floor_bytes(live).min(free / 2), |compaction| compaction.run(passes))
+        self.run_compaction(maintenance, reserved_free_bytes(live).min(free / 2), |compaction| {
+            compaction.run(passes)
+        })
     }
 
     /// On a low disk, empties sparse segments in step with other writes. sled alone lags behind small ones, such as deletes, and
     /// extends its file meanwhile.
-    pub(super) fn keep_up_with_writes(&self, upkeep: &Upkeep<'_>) -> sled::Result<()> {
-        let logged = self.log.end.load(Ordering::Relaxed) - self.tidied_until.load(Ordering::Relaxed);
+    pub(super) fn drain_on_low_disk(&self, maintenance: &MaintenanceContext<'_>) -> sled::Result<()> {
+        let logged =
+            self.log.end_offset.load(Ordering::Relaxed) - self.maintained_until.load(Ordering::Relaxed);
         let logged = logged.max(0).cast_unsigned();
-        if upkeep.disk_is_low {
-            if logged < CHECK_EVERY_BYTES {
+        if maintenance.disk_is_low {
+            if logged < CHECK_INTERVAL_BYTES {
                 return Ok(());
             }
             return self
-                .run(upkeep, 0, |compaction| compaction.move_pages(logged / LOGGED_BYTES_PER_MOVE))
+                .run_compaction(maintenance, 0, |compaction| {
+                    compaction.move_pages(logged / LOGGED_BYTES_PER_MOVE)
+                })
                 .map(drop);
         }
-        self.tidied_until.store(self.log.end.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.maintained_until.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         Ok(())
     }
 
     /// Returns false if the work was stopped, as it is once less than `free_min` is free.
-    fn run(
+    fn run_compaction(
         &self,
-        upkeep: &Upkeep<'_>,
+        maintenance: &MaintenanceContext<'_>,
         free_min: u64,
-        work: impl FnOnce(&mut Compaction<'_>) -> Result<(), Interrupted>,
+        work: impl FnOnce(&mut Compaction<'_>) -> Result<(), CompactionError>,
     ) -> sled::Result<bool> {
         let free_min = free_min.max(FREE_BYTES_MIN);
-        self.log.truncates_until.store(i64::MAX, Ordering::Relaxed);
-        let ended = work(&mut Compaction { engine: self, upkeep, free_min, checked_at: 0 });
-        self.tidied_until.store(self.log.end.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.log.truncation_until.store(i64::MAX, Ordering::Relaxed);
+        let result = work(&mut Compaction { engine: self, maintenance, free_min, last_check_offset: 0 });
+        self.maintained_until.store(self.log.end_offset.load(Ordering::Relaxed), Ordering::Relaxed);
         // Segments that it has emptied are truncated during the next writes.
-        let settled =
-            self.log.end.load(Ordering::Relaxed) + ((SETTLING_SEGMENTS + 1) * SEGMENT).cast_signed();
-        self.log.truncates_until.store(settled, Ordering::Relaxed);
-        match ended {
+        let truncate_until = self.log.end_offset.load(Ordering::Relaxed)
+            + ((TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT).cast_signed();
+        self.log.truncation_until.store(truncate_until, Ordering::Relaxed);
+        match result {
             Ok(()) => Ok(true),
-            Err(Interrupted::Stopped) => Ok(false),
-            Err(Interrupted::Failed(error)) => Err(error),
+            Err(CompactionError::Stopped) => Ok(false),
+            Err(CompactionError::Failed(error)) => Err(error),
         }
     }
 
     /// Returns the size of the live data, or none as soon as `accepts` rejects the sum so far.
-    fn count_live_bytes(&self, accepts: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
+    fn count_live_bytes(&self, should_continue: &dyn Fn(u64) -> bool) -> sled::Result<Option<u64>> {
         let (mut live, mut checked) = (0, 0);
         for tree in self.trees() {
-            let mut uncounted = self.looks.begin();
+            let mut tracker = self.cache_accounting.start_scan();
             for row in tree {
                 let (key, value) = row?;
-                uncounted.add(tree, &key, value.len())?;
+                tracker.add(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
-                if live - checked >= CHECK_EVERY_BYTES && !accepts(live) {
+                if live - checked >= CHECK_INTERVAL_BYTES && !should_continue(live) {
                     return Ok(None);
                 }
-                checked = live - (live - checked) % CHECK_EVERY_BYTES;
+                checked = live - (live - checked) % CHECK_INTERVAL_BYTES;
             }
         }
-        Ok(accepts(live).then_some(live))
+        Ok(should_continue(live).then_some(live))
     }
 
     fn trees(&self) -> impl Iterator<Item = &Tree> {
-        self.spaces.iter().chain([&self.parts])
+        self.spaces.iter().chain([&self.chunks])
     }
 
     /// The length of the file, in whole segments.
     fn file_bytes(&self) -> u64 {
-        self.dir.join("db").metadata().map_or(0, |file| file.len().next_multiple_of(SEGMENT))
+        self.dir.join("db").metadata().map_or(0, |metadata| metadata.len().next_multiple_of(SEGMENT))
     }
 }
 
 /// The space that this much live data takes at most. A segment that is at most half live gets emptied.
-fn compact_bytes(live: u64) -> u64 {
-    2 * live + (SETTLING_SEGMENTS + 1) * SEGMENT
+fn compacted_bytes_max(live: u64) -> u64 {
+    2 * live + (TRUNCATION_LAG_SEGMENTS + 1) * SEGMENT
 }
 
 /// How far a compaction may extend the file. Segments begin to drain once half of their pages have been rewritten.
 fn growth_bytes(live: u64) -> u64 {
-    live / 3 * 2 + SETTLING_SEGMENTS * SEGMENT
+    live / 3 * 2 + TRUNCATION_LAG_SEGMENTS * SEGMENT
 }
 
 /// The free space that a compaction leaves for further deletes, and for a smaller compaction after them.
-fn floor_bytes(live: u64) -> u64 {
+fn reserved_free_bytes(live: u64) -> u64 {
     (FREE_BYTES_MIN + live).min(HEADROOM_BYTES)
 }
 
 struct Compaction<'a> {
     engine: &'a SledEngine,
-    upkeep: &'a Upkeep<'a>,
+    maintenance: &'a MaintenanceContext<'a>,
     /// The compaction stops when less than this is free, so that deletes still fit.
     free_min: u64,
     /// The end of the log at the last check.
-    checked_at: u64,
+    last_check_offset: u64,
 }
 
 impl Compaction<'_> {
-    fn run(&mut self, passes: usize) -> Result<(), Interrupted> {
+    fn run(&mut self, passes: usize) -> Result<(), CompactionError> {
         self.drain_segments()?;
         for pass in 0..passes {
             self.engine.grown_bytes.store(0, Ordering::Relaxed);
             let live_bytes = self.rewrite_pages(pass)?;
             let drained = self.drain_segments();
             let file_bytes = self.engine.file_bytes();
-            *self.engine.census.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(Census { live_bytes, file_bytes });
+            *self.engine.live_estimate.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some(LiveDataEstimate { live_bytes, file_bytes });
             drained?;
-            if file_bytes <= compact_bytes(live_bytes) {
+            if file_bytes <= compacted_bytes_max(live_bytes) {
                 break;
             }
         }
@@ -222,14 +229,14 @@ impl Compaction<'_> {
     }
 
     /// Rewrites most pages, which drops the removed values in them. The others are left in sparse segments. Returns the live bytes.
-    fn rewrite_pages(&mut self, pass: usize) -> Result<u64, Interrupted> {
+    fn rewrite_pages(&mut self, pass: usize) -> Result<u64, CompactionError> {
         let (engine, mut live) = (self.engine, 0);
         for tree in engine.trees() {
-            let mut uncounted = engine.looks.begin();
+            let mut tracker = engine.cache_accounting.start_scan();
             // Each pass picks other rows.
             for (row, number) in tree.iter().zip(2 * pass..) {
                 let (key, value) = row?;
-                uncounted.add(tree, &key, value.len())?;
+                tracker.add(tree, &key, value.len())?;
                 live += row_bytes(&key, value.len() as u64);
                 if number.is_multiple_of(ROWS_PER_REWRITE) {
                     self.rewrite_page(tree, &[&key[..], &[0]].concat())?;
@@ -240,27 +247,27 @@ impl Compaction<'_> {
     }
 
     /// Empties sparse segments and lets sled truncate them, for as long as the file shrinks.
-    fn drain_segments(&mut self) -> Result<(), Interrupted> {
+    fn drain_segments(&mut self) -> Result<(), CompactionError> {
         let meta = &self.engine.meta;
         loop {
-            let before = self.engine.file_bytes();
-            self.move_pages(before / BYTES_PER_MOVE)?;
-            for _ in 0..SETTLING_SEGMENTS * SEGMENT / PADDING.len() as u64 {
-                log_removal(meta, &PADDING)?;
-                self.advance()?;
+            let previous_len = self.engine.file_bytes();
+            self.move_pages(previous_len / BYTES_PER_MOVE)?;
+            for _ in 0..TRUNCATION_LAG_SEGMENTS * SEGMENT / PADDING_KEY.len() as u64 {
+                log_removal(meta, &PADDING_KEY)?;
+                self.throttle_and_check()?;
             }
-            if self.engine.file_bytes() >= before {
+            if self.engine.file_bytes() >= previous_len {
                 return Ok(());
             }
         }
     }
 
     /// Makes sled move up to this many pages out of sparse segments.
-    fn move_pages(&mut self, pages: u64) -> Result<(), Interrupted> {
-        let (meta, began) = (&self.engine.meta, self.advance()?);
+    fn move_pages(&mut self, pages: u64) -> Result<(), CompactionError> {
+        let (meta, start_offset) = (&self.engine.meta, self.throttle_and_check()?);
         for _ in 0..pages {
             // This page is tiny, so nearly all that is written is the page that sled moves along with it.
-            if self.rewrite_page(meta, &[])? - began > ROUND_BYTES_MAX {
+            if self.rewrite_page(meta, &[])? - start_offset > ROUND_BYTES_MAX {
                 break;
             }
         }
@@ -268,21 +275,21 @@ impl Compaction<'_> {
     }
 
     /// Rewrites the page that would hold an absent key. Returns the end of the log.
-    fn rewrite_page(&mut self, tree: &Tree, absent: &[u8]) -> Result<u64, Interrupted> {
+    fn rewrite_page(&mut self, tree: &Tree, absent_key: &[u8]) -> Result<u64, CompactionError> {
         for _ in 0..CHANGES_PER_REWRITE {
-            log_removal(tree, absent)?;
+            log_removal(tree, absent_key)?;
         }
-        self.advance()
+        self.throttle_and_check()
     }
 
     /// Keeps the log synced behind the work, and checks whether the compaction may continue. Returns the end of the log.
-    fn advance(&mut self) -> Result<u64, Interrupted> {
-        self.engine.log.keep_pace()?;
-        let end = self.engine.log.end.load(Ordering::Relaxed).cast_unsigned();
-        if end - self.checked_at >= CHECK_EVERY_BYTES {
-            self.checked_at = end;
-            if free_bytes(&self.engine.dir) < self.free_min || !(self.upkeep.proceed)() {
-                return Err(Interrupted::Stopped);
+    fn throttle_and_check(&mut self) -> Result<u64, CompactionError> {
+        self.engine.log.throttle()?;
+        let end = self.engine.log.end_offset.load(Ordering::Relaxed).cast_unsigned();
+        if end - self.last_check_offset >= CHECK_INTERVAL_BYTES {
+            self.last_check_offset = end;
+            if free_bytes(&self.engine.dir) < self.free_min || !(self.maintenance.should_continue)() {
+                return Err(CompactionError::Stopped);
             }
         }
         Ok(end)

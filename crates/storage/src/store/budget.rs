@@ -25,7 +25,8 @@ impl Store {
     /// Returns whether there is space for an entry from another member, and charges it to the budget. A delete is always admitted.
     #[must_use]
     pub fn admit_from_peer(&self, key: &Key, entry: &Entry) -> bool {
-        let spend = |left: u64| left.checked_sub((key.as_bytes().len() + entry.estimated_size()) as u64);
+        let spend =
+            |remaining: u64| remaining.checked_sub((key.as_bytes().len() + entry.estimated_size()) as u64);
         entry.siblings().is_empty()
             || self.peer_budget.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }

@@ -7,49 +7,49 @@ use bytes::Bytes;
 use model::{Entry, Hlc, Key, MergeOutcome};
 
 use super::record;
-use crate::engine::{Part, Space};
-use crate::store::change::{Section, Was};
-use crate::store::{Held, Purged, Seq, Store, StoreError, Version};
+use crate::engine::{Space, ValuePart};
+use crate::store::txn::{PreviousRecord, WriteTxn};
+use crate::store::{GcCursor, LoadedRecord, Seq, Store, StoreError, Version};
 
 /// Entries merged in one critical section at most. A client's write may have to wait for one section.
-const ROWS_A_SECTION: usize = 128;
+const ROWS_PER_TXN: usize = 128;
 /// Bytes of entries merged in one critical section, about, unless a single one has more.
-const BYTES_A_SECTION: usize = 256 << 10;
+const BYTES_PER_TXN: usize = 256 << 10;
 /// The names of a batch with so many entries wait in memory: see `names`.
-const NAMES_WAIT_FROM: usize = 256;
+const DEFER_KEY_INDEX_ENTRIES_MIN: usize = 256;
 /// At most so many misses in a row before it is asked again what lies ahead.
-const PATIENCE_MAX: u32 = 64;
+const LOOKAHEAD_BACKOFF_MAX: u32 = 64;
 
 /// What merging a batch came to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MergedBatch {
+pub struct BatchMergeOutcome {
     /// For each entry of the batch, whether it changed what was stored.
     pub changed: Vec<bool>,
     /// Dots that came with other contents than those stored. Always 0 unless something is badly wrong.
-    pub clashes: usize,
+    pub dot_collisions: usize,
     /// Once this is durable, so is everything in the batch.
     pub seq: Seq,
 }
 
 /// One entry of a batch, with all that can be known of it outside of the critical section.
-struct Incoming<'a> {
+struct IncomingEntry<'a> {
     key: &'a Key,
     entry: &'a Entry,
     /// Where it stands in its section.
-    place: usize,
+    index: usize,
     token: u64,
-    at: Box<[u8]>,
+    engine_key: Box<[u8]>,
     /// None if it is blank.
     digest: Option<u128>,
     /// As it is written where there was nothing.
     record: Bytes,
 }
 
-impl Incoming<'_> {
+impl IncomingEntry<'_> {
     /// The entry without its siblings that have expired, if there are any.
     fn without_expired(&self, horizon: Hlc) -> Option<Entry> {
-        let has_any = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
-        has_any.then(|| {
+        let has_expired = self.entry.siblings().iter().any(|sibling| sibling.expiry().is_expired_at(horizon));
+        has_expired.then(|| {
             let mut entry = self.entry.clone();
             entry.remove_expired(horizon);
             entry
@@ -68,140 +68,147 @@ impl Store {
     ///
     /// # Errors
     /// When the store could not; a part of the batch may have been merged.
-    pub fn merge(&self, batch: &[(Key, Entry)]) -> Result<MergedBatch, StoreError> {
-        let mut merged = MergedBatch { changed: vec![false; batch.len()], clashes: 0, seq: Seq(0) };
-        let (mut rest, mut changed) = (batch, &mut merged.changed[..]);
+    pub fn merge(&self, batch: &[(Key, Entry)]) -> Result<BatchMergeOutcome, StoreError> {
+        let mut outcome =
+            BatchMergeOutcome { changed: vec![false; batch.len()], dot_collisions: 0, seq: Seq(0) };
+        let (mut rest, mut changed) = (batch, &mut outcome.changed[..]);
         while !rest.is_empty() {
-            let len = section_len(rest);
-            let (section, behind) = rest.split_at(len);
-            let (changed_here, changed_behind) = changed.split_at_mut(len);
-            let incoming = self.prepare(section);
-            merged.clashes += self.merge_section(&incoming, batch.len() >= NAMES_WAIT_FROM, changed_here)?;
-            (rest, changed) = (behind, changed_behind);
+            let len = next_chunk_len(rest);
+            let (chunk, tail) = rest.split_at(len);
+            let (chunk_changed, tail_changed) = changed.split_at_mut(len);
+            let incoming = self.prepare(chunk);
+            outcome.dot_collisions +=
+                self.merge_chunk(&incoming, batch.len() >= DEFER_KEY_INDEX_ENTRIES_MIN, chunk_changed)?;
+            (rest, changed) = (tail, tail_changed);
         }
-        merged.seq = self.counted();
-        Ok(merged)
+        outcome.seq = self.last_assigned_seq();
+        Ok(outcome)
     }
 
     /// In the order of the engine's keys; of one key, in the order of the batch.
-    fn prepare<'a>(&self, section: &'a [(Key, Entry)]) -> Vec<Incoming<'a>> {
-        let prepared = section.iter().enumerate().map(|(place, (key, entry))| {
+    fn prepare<'a>(&self, chunk: &'a [(Key, Entry)]) -> Vec<IncomingEntry<'a>> {
+        let prepared = chunk.iter().enumerate().map(|(index, (key, entry))| {
             let token = key.token().0;
             let digest = (!entry.is_blank()).then(|| entry.digest(key, &self.digest_key));
-            let record = digest.map_or(Bytes::new(), |digest| record::write(entry, digest).into());
-            Incoming {
+            let record = digest.map_or(Bytes::new(), |digest| record::encode(entry, digest).into());
+            IncomingEntry {
                 key,
                 entry,
-                place,
+                index,
                 token,
-                at: record::entry_key(token, key.as_bytes()),
+                engine_key: record::engine_key(token, key.as_bytes()),
                 digest,
                 record,
             }
         });
-        let mut incoming: Vec<Incoming<'a>> = prepared.collect();
-        incoming.sort_by(|a, b| a.at.cmp(&b.at));
+        let mut incoming: Vec<IncomingEntry<'a>> = prepared.collect();
+        incoming.sort_by(|a, b| a.engine_key.cmp(&b.engine_key));
         incoming
     }
 
     /// Merges what goes into one critical section, and says how many clashes there were.
-    fn merge_section(
+    fn merge_chunk(
         &self,
-        incoming: &[Incoming<'_>],
-        names_wait: bool,
+        incoming: &[IncomingEntry<'_>],
+        defer_key_index: bool,
         changed: &mut [bool],
     ) -> Result<usize, StoreError> {
-        let mut section = Section::with_room(incoming.len());
-        section.names_wait = names_wait;
-        let of_keys: Vec<_> = incoming.chunk_by(|a, b| a.at == b.at).collect();
-        let (before, mut clashes) = (self.read_before(&of_keys)?, 0);
-        let mut state = self.lock_to_write()?;
-        let horizon = self.marks().horizon;
-        for (of_key, before) in of_keys.into_iter().zip(before) {
-            let Some(first) = of_key.first() else { continue };
-            let held = self.held_now((first.key, first.token, &first.at), before)?;
-            clashes += self.merge_key(held, of_key, (horizon, &state.purged), &mut section, changed);
+        let mut txn = WriteTxn::with_capacity(incoming.len());
+        txn.defer_key_index = defer_key_index;
+        let groups: Vec<_> = incoming.chunk_by(|a, b| a.engine_key == b.engine_key).collect();
+        let (prefetched, mut dot_collisions) = (self.prefetch(&groups)?, 0);
+        let mut state = self.lock_for_write()?;
+        let horizon = self.gc_bounds().horizon;
+        for (group, prefetched) in groups.into_iter().zip(prefetched) {
+            let Some(first) = group.first() else { continue };
+            let loaded = self.reload_if_stale((first.key, first.token, &first.engine_key), prefetched)?;
+            dot_collisions += self.merge_key(loaded, group, (horizon, &state.gc_cursor), &mut txn, changed);
         }
-        if section.changes.is_empty() {
-            return Ok(clashes);
+        if txn.changes.is_empty() {
+            return Ok(dot_collisions);
         }
-        self.commit(&mut state, section)?;
+        self.commit(&mut state, txn)?;
         drop(state);
-        self.write_surplus_names()?;
-        Ok(clashes)
+        self.write_excess_index_keys()?;
+        Ok(dot_collisions)
     }
 
     /// What is held of each of these keys, read outside of the critical section.
-    fn read_before(&self, of_keys: &[&[Incoming<'_>]]) -> Result<Vec<(Version, Option<Held>)>, StoreError> {
-        self.refuse_if_stopped()?;
-        let keys = of_keys.iter().filter_map(|of_key| of_key.first());
+    fn prefetch(
+        &self,
+        groups: &[&[IncomingEntry<'_>]],
+    ) -> Result<Vec<(Version, Option<LoadedRecord>)>, StoreError> {
+        self.ensure_not_stopped()?;
+        let keys = groups.iter().filter_map(|group| group.first());
         // All of them first: one read may say that many keys are absent.
-        let mut read: Vec<_> = keys.clone().map(|first| (self.versions.of(first.token), None)).collect();
-        let mut ahead = Ahead::default();
-        for (number, (first, (_, held))) in (1..).zip(keys.zip(&mut read)) {
-            *held = self.read_ascending(&mut ahead, (first.key, &first.at), number < of_keys.len())?;
+        let mut prefetched: Vec<_> =
+            keys.clone().map(|first| (self.versions.get(first.token), None)).collect();
+        let mut lookahead = Lookahead::default();
+        for (position, (first, (_, loaded))) in (1..).zip(keys.zip(&mut prefetched)) {
+            *loaded =
+                self.read_ascending(&mut lookahead, (first.key, &first.engine_key), position < groups.len())?;
         }
-        Ok(read)
+        Ok(prefetched)
     }
 
     /// Merges all that came for one key into what is held.
     fn merge_key<'a>(
         &self,
-        held: Held,
-        of_key: &[Incoming<'a>],
-        (horizon, purged): (Hlc, &Purged),
-        section: &mut Section<'a>,
+        loaded: LoadedRecord,
+        group: &[IncomingEntry<'a>],
+        (horizon, gc_cursor): (Hlc, &GcCursor),
+        txn: &mut WriteTxn<'a>,
         changed: &mut [bool],
     ) -> usize {
-        let Some(first) = of_key.first() else { return 0 };
-        let was = Was::of(&held, &first.at, purged);
-        let (now, mut digest) = self.settled(held, horizon, first.key);
-        let mut now = Cow::<Entry>::Owned(now);
-        let (mut as_it_came, mut clashes) = (None, 0);
-        for theirs in of_key.iter().filter(|theirs| theirs.digest.is_some()) {
-            if theirs.digest == digest {
+        let Some(first) = group.first() else { return 0 };
+        let previous = PreviousRecord::new(&loaded, &first.engine_key, gc_cursor);
+        let (current, mut digest) = self.drop_expired(loaded, horizon, first.key);
+        let mut current = Cow::<Entry>::Owned(current);
+        let (mut unmodified, mut dot_collisions) = (None, 0);
+        for remote in group.iter().filter(|remote| remote.digest.is_some()) {
+            if remote.digest == digest {
                 continue;
             }
-            let trimmed = theirs.without_expired(horizon);
-            let entry = trimmed.as_ref().unwrap_or(theirs.entry);
+            let trimmed = remote.without_expired(horizon);
+            let entry = trimmed.as_ref().unwrap_or(remote.entry);
             let outcome = if digest.is_some() {
-                now.to_mut().merge(entry)
+                current.to_mut().merge(entry)
             } else if entry.is_fully_expired_at(horizon) {
                 MergeOutcome::default()
             } else {
                 // Merged into nothing, it is what comes of it.
-                as_it_came = trimmed.is_none().then_some(theirs);
-                now = trimmed.map_or(Cow::Borrowed(theirs.entry), Cow::Owned);
+                unmodified = trimmed.is_none().then_some(remote);
+                current = trimmed.map_or(Cow::Borrowed(remote.entry), Cow::Owned);
                 MergeOutcome { changed: true, dot_collisions: 0 }
             };
-            clashes += outcome.dot_collisions;
+            dot_collisions += outcome.dot_collisions;
             if outcome.changed {
-                digest = match as_it_came {
-                    Some(came) if std::ptr::eq(came, theirs) => theirs.digest,
-                    _ => Some(now.digest(theirs.key, &self.digest_key)),
+                digest = match unmodified {
+                    Some(incoming) if std::ptr::eq(incoming, remote) => remote.digest,
+                    _ => Some(current.digest(remote.key, &self.digest_key)),
                 };
-                if let Some(changed) = changed.get_mut(theirs.place) {
+                if let Some(changed) = changed.get_mut(remote.index) {
                     *changed = true;
                 }
             }
         }
-        if digest == was.digest {
-            return clashes;
+        if digest == previous.digest {
+            return dot_collisions;
         }
-        let next = digest.map(|digest| {
-            let record = match as_it_came {
-                Some(came) if came.digest == Some(digest) => came.record.clone(),
-                _ => record::write(&now, digest).into(),
+        let new_record = digest.map(|digest| {
+            let record = match unmodified {
+                Some(incoming) if incoming.digest == Some(digest) => incoming.record.clone(),
+                _ => record::encode(&current, digest).into(),
             };
-            (&*now, digest, record)
+            (&*current, digest, record)
         });
-        section.replace((first.key, first.token, &first.at), was, next, purged);
-        clashes
+        txn.replace((first.key, first.token, &first.engine_key), previous, new_record, gc_cursor);
+        dot_collisions
     }
 
-    /// What is held, and its digest, without what the horizon has passed and [`Store::advance`] has not come to.
-    fn settled(&self, held: Held, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
-        let Held { digest, mut entry, .. } = held;
+    /// What is held, and its digest, without what the horizon has passed and [`Store::advance_gc`] has not come to.
+    fn drop_expired(&self, loaded: LoadedRecord, horizon: Hlc, key: &Key) -> (Entry, Option<u128>) {
+        let LoadedRecord { digest, mut entry, .. } = loaded;
         if entry.is_fully_expired_at(horizon) {
             return (Entry::default(), None);
         }
@@ -215,74 +222,81 @@ impl Store {
     /// Reads a small record, where each key read lies behind the one before. `more`: others follow.
     fn read_ascending(
         &self,
-        ahead: &mut Ahead,
-        (key, at): (&Key, &[u8]),
-        more: bool,
-    ) -> Result<Option<Held>, StoreError> {
-        if ahead.is_empty_at(at) {
-            return Ok(Some(Held::nothing()));
+        lookahead: &mut Lookahead,
+        (key, engine_key): (&Key, &[u8]),
+        has_more: bool,
+    ) -> Result<Option<LoadedRecord>, StoreError> {
+        if lookahead.is_known_absent(engine_key) {
+            return Ok(Some(LoadedRecord::absent()));
         }
-        let held = self.read_small(key, at)?;
-        if more && held.as_ref().is_some_and(|held| held.digest.is_none()) && ahead.is_worth_asking() {
-            let mut next = None;
+        let loaded = self.read_small_record(key, engine_key)?;
+        if has_more
+            && loaded.as_ref().is_some_and(|loaded| loaded.digest.is_none())
+            && lookahead.should_seek()
+        {
+            let mut next_key = None;
             let mut visit = |key: &[u8], _: &[u8]| {
-                next = Some(key.into());
+                next_key = Some(key.into());
                 ControlFlow::Break(())
             };
-            let scan = self.engine.range(
+            let result = self.engine.range(
                 Space::Entries,
-                Bound::Excluded(at),
+                Bound::Excluded(engine_key),
                 Bound::Unbounded,
-                Part::First(0),
+                ValuePart::Prefix(0),
                 &mut visit,
             );
-            scan.map_err(|error| {
+            result.map_err(|error| {
                 self.stop(&format!("entries cannot be read: {error}"));
                 StoreError::Engine(error)
             })?;
-            ahead.next = Some(next);
+            lookahead.next_key = Some(next_key);
         }
-        Ok(held)
+        Ok(loaded)
     }
 }
 
 /// How many entries go into the next critical section: at least one.
-fn section_len(batch: &[(Key, Entry)]) -> usize {
+fn next_chunk_len(batch: &[(Key, Entry)]) -> usize {
     let mut bytes = 0;
     let fits = |(key, entry): &&(Key, Entry)| {
-        let before = bytes;
+        let previous_bytes = bytes;
         bytes += key.as_bytes().len() + entry.estimated_size();
-        before < BYTES_A_SECTION
+        previous_bytes < BYTES_PER_TXN
     };
-    batch.iter().take(ROWS_A_SECTION).take_while(fits).count()
+    batch.iter().take(ROWS_PER_TXN).take_while(fits).count()
 }
 
 /// What is known of the records behind the place that was read last. Where a node is filled again, one question
 /// spares hundreds of reads; where keys are found or lie far apart, it is seldom asked.
 #[derive(Default)]
-struct Ahead {
+struct Lookahead {
     /// The next record, or that there is none behind.
-    next: Option<Option<Box<[u8]>>>,
+    next_key: Option<Option<Box<[u8]>>>,
     /// Reads that this has spared.
-    spared: u32,
+    reads_saved: u32,
     misses: u32,
-    patience: u32,
+    backoff: u32,
 }
 
-impl Ahead {
-    fn is_empty_at(&mut self, at: &[u8]) -> bool {
-        let empty = self.next.as_ref().is_some_and(|next| next.as_ref().is_none_or(|next| at < &**next));
-        self.spared += u32::from(empty);
-        empty
+impl Lookahead {
+    fn is_known_absent(&mut self, engine_key: &[u8]) -> bool {
+        let absent = self
+            .next_key
+            .as_ref()
+            .is_some_and(|next_key| next_key.as_ref().is_none_or(|next_key| engine_key < &**next_key));
+        self.reads_saved += u32::from(absent);
+        absent
     }
 
     /// Called at a miss that nothing was known of.
-    fn is_worth_asking(&mut self) -> bool {
-        if self.next.take().is_some() {
-            self.patience = if self.spared > 1 { 0 } else { (self.patience * 2 + 1).min(PATIENCE_MAX) };
-            (self.spared, self.misses) = (0, 0);
+    fn should_seek(&mut self) -> bool {
+        if self.next_key.take().is_some() {
+            self.backoff =
+                if self.reads_saved > 1 { 0 } else { (self.backoff * 2 + 1).min(LOOKAHEAD_BACKOFF_MAX) };
+            (self.reads_saved, self.misses) = (0, 0);
         }
         self.misses += 1;
-        self.misses > self.patience
+        self.misses > self.backoff
     }
 }

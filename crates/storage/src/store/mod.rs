@@ -17,17 +17,17 @@
 
 mod budget;
 mod bulk;
-mod change;
 mod damage;
+mod gc;
+mod key_index;
 mod list;
 mod merge;
-mod names;
 mod open;
-mod purge;
 mod reclaim;
 mod record;
+mod snapshot;
+mod txn;
 mod versions;
-mod views;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,39 +35,39 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-pub use bulk::{RangeRows, Stored};
+pub use bulk::{RangePage, StoredEntry};
 use bytes::Bytes;
-use change::{Section, Tally, Was};
-pub use damage::Scrubbed;
-pub use list::{LIST_BYTES_MAX, Listing, Page, Row};
-pub use merge::MergedBatch;
+pub use damage::ScrubBatch;
+pub use key_index::DEFERRED_INDEX_BYTES_MAX;
+use key_index::DeferredIndexKeys;
+pub use list::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
+pub use merge::BatchMergeOutcome;
 use merkle::{RangeDigest, Tree, TreeSnapshot};
 use model::{DigestKey, Entry, Hlc, Key};
-pub use names::WAITING_NAMES_BYTES_MAX;
-use names::WaitingNames;
-pub use open::{CORRUPT_LISTED_MAX, CorruptRecord, Gap, OpenReport, Unreadable, read_all};
-use reclaim::Turnover;
-pub use reclaim::{DiskState, Reclaimer};
+pub use open::{CORRUPT_LISTED_MAX, CorruptRecordInfo, GapStatus, OpenReport, ReadFailure, read_all};
+use reclaim::ChurnCounters;
+pub use reclaim::{CompactionScheduler, DiskState};
+pub use snapshot::{SNAPSHOT_CHANGES_MAX, SNAPSHOTS_MAX, SnapshotId, SnapshotRow, StoreSnapshot};
 use thiserror::Error;
-use versions::{Version, Versions};
-pub use views::{FrozenRow, VIEW_CHANGES_MAX, VIEWS_MAX, View, ViewId};
+use txn::{EntryStats, PreviousRecord, WriteTxn};
+use versions::{StripedVersions, Version};
 
-use crate::changes::{Changes, SharedLog};
+use crate::change_log::{ChangedKeys, SharedChangeLog};
 use crate::checksum::Checksum;
-use crate::engine::{Engine, EngineError, FIRST_BYTES_CHEAP, Part, Space};
-use crate::parts::INLINE_BYTES_MAX;
-use crate::store::damage::Stopping;
-pub use crate::store::damage::{DAMAGED_TAKEN_OUT_MAX, DamagedRecord, Loss, SetAside};
-use crate::store::purge::Expiring;
+use crate::chunks::INLINE_BYTES_MAX;
+use crate::engine::{Engine, EngineError, INLINE_PREFIX_BYTES, Space, ValuePart};
+use crate::store::damage::StopState;
+pub use crate::store::damage::{DAMAGED_REMOVED_MAX, DamagedRecord, DataLoss, LossHandler};
+use crate::store::gc::ExpiryNotifier;
 
 /// The number of a write, store-wide, from 1 on; 0 stands for what was there on opening. A write is
-/// durable once [`Store::durable`] is at or above its number.
+/// durable once [`Store::durable_seq`] is at or above its number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
 /// How much the store holds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
+pub struct EntryCounts {
     /// Entries with at least one sibling, expired ones included.
     pub keys: u64,
     /// Entries without siblings that the watermark has not passed.
@@ -76,7 +76,7 @@ pub struct Counts {
 
 /// What an update came to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Updated {
+pub struct UpdateOutcome {
     /// The entry as it is stored now.
     pub entry: Entry,
     /// Once this is durable, so is everything that the answer rests on, whether or not it was changed.
@@ -94,43 +94,43 @@ pub struct Updated {
 /// after the entry: whatever prefix of that survives a crash, none is missing. One too many is harmless. Only the names of a
 /// large merge are written later, or made again by the next opening.
 ///
-/// Tree, sketch and count are a function of the entries and of how far [`Store::advance`] has come, and of nothing
+/// Tree, sketch and count are a function of the entries and of how far [`Store::advance_gc`] has come, and of nothing
 /// else: a tombstone whose context lies at or under the watermark is in the engine, but not in them.
 pub struct Store {
     engine: Arc<dyn Engine>,
     digest_key: DigestKey,
-    state: Mutex<State>,
-    versions: Versions,
-    written: AtomicU64,
-    durable: AtomicU64,
-    rest: Rest,
+    state: Mutex<StoreState>,
+    versions: StripedVersions,
+    last_seq: AtomicU64,
+    durable_seq: AtomicU64,
+    idle_signal: IdleSignal,
     /// Held while the engine flushes.
-    flushing: Mutex<()>,
-    flushes: Flushes,
-    stopping: Stopping,
-    marks: SharedMarks,
-    changes: SharedLog,
-    turnover: Turnover,
+    flush_lock: Mutex<()>,
+    flush_observer: FlushObserver,
+    stop_state: StopState,
+    gc_bounds: AtomicGcBounds,
+    change_log: SharedChangeLog,
+    churn: ChurnCounters,
     peer_budget: budget::PeerBudget,
-    expiring: Expiring,
-    waiting_names: WaitingNames,
-    report: OpenReport,
+    expiry_notifier: ExpiryNotifier,
+    deferred_index_keys: DeferredIndexKeys,
+    open_report: OpenReport,
 }
 
 /// What changes with each write, in step.
-struct State {
+struct StoreState {
     tree: Tree,
-    tally: Tally,
+    stats: EntryStats,
     checksum: Option<Checksum>,
-    purged: Purged,
-    views: BTreeMap<ViewId, TreeSnapshot>,
-    views_made: u64,
+    gc_cursor: GcCursor,
+    snapshots: BTreeMap<SnapshotId, TreeSnapshot>,
+    snapshots_created: u64,
     /// What is held has been noted for the next opening.
     closed: bool,
 }
 
 /// A record as it was read: no digest where there is none.
-struct Held {
+struct LoadedRecord {
     digest: Option<u128>,
     entry: Entry,
     /// Of the record, in bytes.
@@ -143,8 +143,8 @@ impl Store {
     /// # Errors
     /// When it cannot be told, which stops the store: see [`StoreError`].
     pub fn get(&self, key: &Key) -> Result<Option<Entry>, StoreError> {
-        let held = self.read(key, &record::entry_key(key.token().0, key.as_bytes()))?;
-        Ok(held.digest.map(|_| held.entry))
+        let loaded = self.read_record(key, &record::engine_key(key.token().0, key.as_bytes()))?;
+        Ok(loaded.digest.map(|_| loaded.entry))
     }
 
     /// Reads a key's entry (blank if there is none), lets `decide` say what it becomes, and writes that.
@@ -158,28 +158,28 @@ impl Store {
         &self,
         key: &Key,
         decide: impl FnOnce(Entry) -> Result<Option<Entry>, E>,
-    ) -> Result<Updated, UpdateError<E>> {
-        self.refuse_if_stopped()?;
+    ) -> Result<UpdateOutcome, UpdateError<E>> {
+        self.ensure_not_stopped()?;
         let token = key.token().0;
-        let at = record::entry_key(token, key.as_bytes());
-        let before = (self.versions.of(token), self.read_small(key, &at)?);
-        let mut state = self.lock_to_write()?;
-        let held = self.held_now((key, token, &at), before)?;
-        let was = Was::of(&held, &at, &state.purged);
-        let unchanged = |entry| Updated { entry, seq: self.counted(), changed: false };
-        let Some(next) = decide(held.entry).map_err(UpdateError::Decision)? else {
-            return Ok(unchanged(self.read(key, &at)?.entry));
+        let engine_key = record::engine_key(token, key.as_bytes());
+        let prefetched = (self.versions.get(token), self.read_small_record(key, &engine_key)?);
+        let mut state = self.lock_for_write()?;
+        let loaded = self.reload_if_stale((key, token, &engine_key), prefetched)?;
+        let previous = PreviousRecord::new(&loaded, &engine_key, &state.gc_cursor);
+        let unchanged = |entry| UpdateOutcome { entry, seq: self.last_assigned_seq(), changed: false };
+        let Some(new_entry) = decide(loaded.entry).map_err(UpdateError::Rejected)? else {
+            return Ok(unchanged(self.read_record(key, &engine_key)?.entry));
         };
-        match self.replace(&mut state, (key, token, &at), was, &next)? {
-            Some(seq) => Ok(Updated { entry: next, seq, changed: true }),
-            None => Ok(unchanged(next)),
+        match self.replace_record(&mut state, (key, token, &engine_key), previous, &new_entry)? {
+            Some(seq) => Ok(UpdateOutcome { entry: new_entry, seq, changed: true }),
+            None => Ok(unchanged(new_entry)),
         }
     }
 
     /// How many keys and tombstones are in the tree.
     #[must_use]
-    pub fn counts(&self) -> Counts {
-        self.lock().tally.counts()
+    pub fn counts(&self) -> EntryCounts {
+        self.lock().stats.counts()
     }
 
     /// Memory that the tree and its sketch take, in bytes.
@@ -198,45 +198,45 @@ impl Store {
     /// The number of the last write. Whatever was read before this call was written at or under it: it waits
     /// for a write under way, which a read may have seen before it had its number.
     #[must_use]
-    pub fn written(&self) -> Seq {
-        let _no_write_under_way = self.lock();
-        self.counted()
+    pub fn last_seq(&self) -> Seq {
+        let _write_lock = self.lock();
+        self.last_assigned_seq()
     }
 
     /// The number of the last write that has one, without waiting for a write under way: enough to see that something
-    /// was written, but what was read may be newer (see [`Store::written`]).
+    /// was written, but what was read may be newer (see [`Store::last_seq`]).
     #[must_use]
-    pub fn counted(&self) -> Seq {
-        Seq(self.written.load(Ordering::SeqCst))
+    pub fn last_assigned_seq(&self) -> Seq {
+        Seq(self.last_seq.load(Ordering::SeqCst))
     }
 
     /// Gives numbers to so many writes that were just applied, and says the last of them. In the critical section.
-    fn count(&self, writes: u64) -> Seq {
-        let last = self.count_quietly(writes);
-        self.rest.ends(last);
-        last
+    fn assign_seqs(&self, writes: u64) -> Seq {
+        let last_seq = self.assign_seqs_without_flush(writes);
+        self.idle_signal.notify_write(last_seq);
+        last_seq
     }
 
     /// The same, but they are flushed only with a later write, or for somebody who waits.
-    fn count_quietly(&self, writes: u64) -> Seq {
-        Seq(self.written.fetch_add(writes, Ordering::SeqCst) + writes)
+    fn assign_seqs_without_flush(&self, writes: u64) -> Seq {
+        Seq(self.last_seq.fetch_add(writes, Ordering::SeqCst) + writes)
     }
 
     /// Whether the disk has kept up with the writes. Where it has not, the next one waits for it.
     #[must_use]
-    pub fn keeps_up(&self) -> bool {
-        self.engine.keeps_up()
+    pub fn has_write_capacity(&self) -> bool {
+        self.engine.has_write_capacity()
     }
 
     /// Waits as a write would: for a thread that may.
-    pub fn catch_up(&self) {
-        self.engine.catch_up();
+    pub fn wait_for_write_capacity(&self) {
+        self.engine.wait_for_write_capacity();
     }
 
     /// Every write up to this number is on stable storage.
     #[must_use]
-    pub fn durable(&self) -> Seq {
-        Seq(self.durable.load(Ordering::Acquire))
+    pub fn durable_seq(&self) -> Seq {
+        Seq(self.durable_seq.load(Ordering::Acquire))
     }
 
     /// Makes every write up to now durable, and says up to which number that is. Does nothing if all are.
@@ -244,33 +244,33 @@ impl Store {
     /// # Errors
     /// When that is not certain: the store has stopped.
     pub fn flush(&self) -> Result<Seq, StoreError> {
-        let _one_at_a_time = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.refuse_if_stopped()?;
-        let written = self.written();
-        if self.durable() < written {
-            self.make_durable(written)?;
+        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.ensure_not_stopped()?;
+        let last_seq = self.last_seq();
+        if self.durable_seq() < last_seq {
+            self.flush_engine(last_seq)?;
         }
-        Ok(written)
+        Ok(last_seq)
     }
 
     /// Flushes the engine. For one thread at a time, and a number taken before.
-    fn make_durable(&self, written: Seq) -> Result<(), StoreError> {
-        let under_way = self.flushes.begins();
-        let flushed = self.engine.flush();
-        drop(under_way);
-        flushed.map_err(|error| self.stop(&format!("a flush failed: {error}")))?;
-        self.durable.store(written.0, Ordering::Release);
+    fn flush_engine(&self, last_seq: Seq) -> Result<(), StoreError> {
+        let flush_guard = self.flush_observer.start_flush();
+        let result = self.engine.flush();
+        drop(flush_guard);
+        result.map_err(|error| self.stop(&format!("a flush failed: {error}")))?;
+        self.durable_seq.store(last_seq.0, Ordering::Release);
         Ok(())
     }
 
     /// What opening found.
     #[must_use]
-    pub fn opened(&self) -> &OpenReport {
-        &self.report
+    pub fn open_report(&self) -> &OpenReport {
+        &self.open_report
     }
 
     /// After a panic in a critical section tree and entries may be out of step: never write again.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(|poisoned| {
             self.stop("a write was interrupted by a panic");
             poisoned.into_inner()
@@ -278,83 +278,89 @@ impl Store {
     }
 
     /// For whoever writes: what a write would have to wait for on the disk it waits for before, when it holds up nobody else.
-    fn lock_to_write(&self) -> Result<MutexGuard<'_, State>, StoreError> {
+    fn lock_for_write(&self) -> Result<MutexGuard<'_, StoreState>, StoreError> {
         loop {
-            self.catch_up();
-            let state = self.lock_open()?;
+            self.wait_for_write_capacity();
+            let state = self.lock_if_open()?;
             // Others may have written meanwhile.
-            if self.keeps_up() {
+            if self.has_write_capacity() {
                 return Ok(state);
             }
         }
     }
 
-    fn lock_open(&self) -> Result<MutexGuard<'_, State>, StoreError> {
+    fn lock_if_open(&self) -> Result<MutexGuard<'_, StoreState>, StoreError> {
         let state = self.lock();
-        self.refuse_if_stopped()?;
+        self.ensure_not_stopped()?;
         if state.closed { Err(StoreError::Closed) } else { Ok(state) }
     }
 
     /// Reads the record at an engine key. What cannot be read stops the store.
-    fn read(&self, key: &Key, at: &[u8]) -> Result<Held, StoreError> {
-        self.verified(key, self.engine.get(Space::Entries, at))
+    fn read_record(&self, key: &Key, engine_key: &[u8]) -> Result<LoadedRecord, StoreError> {
+        self.verify_record(key, self.engine.get(Space::Entries, engine_key))
     }
 
     /// The same before the critical section; none of a large record, since each writer that waits for the lock would hold a copy.
-    fn read_small(&self, key: &Key, at: &[u8]) -> Result<Option<Held>, StoreError> {
-        match self.engine.get_small(Space::Entries, at) {
-            Ok(Some(part)) if part.len() == FIRST_BYTES_CHEAP || part.len() > INLINE_BYTES_MAX => Ok(None),
-            record => self.verified(key, record).map(Some),
+    fn read_small_record(&self, key: &Key, engine_key: &[u8]) -> Result<Option<LoadedRecord>, StoreError> {
+        match self.engine.get_small(Space::Entries, engine_key) {
+            Ok(Some(value)) if value.len() == INLINE_PREFIX_BYTES || value.len() > INLINE_BYTES_MAX => {
+                Ok(None)
+            }
+            record => self.verify_record(key, record).map(Some),
         }
     }
 
-    fn verified(&self, key: &Key, record: Result<Option<Bytes>, EngineError>) -> Result<Held, StoreError> {
+    fn verify_record(
+        &self,
+        key: &Key,
+        record: Result<Option<Bytes>, EngineError>,
+    ) -> Result<LoadedRecord, StoreError> {
         let record = record.map_err(|error| {
             self.stop(&format!("the record of {key} cannot be read: {error}"));
             StoreError::Engine(error)
         })?;
-        let Some(record) = record else { return Ok(Held::nothing()) };
-        let (digest, entry) = record::read(key, &record, &self.digest_key).map_err(|why| {
-            self.stop_for_damage(&format!("the record of {key} is damaged: {why}"));
-            StoreError::Corrupt { key: key.clone(), why }
+        let Some(record) = record else { return Ok(LoadedRecord::absent()) };
+        let (digest, entry) = record::decode(key, &record, &self.digest_key).map_err(|reason| {
+            self.stop_for_damage(&format!("the record of {key} is damaged: {reason}"));
+            StoreError::Corrupt { key: key.clone(), reason }
         })?;
-        Ok(Held { digest: Some(digest), entry, record_len: record.len() })
+        Ok(LoadedRecord { digest: Some(digest), entry, record_len: record.len() })
     }
 
     /// In the critical section: the record as it was read `before`, or as it is now if it was not or may have changed since.
-    fn held_now(
+    fn reload_if_stale(
         &self,
-        (key, token, at): (&Key, u64, &[u8]),
-        before: (Version, Option<Held>),
-    ) -> Result<Held, StoreError> {
-        match before {
-            (version, Some(held)) if version == self.versions.of(token) => Ok(held),
-            _ => self.read(key, at),
+        (key, token, engine_key): (&Key, u64, &[u8]),
+        prefetched: (Version, Option<LoadedRecord>),
+    ) -> Result<LoadedRecord, StoreError> {
+        match prefetched {
+            (version, Some(loaded)) if version == self.versions.get(token) => Ok(loaded),
+            _ => self.read_record(key, engine_key),
         }
     }
 
     /// Writes `next` where `was` is, unless they are the same, and moves everything along with it.
-    fn replace(
+    fn replace_record(
         &self,
-        state: &mut State,
-        place: (&Key, u64, &[u8]),
-        was: Was,
-        next: &Entry,
+        state: &mut StoreState,
+        location: (&Key, u64, &[u8]),
+        previous: PreviousRecord,
+        new_entry: &Entry,
     ) -> Result<Option<Seq>, StoreError> {
-        let digest = (!next.is_blank()).then(|| next.digest(place.0, &self.digest_key));
-        if digest == was.digest {
+        let digest = (!new_entry.is_blank()).then(|| new_entry.digest(location.0, &self.digest_key));
+        if digest == previous.digest {
             return Ok(None);
         }
-        let next = digest.map(|digest| (next, digest, record::write(next, digest).into()));
-        let mut section = Section::with_room(1);
-        section.replace(place, was, next, &state.purged);
-        self.commit(state, section).map(Some)
+        let new_record = digest.map(|digest| (new_entry, digest, record::encode(new_entry, digest).into()));
+        let mut txn = WriteTxn::with_capacity(1);
+        txn.replace(location, previous, new_record, &state.gc_cursor);
+        self.commit(state, txn).map(Some)
     }
 }
 
-impl Held {
-    fn nothing() -> Held {
-        Held { digest: None, entry: Entry::default(), record_len: 0 }
+impl LoadedRecord {
+    fn absent() -> LoadedRecord {
+        LoadedRecord { digest: None, entry: Entry::default(), record_len: 0 }
     }
 }
 
@@ -364,35 +370,35 @@ impl Held {
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
     /// Nothing is written any more, for good: an engine failed, or a record is damaged. Reads go on
-    /// where they can. Only a store that is opened again changes that: see [`super::Store::give_up`].
+    /// where they can. Only a store that is opened again changes that: see [`super::Store::engine_for_recovery`].
     #[error("the store has stopped writing: {0}")]
     Stopped(Arc<str>),
-    /// It has been noted what the store holds ([`super::Store::note_clean_stop`]): nothing is written behind that.
+    /// It has been noted what the store holds ([`super::Store::record_clean_stop`]): nothing is written behind that.
     #[error("the store is closed, since its node stops")]
     Closed,
     /// This key's record is not what was written. The store has stopped.
-    #[error("the record of {key} is damaged: {why}")]
+    #[error("the record of {key} is damaged: {reason}")]
     Corrupt {
         /// Whose record.
         key: Key,
         /// What is wrong with it.
-        why: String,
+        reason: String,
     },
     /// The engine could not read. The store has stopped.
     #[error("the engine failed: {0}")]
     Engine(#[from] EngineError),
     /// A damaged record could not be kept for people to look at; it is where it was.
     #[error("a damaged record cannot be set aside: {0}")]
-    NotSetAside(String),
+    LossHandlerFailed(String),
     /// As many frozen views are open as there may be. Nothing changed.
     #[error("{0} frozen views are open, and no more may be")]
-    TooManyViews(usize),
+    TooManySnapshots(usize),
     /// A sequence number that no write of this store has had. Nothing changed.
     #[error("no write has the number {0:?}")]
-    NeverWritten(Seq),
+    UnknownSeq(Seq),
     /// The flusher was shut down before it could tell.
     #[error("the flusher is gone")]
-    FlusherGone,
+    FlusherStopped,
 }
 
 /// Why [`super::Store::update`] wrote nothing.
@@ -403,53 +409,53 @@ pub enum UpdateError<E> {
     Store(#[from] StoreError),
     /// The caller decided so.
     #[error("{0}")]
-    Decision(E),
+    Rejected(E),
 }
 
 // Whoever measures flushes hears of each.
 
 /// What is called as the engine begins to flush, and as it has ended, whatever came of it. It must not call the store.
-pub type OnFlush = Box<dyn Fn(FlushStep) + Send + Sync>;
+pub type FlushCallback = Box<dyn Fn(FlushEvent) + Send + Sync>;
 
 /// How far a flush is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FlushStep {
+pub enum FlushEvent {
     /// It begins.
-    Begins,
+    Started,
     /// It has ended.
-    Ended,
+    Finished,
 }
 
 /// Who hears of flushes, if anybody does.
 #[derive(Default)]
-pub(crate) struct Flushes(OnceLock<OnFlush>);
+pub(crate) struct FlushObserver(OnceLock<FlushCallback>);
 
-impl Flushes {
+impl FlushObserver {
     /// Tells of a flush: of its beginning now, of its end once this is dropped.
-    fn begins(&self) -> impl Drop + use<'_> {
-        self.tell(FlushStep::Begins);
-        UnderWay(self)
+    fn start_flush(&self) -> impl Drop + use<'_> {
+        self.notify(FlushEvent::Started);
+        FlushGuard(self)
     }
 
-    fn tell(&self, step: FlushStep) {
-        if let Some(then) = self.0.get() {
-            then(step);
+    fn notify(&self, event: FlushEvent) {
+        if let Some(callback) = self.0.get() {
+            callback(event);
         }
     }
 }
 
-struct UnderWay<'a>(&'a Flushes);
+struct FlushGuard<'a>(&'a FlushObserver);
 
-impl Drop for UnderWay<'_> {
+impl Drop for FlushGuard<'_> {
     fn drop(&mut self) {
-        self.0.tell(FlushStep::Ended);
+        self.0.notify(FlushEvent::Finished);
     }
 }
 
 impl Store {
     /// Has `then` called for each flush from now on. One flush runs at a time. The first who asks is told, nobody else.
-    pub fn on_flush(&self, then: OnFlush) {
-        let _ = self.flushes.0.set(then);
+    pub fn on_flush(&self, callback: FlushCallback) {
+        let _ = self.flush_observer.0.set(callback);
     }
 }
 
@@ -462,30 +468,30 @@ impl Store {
     ///
     /// `awaits`: where there is no such key, the next change makes the call of [`Store::on_change`], once.
     #[must_use]
-    pub fn changes_after(&self, seq: Seq, limit: usize, awaits: bool) -> Option<Changes> {
-        self.changes.after(seq, limit, awaits)
+    pub fn changes_after(&self, seq: Seq, limit: usize, notify_if_empty: bool) -> Option<ChangedKeys> {
+        self.change_log.changes_after(seq, limit, notify_if_empty)
     }
 
     /// The number of the last change, 0 before the first.
     #[must_use]
-    pub fn last_change(&self) -> Seq {
-        self.changes.last()
+    pub fn last_change_seq(&self) -> Seq {
+        self.change_log.last_seq()
     }
 
     /// What a change that is waited for is to call, in place of what it was: in the critical section, so it must not call
     /// the store nor take long.
-    pub fn on_change(&self, then: Box<dyn Fn() + Send + Sync>) {
-        self.changes.on_change(then);
+    pub fn on_change(&self, callback: Box<dyn Fn() + Send + Sync>) {
+        self.change_log.on_change(callback);
     }
 
     /// Tells on what a section has changed; `last` is the number of its last write.
-    fn tell_changes(&self, section: &Section<'_>, writes: u64, last: Seq) {
-        let first = last.0.saturating_sub(writes);
-        let changed = section.changes.iter().filter_map(|change| {
-            let place = change.values_changed_by?;
-            Some((Seq(first + place + 1), change.key.as_bytes()))
+    fn append_to_change_log(&self, txn: &WriteTxn<'_>, writes: u64, last_seq: Seq) {
+        let base_seq = last_seq.0.saturating_sub(writes);
+        let changed_keys = txn.changes.iter().filter_map(|change| {
+            let offset = change.change_log_offset?;
+            Some((Seq(base_seq + offset + 1), change.key.as_bytes()))
         });
-        self.changes.add(changed);
+        self.change_log.append(changed_keys);
     }
 }
 
@@ -493,19 +499,19 @@ impl Store {
 
 /// Read for a growing tree within a write: twice as many keys as there are must be written before the
 /// tree wants to grow again, so anything above one is in time. Each costs about as much as a write's own upkeep.
-const ENTRIES_A_WRITE: usize = 8;
+const RESIZE_ENTRIES_PER_WRITE: usize = 8;
 /// Read for a growing tree within a section of merged entries, at most.
-const ENTRIES_A_SECTION_MAX: usize = 1024;
+const RESIZE_ENTRIES_PER_TXN_MAX: usize = 1024;
 /// Read for a growing tree in one call of [`Store::maintain`].
-const ENTRIES_A_CALL: usize = 512;
+const RESIZE_ENTRIES_PER_STEP: usize = 512;
 
 /// How many entries to read for a growing tree within a section that has written so many.
-fn entries_a_section(writes: usize) -> usize {
-    (writes * 4).clamp(ENTRIES_A_WRITE, ENTRIES_A_SECTION_MAX)
+fn resize_entries_per_txn(writes: usize) -> usize {
+    (writes * 4).clamp(RESIZE_ENTRIES_PER_WRITE, RESIZE_ENTRIES_PER_TXN_MAX)
 }
 
 /// Tokens and digests in token order, and the token that follows them; none at the end.
-type Digests = (Vec<(u64, u128)>, Option<u64>);
+type DigestPage = (Vec<(u64, u128)>, Option<u64>);
 
 impl Store {
     /// Does one bounded step (well under a millisecond where pages are in memory) of what can wait: writing names, growing the
@@ -514,73 +520,79 @@ impl Store {
     /// # Errors
     /// When the store has stopped, or stops because the tree turns out not to match the entries.
     pub fn maintain(&self) -> Result<bool, StoreError> {
-        let mut state = self.lock_open()?;
-        if !self.has_waiting_names() {
-            return self.grow(&mut state, ENTRIES_A_CALL);
+        let mut state = self.lock_if_open()?;
+        if !self.has_deferred_index_keys() {
+            return self.resize_tree_step(&mut state, RESIZE_ENTRIES_PER_STEP);
         }
-        if self.keeps_up() {
-            self.write_some_names(&mut state)?;
+        if self.has_write_capacity() {
+            self.write_deferred_index_keys(&mut state)?;
         }
         Ok(true)
     }
 
     /// So many entries are about to be merged: an empty store has its tree grow for them at once, since each step of growth later
     /// would read all of them again. 0 once no more come.
-    pub fn expect(&self, entries: u64) {
-        self.lock().tree.set_expected_keys(entries);
+    pub fn set_expected_entries(&self, entry_count: u64) {
+        self.lock().tree.set_expected_keys(entry_count);
     }
 
     /// Takes one step, if the tree is growing or shrinking, or should be. True if there is more to do. A tree shrinks
     /// while no view is open: none could be read of more leaves than there are.
-    fn grow(&self, state: &mut State, entries: usize) -> Result<bool, StoreError> {
-        let may_shrink = state.views.is_empty();
+    fn resize_tree_step(&self, state: &mut StoreState, limit: usize) -> Result<bool, StoreError> {
+        let can_shrink = state.snapshots.is_empty();
         if state.tree.should_grow() {
             state.tree.start_growing();
-        } else if may_shrink && state.tree.should_shrink() {
+        } else if can_shrink && state.tree.should_shrink() {
             state.tree.start_shrinking();
         }
         let Some(cursor) = state.tree.resize_cursor() else { return Ok(false) };
-        if state.tree.is_shrinking() && !may_shrink {
+        if state.tree.is_shrinking() && !can_shrink {
             return Ok(false);
         }
-        let (batch, next) = self.digests_from(cursor, entries, &state.purged)?;
-        let grown = state
+        let (digests, next_token) = self.read_digests_from(cursor, limit, &state.gc_cursor)?;
+        let finished = state
             .tree
-            .resize_step(batch, next)
+            .resize_step(digests, next_token)
             .map_err(|error| self.stop(&format!("the tree cannot grow: {error}")))?;
-        Ok(!grown || state.tree.should_grow() || (may_shrink && state.tree.should_shrink()))
+        Ok(!finished || state.tree.should_grow() || (can_shrink && state.tree.should_shrink()))
     }
 
     /// Tokens and digests of all entries in the tree from a token on, about so many.
-    fn digests_from(&self, token: u64, entries: usize, purged: &Purged) -> Result<Digests, StoreError> {
-        let mut batch: Vec<(u64, u128)> = Vec::with_capacity(entries);
-        let (mut next, mut unreadable, mut rows, mut last) = (None, false, 0, None);
-        let from = record::from_token(token);
+    fn read_digests_from(
+        &self,
+        token: u64,
+        limit: usize,
+        gc_cursor: &GcCursor,
+    ) -> Result<DigestPage, StoreError> {
+        let mut digests: Vec<(u64, u128)> = Vec::with_capacity(limit);
+        let (mut next_token, mut truncated, mut row_count, mut last_token) = (None, false, 0, None);
+        let from = record::token_lower_bound(token);
         let mut visit = |key: &[u8], value: &[u8]| {
-            let (Some((token, _)), Some(head)) = (record::read_entry_key(key), record::read_head(value))
+            let (Some((token, _)), Some(header)) =
+                (record::split_engine_key(key), record::decode_header(value))
             else {
-                unreadable = true;
+                truncated = true;
                 return ControlFlow::Break(());
             };
             // Keys of one token are never cut apart.
-            if rows >= entries && last.is_some_and(|last| last != token) {
-                next = Some(token);
+            if row_count >= limit && last_token.is_some_and(|last_token| last_token != token) {
+                next_token = Some(token);
                 return ControlFlow::Break(());
             }
-            (rows, last) = (rows + 1, Some(token));
-            if !head.has_left(key, purged) {
-                batch.push((token, head.digest));
+            (row_count, last_token) = (row_count + 1, Some(token));
+            if !header.is_collected(key, gc_cursor) {
+                digests.push((token, header.digest));
             }
             ControlFlow::Continue(())
         };
-        let part = Part::First(record::HEAD_BYTES);
-        let scan =
+        let part = ValuePart::Prefix(record::HEADER_BYTES);
+        let result =
             self.engine.range(Space::Entries, Bound::Included(&from), Bound::Unbounded, part, &mut visit);
-        scan.map_err(|error| self.stop(&format!("entries cannot be read: {error}")))?;
-        if unreadable {
+        result.map_err(|error| self.stop(&format!("entries cannot be read: {error}")))?;
+        if truncated {
             return Err(self.stop_for_damage("a record is cut short"));
         }
-        Ok((batch, next))
+        Ok((digests, next_token))
     }
 }
 
@@ -588,16 +600,16 @@ impl Store {
 
 /// How far forgetting has come. Both only ever rise.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct GcBounds {
     /// Every dot at or under it is known to every member: a tombstone whose context lies there has told all.
     pub watermark: Hlc,
     /// What expires at or under it has expired everywhere.
     pub horizon: Hlc,
 }
 
-/// What a call of [`super::Store::advance`] did.
+/// What a call of [`super::Store::advance_gc`] did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Advance {
+pub struct GcProgress {
     /// Whether nothing is left to do for these marks.
     pub done: bool,
     /// Entries that left altogether: the last of their dots had expired.
@@ -605,59 +617,59 @@ pub struct Advance {
     /// Entries that go on without siblings that had expired.
     pub trimmed: u64,
     /// Tombstones that left tree, sketch and count.
-    pub purged: u64,
+    pub collected: u64,
     /// Once this is durable, so is what was done.
     pub seq: Seq,
 }
 
-/// What a call of [`super::Store::forget`] did.
+/// What a call of [`super::Store::purge_tombstones`] did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Forgot {
+pub struct PurgeProgress {
     /// Tombstones taken off the disk.
-    pub rows: u64,
+    pub purged: u64,
     /// Whether none is left to take.
     pub done: bool,
 }
 
 /// Tombstones that wait, and the bytes of their keys and records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Waiting {
+pub struct TombstoneStats {
     /// How many are in the tree and wait for the watermark.
     pub tombstones: u64,
     /// Their bytes.
     pub tombstone_bytes: u64,
     /// How many have left the tree and wait for the grace to end.
-    pub purged: u64,
+    pub collected: u64,
     /// Their bytes.
-    pub purged_bytes: u64,
+    pub collected_bytes: u64,
 }
 
 /// Marks that may be read while a writer is in its critical section. They rise within one.
 #[derive(Debug)]
-pub(crate) struct SharedMarks {
+pub(crate) struct AtomicGcBounds {
     watermark: AtomicU64,
     horizon: AtomicU64,
 }
 
-impl SharedMarks {
-    fn new(marks: Marks) -> SharedMarks {
-        SharedMarks {
-            watermark: AtomicU64::new(marks.watermark.as_u64()),
-            horizon: AtomicU64::new(marks.horizon.as_u64()),
+impl AtomicGcBounds {
+    fn new(gc_bounds: GcBounds) -> AtomicGcBounds {
+        AtomicGcBounds {
+            watermark: AtomicU64::new(gc_bounds.watermark.as_u64()),
+            horizon: AtomicU64::new(gc_bounds.horizon.as_u64()),
         }
     }
 
-    fn get(&self) -> Marks {
-        Marks {
+    fn get(&self) -> GcBounds {
+        GcBounds {
             watermark: Hlc::from_u64(self.watermark.load(Ordering::Acquire)),
             horizon: Hlc::from_u64(self.horizon.load(Ordering::Acquire)),
         }
     }
 
     /// Each to the greater, and what they are then.
-    fn raise(&self, marks: Marks) -> Marks {
-        self.watermark.fetch_max(marks.watermark.as_u64(), Ordering::AcqRel);
-        self.horizon.fetch_max(marks.horizon.as_u64(), Ordering::AcqRel);
+    fn raise(&self, gc_bounds: GcBounds) -> GcBounds {
+        self.watermark.fetch_max(gc_bounds.watermark.as_u64(), Ordering::AcqRel);
+        self.horizon.fetch_max(gc_bounds.horizon.as_u64(), Ordering::AcqRel);
         self.get()
     }
 }
@@ -665,73 +677,74 @@ impl SharedMarks {
 /// How far tombstones have left the tree, in the order of their times, and of the engine's keys within one time.
 /// Whether one is in the tree follows from its time, its key and this alone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Purged {
+pub(crate) struct GcCursor {
     time: Hlc,
     /// The last engine key of that time that has left; none when all have.
-    at: Option<Box<[u8]>>,
+    last_key: Option<Box<[u8]>>,
 }
 
-impl Purged {
+impl GcCursor {
     /// All at or under this time.
-    fn whole(time: Hlc) -> Purged {
-        Purged { time, at: None }
+    fn up_to(time: Hlc) -> GcCursor {
+        GcCursor { time, last_key: None }
     }
 
     /// Whether a tombstone of this time under this engine key has left the tree.
-    fn is_behind(&self, time: Hlc, at: &[u8]) -> bool {
-        time < self.time || (time == self.time && self.at.as_deref().is_none_or(|last| at <= last))
+    fn has_passed(&self, time: Hlc, engine_key: &[u8]) -> bool {
+        time < self.time
+            || (time == self.time && self.last_key.as_deref().is_none_or(|last_key| engine_key <= last_key))
     }
 }
 
 // Times in which there is nothing to flush, and how whoever flushes learns of their end.
 
 /// What is called by the first write after a rest, in its critical section.
-pub(crate) type OnWrite = Box<dyn Fn() + Send + Sync>;
+pub(crate) type WriteCallback = Box<dyn Fn() + Send + Sync>;
 
 /// Whether someone rests until the next write, and how to wake it.
 #[derive(Default)]
-pub(crate) struct Rest {
-    awaited: AtomicBool,
+pub(crate) struct IdleSignal {
+    armed: AtomicBool,
     /// The last write that is to be flushed although nobody waits for it.
-    due: AtomicU64,
-    then: Mutex<Option<OnWrite>>,
+    due_seq: AtomicU64,
+    callback: Mutex<Option<WriteCallback>>,
 }
 
-impl fmt::Debug for Rest {
+impl fmt::Debug for IdleSignal {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Rest").field("awaited", &self.awaited).finish_non_exhaustive()
+        formatter.debug_struct("Rest").field("awaited", &self.armed).finish_non_exhaustive()
     }
 }
 
-impl Rest {
+impl IdleSignal {
     /// Something was written and has its number.
-    fn ends(&self, by: Seq) {
-        self.due.store(by.0, Ordering::SeqCst);
-        if self.awaited.load(Ordering::SeqCst)
-            && self.awaited.swap(false, Ordering::SeqCst)
-            && let Some(then) = &*self.then.lock().unwrap_or_else(PoisonError::into_inner)
+    fn notify_write(&self, seq: Seq) {
+        self.due_seq.store(seq.0, Ordering::SeqCst);
+        if self.armed.load(Ordering::SeqCst)
+            && self.armed.swap(false, Ordering::SeqCst)
+            && let Some(callback) = &*self.callback.lock().unwrap_or_else(PoisonError::into_inner)
         {
-            then();
+            callback();
         }
     }
 }
 
 impl Store {
-    /// What the first write after [`Store::rests`] is to call, in place of what it was. It must not call the store.
-    pub(crate) fn on_write_after_rest(&self, then: OnWrite) {
-        *self.rest.then.lock().unwrap_or_else(PoisonError::into_inner) = Some(then);
+    /// What the first write after [`Store::try_enter_idle`] is to call, in place of what it was. It must not call the store.
+    pub(crate) fn on_write_after_idle(&self, callback: WriteCallback) {
+        *self.idle_signal.callback.lock().unwrap_or_else(PoisonError::into_inner) = Some(callback);
     }
 
     /// Whether every write is durable that is due; then the next one makes the call.
-    pub(crate) fn rests(&self) -> bool {
+    pub(crate) fn try_enter_idle(&self) -> bool {
         // Before the look at the number, as a write gives itself one before it looks at this: one of the two sees the
         // other, in the one order that all of these have.
-        self.rest.awaited.store(true, Ordering::SeqCst);
-        let rests = Seq(self.rest.due.load(Ordering::SeqCst)) <= self.durable();
-        if !rests {
-            self.rest.awaited.store(false, Ordering::SeqCst);
+        self.idle_signal.armed.store(true, Ordering::SeqCst);
+        let is_idle = Seq(self.idle_signal.due_seq.load(Ordering::SeqCst)) <= self.durable_seq();
+        if !is_idle {
+            self.idle_signal.armed.store(false, Ordering::SeqCst);
         }
-        rests
+        is_idle
     }
 }
 
@@ -743,33 +756,35 @@ mod tests {
     use model::DigestKey;
 
     use super::*;
-    use crate::{Marks, MemoryEngine};
+    use crate::{GcBounds, MemoryEngine};
 
     #[test]
-    fn a_place_is_between_keys_of_one_time() {
-        let at = |ms| Hlc::new(ms, 0);
-        let place = Purged { time: at(5), at: Some(b"k".as_slice().into()) };
+    fn gc_cursor_orders_by_time_then_key() {
+        let hlc = |ms| Hlc::new(ms, 0);
+        let cursor = GcCursor { time: hlc(5), last_key: Some(b"k".as_slice().into()) };
         let cases = [(4, b"z", true), (5, b"a", true), (5, b"k", true), (5, b"l", false), (6, b"a", false)];
-        for (ms, key, behind) in cases {
-            assert_eq!(place.is_behind(at(ms), key), behind, "{ms} {key:?}");
+        for (ms, key, expected) in cases {
+            assert_eq!(cursor.has_passed(hlc(ms), key), expected, "{ms} {key:?}");
         }
-        assert!(Purged::whole(at(5)).is_behind(at(5), b"z"));
-        assert!(!Purged::whole(at(5)).is_behind(Hlc::new(5, 1), b"a"));
+        assert!(GcCursor::up_to(hlc(5)).has_passed(hlc(5), b"z"));
+        assert!(!GcCursor::up_to(hlc(5)).has_passed(Hlc::new(5, 1), b"a"));
     }
 
     #[test]
-    fn marks_only_rise() {
-        let marks =
-            |watermark, horizon| Marks { watermark: Hlc::new(watermark, 0), horizon: Hlc::new(horizon, 0) };
-        let shared = SharedMarks::new(marks(5, 5));
-        assert_eq!(shared.raise(marks(7, 3)), marks(7, 5));
-        assert_eq!((shared.raise(marks(0, 9)), shared.get()), (marks(7, 9), marks(7, 9)));
+    fn gc_bounds_never_decrease() {
+        let bounds = |watermark, horizon| GcBounds {
+            watermark: Hlc::new(watermark, 0),
+            horizon: Hlc::new(horizon, 0),
+        };
+        let shared = AtomicGcBounds::new(bounds(5, 5));
+        assert_eq!(shared.raise(bounds(7, 3)), bounds(7, 5));
+        assert_eq!((shared.raise(bounds(0, 9)), shared.get()), (bounds(7, 9), bounds(7, 9)));
     }
 
     #[test]
-    fn a_bulk_load_is_due_for_a_flush_with_another_write_or_its_last_name() {
+    fn bulk_load_defers_flush_until_next_write_or_last_index_key() {
         let store =
-            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {})
+            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
         let (mut entry, dot) =
             (Entry::default(), model::Dot { hlc: Hlc::new(1, 0), writer: model::WriterId(1) });
@@ -780,43 +795,44 @@ mod tests {
         );
         let rows: Vec<_> = (0..1_000).map(|n| (Key::new(n.to_string()).unwrap(), entry.clone())).collect();
         store.merge(&rows[1..500]).unwrap();
-        assert!(store.rests() && store.durable() < store.written());
+        assert!(store.try_enter_idle() && store.durable_seq() < store.last_seq());
         store.merge(&rows[..1]).unwrap();
-        assert!(!store.rests());
+        assert!(!store.try_enter_idle());
         store.flush().unwrap();
         store.merge(&rows[500..]).unwrap();
         while store.maintain().unwrap() {}
-        assert!(!store.rests());
+        assert!(!store.try_enter_idle());
     }
 
     #[test]
-    fn no_write_is_slept_through() {
+    fn idle_flusher_never_misses_a_write() {
         let engine = Arc::new(MemoryEngine::new());
-        let store = Arc::new(Store::open(engine, DigestKey([7; 32]), Marks::default(), &mut |_| {}).unwrap());
-        let (ring, rung) = mpsc::channel();
-        store.on_write_after_rest(Box::new(move || ring.send(()).unwrap()));
-        let (go, goes) = mpsc::channel::<()>();
-        let (tell, told) = mpsc::channel();
+        let store =
+            Arc::new(Store::open(engine, DigestKey([7; 32]), GcBounds::default(), &mut |_| {}).unwrap());
+        let (wake_tx, wake_rx) = mpsc::channel();
+        store.on_write_after_idle(Box::new(move || wake_tx.send(()).unwrap()));
+        let (start_tx, start_rx) = mpsc::channel::<()>();
+        let (seq_tx, seq_rx) = mpsc::channel();
         let writer = Arc::clone(&store);
-        let writing = std::thread::spawn(move || {
-            while goes.recv().is_ok() {
-                tell.send(writer.count(1)).unwrap();
+        let writer_thread = std::thread::spawn(move || {
+            while start_rx.recv().is_ok() {
+                seq_tx.send(writer.assign_seqs(1)).unwrap();
             }
         });
-        let mut rested = 0;
+        let mut idle_count = 0;
         for _ in 0..20_000 {
-            go.send(()).unwrap();
-            if store.rests() {
-                rested += 1;
-                rung.recv_timeout(Duration::from_secs(20)).expect("slept through a write");
+            start_tx.send(()).unwrap();
+            if store.try_enter_idle() {
+                idle_count += 1;
+                wake_rx.recv_timeout(Duration::from_secs(20)).expect("slept through a write");
             }
-            let written = told.recv().unwrap();
-            assert_eq!(store.counted(), written);
-            store.durable.store(written.0, Ordering::Release);
-            while rung.try_recv().is_ok() {}
+            let last_seq = seq_rx.recv().unwrap();
+            assert_eq!(store.last_assigned_seq(), last_seq);
+            store.durable_seq.store(last_seq.0, Ordering::Release);
+            while wake_rx.try_recv().is_ok() {}
         }
-        assert!(rested > 0);
-        drop(go);
-        writing.join().unwrap();
+        assert!(idle_count > 0);
+        drop(start_tx);
+        writer_thread.join().unwrap();
     }
 }

@@ -9,26 +9,27 @@ use std::{fmt, thread};
 use merkle::{RangeDigest, Tree};
 use model::{DigestKey, Entry, Hlc, KEY_BYTES_MAX, Key};
 
-use super::change::{self, Standing, Times};
-use super::damage::{DAMAGED_TAKEN_OUT_MAX, Loss, SetAside, take_out};
+use super::damage::{DAMAGED_REMOVED_MAX, DataLoss, LossHandler, remove_damaged_records};
+use super::txn::{self, EntryState, IndexTimes};
 use super::{
-    Marks, Purged, Seq, SharedMarks, State, Store, StoreError, Tally, Versions, Waiting, names, record,
+    AtomicGcBounds, EntryStats, GcBounds, GcCursor, Seq, Store, StoreError, StoreState, StripedVersions,
+    TombstoneStats, key_index, record,
 };
 use crate::checksum::{self, Checksum};
-use crate::engine::{Batch, Engine, EngineError, Part, Space};
+use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
 
 /// At most so many damaged records are named; all are counted.
 pub const CORRUPT_LISTED_MAX: usize = 100;
 /// The part of the token space that is counted first to size the tree: 1 in 256.
 const SAMPLE_LAST_TOKEN: u64 = u64::MAX >> 8;
 /// Entries that leave in one call while opening.
-const ENTRIES_A_CALL: usize = 1024;
+const GC_ENTRIES_PER_STEP: usize = 1024;
 /// "Nearly all" records are at least this many percent of them.
-const NEARLY_ALL_PERCENT: u64 = 90;
+const WRONG_KEY_MISMATCH_PERCENT: u64 = 90;
 /// Damage can hit nearly all records of a store that has fewer than this.
-const FEW_RECORDS: u64 = 16;
+const WRONG_KEY_RECORDS_MIN: u64 = 16;
 /// The note that identifies the digest key which the store was last opened with.
-const IDENTITY_AT: &[u8] = b"identity";
+const IDENTITY_KEY: &[u8] = b"identity";
 
 /// What opening a store found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,59 +40,59 @@ pub struct OpenReport {
     /// the last stop was clean, and the digests were found to add up to what was there then.
     pub verified: bool,
     /// The first damaged records. If there are any that were not taken out, the store takes no writes.
-    pub corrupt: Vec<CorruptRecord>,
+    pub corrupt: Vec<CorruptRecordInfo>,
     /// How many damaged records were met, named or not. Where the engine cannot read on, what lies
     /// behind is one of them.
     pub corrupt_count: u64,
-    /// How many of them were set aside and removed, by [`Store::open_healing`]: all or none.
-    pub taken_out: u64,
+    /// How many of them were set aside and removed, by [`Store::open_with_recovery`]: all or none.
+    pub corrupt_removed: u64,
     /// Whether nearly all records are well formed but fail their digest, which means that the digest key is not this store's. The
     /// store takes no writes, and nothing was taken out.
-    pub wrong_identity: bool,
+    pub wrong_digest_key: bool,
     /// Whether records are gone without a trace, or older ones are back in their place.
-    pub gap: Option<Gap>,
+    pub gap: Option<GapStatus>,
     /// Where the engine could not read on.
-    pub unreadable: Option<Unreadable>,
+    pub read_failure: Option<ReadFailure>,
     /// Names that a crash had left without a live key: removed.
-    pub names_removed: u64,
+    pub index_keys_removed: u64,
     /// Live keys whose name had still waited in memory, or was lost: given one.
-    pub names_added: u64,
+    pub index_keys_added: u64,
     /// Rows of indexes that a crash had left without an entry: removed.
-    pub rows_removed: u64,
+    pub time_index_rows_removed: u64,
     /// Entries' rows that were not in their index: added. Never happens by a crash; something was lost.
-    pub rows_added: u64,
+    pub time_index_rows_added: u64,
 }
 
 /// Each record is sound, but together they are not what the store held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gap {
+pub enum GapStatus {
     /// The store takes no writes.
-    Found,
-    /// [`Store::open_healing`] has told of the loss, and the store goes on with what is there.
+    Detected,
+    /// [`Store::open_with_recovery`] has told of the loss, and the store goes on with what is there.
     Reported,
 }
 
 /// An engine that cannot read all that it holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unreadable {
+pub struct ReadFailure {
     /// What it said.
-    pub why: String,
+    pub reason: String,
     /// Whether what is on disk is at fault: another try would end the same.
     pub is_damage: bool,
 }
 
 /// A record that is not what was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CorruptRecord {
+pub struct CorruptRecordInfo {
     /// The key, if it can be told; otherwise where the record stands, in hexadecimal.
-    pub at: String,
+    pub location: String,
     /// What is wrong with it.
-    pub why: String,
+    pub reason: String,
 }
 
-impl fmt::Display for CorruptRecord {
+impl fmt::Display for CorruptRecordInfo {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.at, self.why)
+        write!(f, "{}: {}", self.location, self.reason)
     }
 }
 
@@ -106,14 +107,14 @@ impl Store {
     /// Opens the store in an engine: reads every record and builds the tree. `progress` is called now and then with
     /// the number of entries read so far.
     ///
-    /// After a clean stop (see [`Store::note_clean_stop`]) only the digests are read, and must add up to what the
+    /// After a clean stop (see [`Store::record_clean_stop`]) only the digests are read, and must add up to what the
     /// store held then; so must the names, where the engine may leave gaps. Otherwise each record is verified, their sum is compared with the checksum, and names and indexes
     /// with the entries.
     ///
-    /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance`] would leave it:
+    /// `marks` are those that the node has on its disk. The store is opened as [`Store::advance_gc`] would leave it:
     /// what has expired has left, and tombstones that the watermark has passed are in the engine only.
     ///
-    /// Damaged or missing records do not make this fail. They are in [`Store::opened`], and the store then takes no
+    /// Damaged or missing records do not make this fail. They are in [`Store::open_report`], and the store then takes no
     /// writes and says why: what it lacks must come from other members first.
     ///
     /// # Errors
@@ -122,95 +123,95 @@ impl Store {
     pub fn open(
         engine: Arc<dyn Engine>,
         digest_key: DigestKey,
-        marks: Marks,
+        gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
     ) -> Result<Store, StoreError> {
-        Self::open_with(engine, digest_key, marks, progress, None)
+        Self::open_inner(engine, digest_key, gc_bounds, progress, None)
     }
 
     /// Opens the store as [`Store::open`] does, without damaged records: each is handed to `set_aside` and removed, and
     /// the store then takes writes. What it lacks must come from other members, and a new incarnation must begin before its
-    /// first write. More than [`DAMAGED_TAKEN_OUT_MAX`] of them, and what the engine cannot read, stay where they are.
+    /// first write. More than [`DAMAGED_REMOVED_MAX`] of them, and what the engine cannot read, stay where they are.
     ///
     /// # Errors
     /// As [`Store::open`]; or `set_aside` failed, or the engine did, with the rest of them still there.
-    pub fn open_healing(
+    pub fn open_with_recovery(
         engine: Arc<dyn Engine>,
         digest_key: DigestKey,
-        marks: Marks,
+        gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
-        set_aside: SetAside<'_>,
+        on_loss: LossHandler<'_>,
     ) -> Result<Store, StoreError> {
-        Self::open_with(engine, digest_key, marks, progress, Some(set_aside))
+        Self::open_inner(engine, digest_key, gc_bounds, progress, Some(on_loss))
     }
 
-    fn open_with(
+    fn open_inner(
         engine: Arc<dyn Engine>,
         digest_key: DigestKey,
-        marks: Marks,
+        gc_bounds: GcBounds,
         progress: &mut dyn FnMut(u64),
-        set_aside: Option<SetAside<'_>>,
+        on_loss: Option<LossHandler<'_>>,
     ) -> Result<Store, StoreError> {
-        let (mut pass, purged) = read_through(&*engine, &digest_key, marks, progress);
-        progress(pass.report.entries);
-        pass.report.wrong_identity = pass.has_wrong_identity(&*engine, &digest_key);
-        if let Some(set_aside) = set_aside.filter(|_| !pass.report.wrong_identity) {
-            pass.take_out(&*engine, set_aside)?;
+        let (mut scan_result, gc_cursor) = load_records(&*engine, &digest_key, gc_bounds, progress);
+        progress(scan_result.report.entries);
+        scan_result.report.wrong_digest_key = scan_result.has_wrong_digest_key(&*engine, &digest_key);
+        if let Some(on_loss) = on_loss.filter(|_| !scan_result.report.wrong_digest_key) {
+            scan_result.remove_damaged(&*engine, on_loss)?;
         }
-        let mut checksum = Checksum::of(&*engine, pass.sum);
-        let damaged = pass.report.damage();
-        if damaged.is_none() {
-            if pass.report.verified {
-                pass.put_names_right(&*engine, &digest_key)?;
-                pass.put_indexes_right(&*engine, &digest_key)?;
+        let mut checksum = Checksum::for_engine(&*engine, scan_result.checksum);
+        let damage_reason = scan_result.report.damage_reason();
+        if damage_reason.is_none() {
+            if scan_result.report.verified {
+                scan_result.rebuild_key_index_if_needed(&*engine, &digest_key)?;
+                scan_result.rebuild_time_indexes_if_needed(&*engine, &digest_key)?;
             }
-            renew_notes(&*engine, &digest_key, checksum.as_mut())?;
+            reset_metadata(&*engine, &digest_key, checksum.as_mut())?;
         }
-        let Pass { tree, tally, report, .. } = pass;
+        let OpenScanResult { tree, stats, report, .. } = scan_result;
         tracing::info!(entries = report.entries, verified = report.verified, "the store is open");
         let store = Store {
             engine,
             digest_key,
-            versions: Versions::new(),
-            state: Mutex::new(State {
+            versions: StripedVersions::new(),
+            state: Mutex::new(StoreState {
                 tree,
-                tally,
+                stats,
                 checksum,
-                purged,
-                views: Default::default(),
-                views_made: 0,
+                gc_cursor,
+                snapshots: Default::default(),
+                snapshots_created: 0,
                 closed: false,
             }),
-            written: AtomicU64::new(0),
-            durable: AtomicU64::new(0),
-            rest: Default::default(),
-            flushing: Mutex::new(()),
-            flushes: Default::default(),
-            stopping: Default::default(),
-            marks: SharedMarks::new(marks),
-            waiting_names: Default::default(),
-            expiring: Default::default(),
-            changes: Default::default(),
-            turnover: Default::default(),
+            last_seq: AtomicU64::new(0),
+            durable_seq: AtomicU64::new(0),
+            idle_signal: Default::default(),
+            flush_lock: Mutex::new(()),
+            flush_observer: Default::default(),
+            stop_state: Default::default(),
+            gc_bounds: AtomicGcBounds::new(gc_bounds),
+            deferred_index_keys: Default::default(),
+            expiry_notifier: Default::default(),
+            change_log: Default::default(),
+            churn: Default::default(),
             peer_budget: Default::default(),
-            report,
+            open_report: report,
         };
-        match damaged {
-            Some(reason) if store.report.unreadable.is_some() => drop(store.stop(&reason)),
+        match damage_reason {
+            Some(reason) if store.open_report.read_failure.is_some() => drop(store.stop(&reason)),
             Some(reason) => drop(store.stop_for_damage(&reason)),
-            None => store.begin(marks)?,
+            None => store.finish_open(gc_bounds)?,
         }
         Ok(store)
     }
 
     /// Does what the marks ask for, and flushes: what a killed process had written may be in the system's memory
     /// only, and from here on it is shown.
-    fn begin(&self, marks: Marks) -> Result<(), StoreError> {
-        while !self.advance(marks, ENTRIES_A_CALL)?.done {}
-        self.make_durable(Seq(0))?;
-        self.written.store(0, Ordering::SeqCst);
-        self.rest.due.store(0, Ordering::SeqCst);
-        self.changes.clear();
+    fn finish_open(&self, gc_bounds: GcBounds) -> Result<(), StoreError> {
+        while !self.advance_gc(gc_bounds, GC_ENTRIES_PER_STEP)?.done {}
+        self.flush_engine(Seq(0))?;
+        self.last_seq.store(0, Ordering::SeqCst);
+        self.idle_signal.due_seq.store(0, Ordering::SeqCst);
+        self.change_log.clear();
         Ok(())
     }
 }
@@ -222,126 +223,149 @@ impl Store {
 /// The engine cannot be read, or a record is damaged.
 pub fn read_all(engine: &dyn Engine, digest_key: &DigestKey) -> Result<Vec<(Key, Entry)>, StoreError> {
     let mut rows = Vec::new();
-    let mut wrong = None;
-    engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, Part::Whole, &mut |at, value| {
-        let row = record::read_scanned_key(at).and_then(|(_, key)| {
-            let (_, entry) = record::read(&key, value, digest_key)?;
-            Ok((key, entry))
-        });
-        match row {
-            Ok(row) => rows.push(row),
-            Err(why) => wrong = Some(EngineError::Damaged { doing: "reading every entry", why }),
-        }
-        if wrong.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-    })?;
-    wrong.map_or(Ok(rows), |error| Err(error.into()))
+    let mut first_error = None;
+    engine.range(
+        Space::Entries,
+        Bound::Unbounded,
+        Bound::Unbounded,
+        ValuePart::Full,
+        &mut |engine_key, value| {
+            let row = record::decode_engine_key(engine_key).and_then(|(_, key)| {
+                let (_, entry) = record::decode(&key, value, digest_key)?;
+                Ok((key, entry))
+            });
+            match row {
+                Ok(row) => rows.push(row),
+                Err(reason) => {
+                    first_error = Some(EngineError::Damaged { operation: "reading every entry", reason })
+                }
+            }
+            if first_error.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        },
+    )?;
+    first_error.map_or(Ok(rows), |error| Err(error.into()))
 }
 
 /// Tokens are spread evenly, so a small part of them tells how many there are. An error here only costs growth.
 fn estimate_entries(engine: &dyn Engine) -> u64 {
-    let mut room = [0; 8];
-    let to = record::past_token(SAMPLE_LAST_TOKEN, &mut room);
-    let mut seen = 0_u64;
+    let mut buf = [0; 8];
+    let to = record::token_upper_bound(SAMPLE_LAST_TOKEN, &mut buf);
+    let mut sampled = 0_u64;
     let mut visit = |_: &[u8], _: &[u8]| {
-        seen += 1;
+        sampled += 1;
         ControlFlow::Continue(())
     };
     // Whatever cannot be read is met again, and reported, in the pass over all entries.
-    let _sample = engine.range(Space::Entries, Bound::Unbounded, to, Part::First(0), &mut visit);
-    seen.saturating_mul(256)
+    let _sample = engine.range(Space::Entries, Bound::Unbounded, to, ValuePart::Prefix(0), &mut visit);
+    sampled.saturating_mul(256)
 }
 
 /// Reads all records, and notes whether they are those that the store had. Gives, too, how far tombstones have left the tree.
 ///
 /// The quick way needs a note of a clean stop. Its tombstones had left no further than the watermark, unless somebody has put an older
 /// one back.
-fn read_through(
+fn load_records(
     engine: &dyn Engine,
     digest_key: &DigestKey,
-    marks: Marks,
+    gc_bounds: GcBounds,
     progress: &mut dyn FnMut(u64),
-) -> (Pass, Purged) {
-    let mut as_noted = true;
-    if let Some(note) = Note::read(engine, digest_key) {
-        let tree = Tree::with_capacity(note.root.count);
-        let pass = scan(engine, digest_key, Look::Digests, (tree, &note.purged), progress);
-        as_noted = pass.tree.root() == note.root && pass.report.corrupt_count == 0;
-        let has_names = !engine.may_leave_gaps() || pass.found.names == pass.wanted.names;
-        if as_noted && has_names && note.purged.time <= marks.watermark {
-            return (Pass { tally: note.tally, ..pass }, note.purged);
+) -> (OpenScanResult, GcCursor) {
+    let mut matches_clean_stop = true;
+    if let Some(clean_stop) = CleanStopMarker::read(engine, digest_key) {
+        let tree = Tree::with_capacity(clean_stop.root.count);
+        let scan_result =
+            scan_all(engine, digest_key, ScanMode::DigestsOnly, (tree, &clean_stop.gc_cursor), progress);
+        matches_clean_stop =
+            scan_result.tree.root() == clean_stop.root && scan_result.report.corrupt_count == 0;
+        let key_index_intact =
+            !engine.may_leave_gaps() || scan_result.actual.key_index == scan_result.expected.key_index;
+        if matches_clean_stop && key_index_intact && clean_stop.gc_cursor.time <= gc_bounds.watermark {
+            return (OpenScanResult { stats: clean_stop.stats, ..scan_result }, clean_stop.gc_cursor);
         }
         tracing::warn!("the store is not as its last clean stop left it: each record is verified");
     }
-    let (tree, purged) = (Tree::with_capacity(estimate_entries(engine)), Purged::whole(marks.watermark));
-    let mut pass = scan(engine, digest_key, Look::Verify, (tree, &purged), progress);
+    let (tree, gc_cursor) =
+        (Tree::with_capacity(estimate_entries(engine)), GcCursor::up_to(gc_bounds.watermark));
+    let mut scan_result = scan_all(engine, digest_key, ScanMode::Verify, (tree, &gc_cursor), progress);
     // Damaged records are a loss already, and explain any sum.
-    if pass.report.corrupt_count == 0 {
-        match checksum::allows(engine, pass.sum) {
-            Ok(true) if as_noted => {}
-            Ok(_) => pass.report.gap = Some(Gap::Found),
-            Err(error) => pass.report.cannot_read(&[], &error),
+    if scan_result.report.corrupt_count == 0 {
+        match checksum::is_valid_sum(engine, scan_result.checksum) {
+            Ok(true) if matches_clean_stop => {}
+            Ok(_) => scan_result.report.gap = Some(GapStatus::Detected),
+            Err(error) => scan_result.report.record_read_failure(&[], &error),
         }
     }
-    (pass, purged)
+    (scan_result, gc_cursor)
 }
 
-/// The contents of the note at [`IDENTITY_AT`].
-fn identity(digest_key: &DigestKey) -> Vec<u8> {
+/// The contents of the note at [`IDENTITY_KEY`].
+fn identity_hash(digest_key: &DigestKey) -> Vec<u8> {
     blake3::keyed_hash(&digest_key.0, b"mangrove store identity").as_bytes().to_vec()
 }
 
-fn has_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<bool, EngineError> {
-    Ok(engine.get(Space::Notes, IDENTITY_AT)?.is_some_and(|note| note == identity(digest_key)))
+fn has_matching_identity(engine: &dyn Engine, digest_key: &DigestKey) -> Result<bool, EngineError> {
+    Ok(engine.get(Space::Metadata, IDENTITY_KEY)?.is_some_and(|stored| stored == identity_hash(digest_key)))
 }
 
-impl Pass {
-    /// See [`OpenReport::wrong_identity`]. In a store with few records, the identity note can prove that the key is right.
-    fn has_wrong_identity(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
-        let mismatches = self.corrupt.iter().filter(|(_, why)| why == record::DIGEST_MISMATCH).count() as u64;
+impl OpenScanResult {
+    /// See [`OpenReport::wrong_digest_key`]. In a store with few records, the identity note can prove that the key is right.
+    fn has_wrong_digest_key(&self, engine: &dyn Engine, digest_key: &DigestKey) -> bool {
+        let mismatches =
+            self.corrupt.iter().filter(|(_, reason)| reason == record::DIGEST_MISMATCH).count() as u64;
         let records = self.report.entries + self.corrupt.len() as u64;
-        let nearly_all = mismatches > 0 && mismatches * 100 >= records * NEARLY_ALL_PERCENT;
-        nearly_all && (records >= FEW_RECORDS || !has_identity(engine, digest_key).unwrap_or(false))
+        let mostly_mismatched = mismatches > 0 && mismatches * 100 >= records * WRONG_KEY_MISMATCH_PERCENT;
+        mostly_mismatched
+            && (records >= WRONG_KEY_RECORDS_MIN
+                || !has_matching_identity(engine, digest_key).unwrap_or(false))
     }
 
     /// Takes damaged records out of the engine, if they are all there is and not too many. The tree has none of them;
     /// names and rows that go with them are put right like those that a crash leaves.
-    fn take_out(&mut self, engine: &dyn Engine, set_aside: SetAside<'_>) -> Result<(), StoreError> {
+    fn remove_damaged(&mut self, engine: &dyn Engine, on_loss: LossHandler<'_>) -> Result<(), StoreError> {
         let damaged = std::mem::take(&mut self.corrupt);
-        if self.report.unreadable.is_some() || damaged.len() > DAMAGED_TAKEN_OUT_MAX {
+        if self.report.read_failure.is_some() || damaged.len() > DAMAGED_REMOVED_MAX {
             return Ok(());
         }
         if self.report.gap.is_some() {
-            set_aside(Loss::Gap).map_err(StoreError::NotSetAside)?;
-            self.report.gap = Some(Gap::Reported);
+            on_loss(DataLoss::Gap).map_err(StoreError::LossHandlerFailed)?;
+            self.report.gap = Some(GapStatus::Reported);
         }
-        take_out(engine, &damaged, set_aside)?;
-        self.report.taken_out = damaged.len() as u64;
+        remove_damaged_records(engine, &damaged, on_loss)?;
+        self.report.corrupt_removed = damaged.len() as u64;
         Ok(())
     }
 
     /// A crash leaves names of keys that are not live, and takes those that waited. Names are put right only when their
     /// number or the sum of their tokens shows that they are not those of the live keys.
-    fn put_names_right(&mut self, engine: &dyn Engine, digest_key: &DigestKey) -> Result<(), StoreError> {
-        if self.found.names == self.wanted.names {
+    fn rebuild_key_index_if_needed(
+        &mut self,
+        engine: &dyn Engine,
+        digest_key: &DigestKey,
+    ) -> Result<(), StoreError> {
+        if self.actual.key_index == self.expected.key_index {
             return Ok(());
         }
-        (self.report.names_removed, self.report.names_added) =
-            names::put_right(engine, digest_key, self.report.entries)?;
+        (self.report.index_keys_removed, self.report.index_keys_added) =
+            key_index::rebuild_key_index(engine, digest_key, self.report.entries)?;
         tracing::warn!(
-            removed = self.report.names_removed,
-            added = self.report.names_added,
+            removed = self.report.index_keys_removed,
+            added = self.report.index_keys_added,
             "names were put right"
         );
         Ok(())
     }
 
     /// The same of indexes: a crash leaves rows that go with no entry, at worst.
-    fn put_indexes_right(&mut self, engine: &dyn Engine, digest_key: &DigestKey) -> Result<(), StoreError> {
-        if self.found.rows == self.wanted.rows {
+    fn rebuild_time_indexes_if_needed(
+        &mut self,
+        engine: &dyn Engine,
+        digest_key: &DigestKey,
+    ) -> Result<(), StoreError> {
+        if self.actual.time_indexes == self.expected.time_indexes {
             return Ok(());
         }
-        let (removed, added) = change::put_right(engine, digest_key)?;
-        (self.report.rows_removed, self.report.rows_added) = (removed, added);
+        let (removed, added) = txn::rebuild_indexes(engine, digest_key)?;
+        (self.report.time_index_rows_removed, self.report.time_index_rows_added) = (removed, added);
         tracing::warn!(removed, added, "the indexes by time were put right");
         Ok(())
     }
@@ -354,18 +378,18 @@ pub(super) fn for_each_key(
     space: Space,
     visit: &mut dyn FnMut(&[u8]) -> Result<(), EngineError>,
 ) -> Result<(), EngineError> {
-    const KEYS_A_READ: usize = 512;
+    const KEYS_PER_READ: usize = 512;
     let mut from: Bound<Box<[u8]>> = Bound::Unbounded;
     loop {
-        let mut keys: Vec<Box<[u8]>> = Vec::with_capacity(KEYS_A_READ);
+        let mut keys: Vec<Box<[u8]>> = Vec::with_capacity(KEYS_PER_READ);
         engine.range(
             space,
             from.as_ref().map(|key| &**key),
             Bound::Unbounded,
-            Part::First(0),
+            ValuePart::Prefix(0),
             &mut |key, _| {
                 keys.push(key.into());
-                if keys.len() < KEYS_A_READ { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+                if keys.len() < KEYS_PER_READ { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             },
         )?;
         for key in &keys {
@@ -379,49 +403,49 @@ pub(super) fn for_each_key(
 }
 
 impl Fingerprint {
-    pub(super) fn add(&mut self, number: u64) {
+    pub(super) fn add(&mut self, value: u64) {
         self.count += 1;
-        self.sum += u128::from(number);
+        self.sum += u128::from(value);
     }
 
-    pub(super) fn add_all(&mut self, others: &Fingerprint) {
-        self.count += others.count;
-        self.sum += others.sum;
+    pub(super) fn merge(&mut self, other: &Fingerprint) {
+        self.count += other.count;
+        self.sum += other.sum;
     }
 }
 
 impl OpenReport {
     /// Whether every loss was dealt with, if there was one: the store could take writes.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.taken_out == self.corrupt_count && self.gap != Some(Gap::Found)
+    pub fn is_healthy(&self) -> bool {
+        self.corrupt_removed == self.corrupt_count && self.gap != Some(GapStatus::Detected)
     }
 
     /// What keeps the store from taking writes.
-    fn damage(&self) -> Option<String> {
-        if self.gap == Some(Gap::Found) {
-            return Some(Loss::GAP.to_owned());
+    fn damage_reason(&self) -> Option<String> {
+        if self.gap == Some(GapStatus::Detected) {
+            return Some(DataLoss::GAP_MESSAGE.to_owned());
         }
-        let first = self.corrupt.first().filter(|_| !self.is_sound())?;
+        let first = self.corrupt.first().filter(|_| !self.is_healthy())?;
         Some(match self.corrupt_count {
             1 => format!("a record is damaged: {first}"),
-            n => format!("{n} records are damaged, the first is {first}"),
+            count => format!("{count} records are damaged, the first is {first}"),
         })
     }
 
-    pub(super) fn cannot_read(&mut self, behind: &[u8], error: &EngineError) {
-        self.unreadable = Some(Unreadable { why: error.to_string(), is_damage: error.is_damage() });
-        self.add(behind, format!("nothing behind this record can be read: {error}"));
+    pub(super) fn record_read_failure(&mut self, last_key: &[u8], error: &EngineError) {
+        self.read_failure = Some(ReadFailure { reason: error.to_string(), is_damage: error.is_damage() });
+        self.record_corruption(last_key, format!("nothing behind this record can be read: {error}"));
     }
 
-    pub(super) fn add(&mut self, at: &[u8], why: String) {
+    pub(super) fn record_corruption(&mut self, engine_key: &[u8], reason: String) {
         self.corrupt_count += 1;
         if self.corrupt.len() < CORRUPT_LISTED_MAX {
-            let at = match record::read_scanned_key(at) {
+            let location = match record::decode_engine_key(engine_key) {
                 Ok((_, key)) => key.to_string(),
-                Err(_) => model::hex::hex(at),
+                Err(_) => model::hex::hex(engine_key),
             };
-            self.corrupt.push(CorruptRecord { at, why });
+            self.corrupt.push(CorruptRecordInfo { location, reason });
         }
     }
 }
@@ -433,92 +457,98 @@ impl OpenReport {
 // durably, before the store that was opened by it takes a write.
 
 /// Where it lies.
-const AT: &[u8] = b"clean stop";
-const FORM: &[u8; 8] = b"MGVSTOP2";
+const CLEAN_STOP_KEY: &[u8] = b"clean stop";
+const CLEAN_STOP_MAGIC: &[u8; 8] = b"MGVSTOP2";
 /// The longest engine key.
-const AT_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
+const ENGINE_KEY_BYTES_MAX: usize = 8 + KEY_BYTES_MAX;
 
 /// What a store held at a clean stop.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Note {
+pub(crate) struct CleanStopMarker {
     pub(super) root: RangeDigest,
-    pub(super) tally: Tally,
+    pub(super) stats: EntryStats,
     /// How far tombstones had left the tree.
-    pub(super) purged: Purged,
+    pub(super) gc_cursor: GcCursor,
 }
 
-impl Note {
+impl CleanStopMarker {
     /// The note in an engine. One that cannot be read, or was not written by a store with this key, is none.
-    pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<Note> {
-        let bytes = engine.get(Space::Notes, AT).ok()??;
-        let note = parse(&bytes)?;
-        (note.form(digest_key) == *bytes).then_some(note)
+    pub(super) fn read(engine: &dyn Engine, digest_key: &DigestKey) -> Option<CleanStopMarker> {
+        let bytes = engine.get(Space::Metadata, CLEAN_STOP_KEY).ok()??;
+        let clean_stop = decode_clean_stop(&bytes)?;
+        (clean_stop.encode(digest_key) == *bytes).then_some(clean_stop)
     }
 
     /// Form (8); keys, tombstones and their bytes, purged tombstones and theirs, entries in the tree (8 each); sum
     /// (16); of the place the time (8), whether it is within that time (1) and if so the engine key (to the end), all
     /// big endian; BLAKE3 keyed with the digest key over that (32).
-    fn form(&self, digest_key: &DigestKey) -> Vec<u8> {
+    fn encode(&self, digest_key: &DigestKey) -> Vec<u8> {
         let mut out = Vec::with_capacity(128);
-        out.extend_from_slice(FORM);
-        let Waiting { tombstones, tombstone_bytes, purged, purged_bytes } = self.tally.waiting;
-        let numbers = [self.tally.keys, tombstones, tombstone_bytes, purged, purged_bytes, self.root.count];
+        out.extend_from_slice(CLEAN_STOP_MAGIC);
+        let TombstoneStats { tombstones, tombstone_bytes, collected, collected_bytes } =
+            self.stats.tombstone_stats;
+        let numbers =
+            [self.stats.keys, tombstones, tombstone_bytes, collected, collected_bytes, self.root.count];
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
         out.extend_from_slice(&self.root.sum.to_be_bytes());
-        out.extend_from_slice(&self.purged.time.as_u64().to_be_bytes());
-        out.push(u8::from(self.purged.at.is_some()));
-        out.extend_from_slice(self.purged.at.as_deref().unwrap_or(&[]));
-        let check = blake3::keyed_hash(&digest_key.0, &out);
-        out.extend_from_slice(check.as_bytes());
+        out.extend_from_slice(&self.gc_cursor.time.as_u64().to_be_bytes());
+        out.push(u8::from(self.gc_cursor.last_key.is_some()));
+        out.extend_from_slice(self.gc_cursor.last_key.as_deref().unwrap_or(&[]));
+        let mac = blake3::keyed_hash(&digest_key.0, &out);
+        out.extend_from_slice(mac.as_bytes());
         out
     }
 }
 
-fn parse(bytes: &[u8]) -> Option<Note> {
-    let mut rest = bytes.strip_prefix(FORM)?;
-    let mut number = || {
-        let (number, behind) = rest.split_first_chunk::<8>()?;
-        rest = behind;
+fn decode_clean_stop(bytes: &[u8]) -> Option<CleanStopMarker> {
+    let mut rest = bytes.strip_prefix(CLEAN_STOP_MAGIC)?;
+    let mut read_u64 = || {
+        let (number, tail) = rest.split_first_chunk::<8>()?;
+        rest = tail;
         Some(u64::from_be_bytes(*number))
     };
-    let keys = number()?;
-    let waiting = Waiting {
-        tombstones: number()?,
-        tombstone_bytes: number()?,
-        purged: number()?,
-        purged_bytes: number()?,
+    let keys = read_u64()?;
+    let tombstone_stats = TombstoneStats {
+        tombstones: read_u64()?,
+        tombstone_bytes: read_u64()?,
+        collected: read_u64()?,
+        collected_bytes: read_u64()?,
     };
-    let count = number()?;
-    let sum = u128::from(number()?) << 64 | u128::from(number()?);
-    let time = Hlc::from_u64(number()?);
-    let (place, _check) = rest.split_last_chunk::<32>()?;
-    let at = match place.split_first()? {
+    let count = read_u64()?;
+    let sum = u128::from(read_u64()?) << 64 | u128::from(read_u64()?);
+    let time = Hlc::from_u64(read_u64()?);
+    let (cursor_bytes, _mac) = rest.split_last_chunk::<32>()?;
+    let last_key = match cursor_bytes.split_first()? {
         (0, []) => None,
-        (1, at) if at.len() <= AT_BYTES_MAX => Some(at.into()),
+        (1, last_key) if last_key.len() <= ENGINE_KEY_BYTES_MAX => Some(last_key.into()),
         _ => return None,
     };
     let root = RangeDigest { count, sum };
-    let note = Note { root, tally: Tally { keys, waiting }, purged: Purged { time, at } };
-    (keys.checked_add(waiting.tombstones) == Some(count)).then_some(note)
+    let clean_stop = CleanStopMarker {
+        root,
+        stats: EntryStats { keys, tombstone_stats },
+        gc_cursor: GcCursor { time, last_key },
+    };
+    (keys.checked_add(tombstone_stats.tombstones) == Some(count)).then_some(clean_stop)
 }
 
 /// Replaces what the last run has noted by the checksum of this one; durable with the next flush.
-fn renew_notes(
+fn reset_metadata(
     engine: &dyn Engine,
     digest_key: &DigestKey,
     checksum: Option<&mut Checksum>,
 ) -> Result<(), EngineError> {
     let mut batch = Batch::new();
     match checksum {
-        Some(checksum) => checksum.announce(&mut batch, std::iter::empty()),
+        Some(checksum) => checksum.write_checkpoint(&mut batch, std::iter::empty()),
         // It may have come along from another engine.
         None => checksum::remove(engine, &mut batch)?,
     }
-    if engine.get(Space::Notes, AT)?.is_some() {
-        batch.remove(Space::Notes, AT);
+    if engine.get(Space::Metadata, CLEAN_STOP_KEY)?.is_some() {
+        batch.remove(Space::Metadata, CLEAN_STOP_KEY);
     }
-    if !has_identity(engine, digest_key)? {
-        batch.put(Space::Notes, IDENTITY_AT, identity(digest_key));
+    if !has_matching_identity(engine, digest_key)? {
+        batch.put(Space::Metadata, IDENTITY_KEY, identity_hash(digest_key));
     }
     if batch.is_empty() { Ok(()) } else { engine.apply(&batch) }
 }
@@ -530,253 +560,295 @@ impl Store {
     ///
     /// # Errors
     /// When the store has stopped, is closed already, or cannot write: then the next opening verifies everything.
-    pub fn note_clean_stop(&self) -> Result<(), StoreError> {
-        let _one_at_a_time = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut state = self.lock_to_write()?;
+    pub fn record_clean_stop(&self) -> Result<(), StoreError> {
+        let _flush_lock = self.flush_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.lock_for_write()?;
         state.closed = true;
-        while self.has_waiting_names() {
-            self.write_some_names(&mut state)?;
+        while self.has_deferred_index_keys() {
+            self.write_deferred_index_keys(&mut state)?;
         }
-        let note = Note { root: state.tree.root(), tally: state.tally, purged: state.purged.clone() };
+        let clean_stop = CleanStopMarker {
+            root: state.tree.root(),
+            stats: state.stats,
+            gc_cursor: state.gc_cursor.clone(),
+        };
         let mut batch = Batch::new();
-        batch.put(Space::Notes, AT, note.form(&self.digest_key));
+        batch.put(Space::Metadata, CLEAN_STOP_KEY, clean_stop.encode(&self.digest_key));
         checksum::remove(&*self.engine, &mut batch)?;
         self.apply(&batch)?;
-        let written = self.counted();
+        let last_seq = self.last_assigned_seq();
         drop(state);
-        self.make_durable(written)
+        self.flush_engine(last_seq)
     }
 }
 
 // One pass over all entries, names and indexes, by several threads where that is faster: what opening a store is about.
 
 /// The token space is read in so many slices, by whichever thread is free.
-const SLICES: usize = 256;
+const SLICE_COUNT: usize = 256;
 /// More threads than that do not help: one takes in what the others read.
 const THREADS_MAX: usize = 8;
 /// Entries that are handed over, and told as progress, at a time.
-const ENTRIES_A_CHUNK: usize = 1024;
+const ENTRIES_PER_CHUNK: usize = 1024;
 /// Chunks that may wait to be taken in.
-const CHUNKS_WAITING_MAX: usize = 16;
+const CHUNK_QUEUE_CAPACITY: usize = 16;
 
 /// How closely records are looked at.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Look {
+pub(super) enum ScanMode {
     /// Each is read whole and proven by its digest; names and indexes are added up, too.
     Verify,
     /// Their digests are read and added up. So are the names, if the engine may have left a gap among them.
-    Digests,
+    DigestsOnly,
 }
 
 /// What one pass over the entries gives.
-pub(super) struct Pass {
+pub(super) struct OpenScanResult {
     pub(super) tree: Tree,
     /// The checksum of all sound records.
-    pub(super) sum: u64,
-    /// Zero after [`Look::Digests`], and so are the fingerprints of indexes.
-    pub(super) tally: Tally,
+    pub(super) checksum: u64,
+    /// Zero after [`ScanMode::DigestsOnly`], and so are the fingerprints of indexes.
+    pub(super) stats: EntryStats,
     pub(super) report: OpenReport,
     /// Where damaged records stand, and what is wrong with each, in the order of the engine's keys.
     pub(super) corrupt: Vec<(Box<[u8]>, String)>,
     /// What there should be.
-    pub(super) wanted: Prints,
+    pub(super) expected: IndexFingerprints,
     /// What there is.
-    pub(super) found: Prints,
+    pub(super) actual: IndexFingerprints,
 }
 
 /// What goes with the records.
 #[derive(Debug, Default)]
-pub(crate) struct Prints {
+pub(crate) struct IndexFingerprints {
     /// Of the live keys' tokens.
-    pub(super) names: Fingerprint,
+    pub(super) key_index: Fingerprint,
     /// Of the rows of indexes.
-    pub(super) rows: Fingerprint,
+    pub(super) time_indexes: Fingerprint,
 }
 
 /// What a thread has read of a slice.
 #[derive(Default)]
-struct Chunk {
+struct ScanChunk {
     /// Sound records.
     records: u64,
-    sum: u64,
+    checksum: u64,
     /// Of those that are in the tree.
     digests: Vec<(u64, u128)>,
-    tally: Tally,
-    wanted: Prints,
+    stats: EntryStats,
+    expected: IndexFingerprints,
     /// Where each damaged record stands, and what is wrong with it.
     corrupt: Vec<(Box<[u8]>, String)>,
 }
 
-enum Told {
-    Entries(Chunk),
-    Found(Prints),
+enum ScanMessage {
+    Entries(ScanChunk),
+    IndexFingerprints(IndexFingerprints),
     /// Behind this place nothing can be read.
-    Unreadable(Box<[u8]>, EngineError),
+    ReadFailed(Box<[u8]>, EngineError),
 }
 
 /// Where what was read goes; an error where nobody listens any more.
-type Tell<'a> = &'a mut dyn FnMut(Told) -> Result<(), ()>;
+type ScanSink<'a> = &'a mut dyn FnMut(ScanMessage) -> Result<(), ()>;
 
-struct Reader<'a> {
+struct Scanner<'a> {
     engine: &'a dyn Engine,
     digest_key: &'a DigestKey,
-    look: Look,
-    purged: &'a Purged,
+    mode: ScanMode,
+    gc_cursor: &'a GcCursor,
     next_slice: AtomicUsize,
     stopped: AtomicBool,
 }
 
 /// Reads everything into `tree`, which is empty, but tombstones behind `purged`. `progress` is called now and then with the number of entries.
-pub(super) fn scan(
+pub(super) fn scan_all(
     engine: &dyn Engine,
     digest_key: &DigestKey,
-    look: Look,
-    (tree, purged): (Tree, &Purged),
+    mode: ScanMode,
+    (tree, gc_cursor): (Tree, &GcCursor),
     progress: &mut dyn FnMut(u64),
-) -> Pass {
-    let report = OpenReport { verified: look == Look::Verify, ..OpenReport::default() };
-    let (wanted, found) = (Prints::default(), Prints::default());
-    let mut pass = Pass { tree, sum: 0, tally: Tally::default(), report, corrupt: Vec::new(), wanted, found };
+) -> OpenScanResult {
+    let report = OpenReport { verified: mode == ScanMode::Verify, ..OpenReport::default() };
+    let (expected, actual) = (IndexFingerprints::default(), IndexFingerprints::default());
+    let mut scan_result = OpenScanResult {
+        tree,
+        checksum: 0,
+        stats: EntryStats::default(),
+        report,
+        corrupt: Vec::new(),
+        expected,
+        actual,
+    };
     let (next_slice, stopped) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let reader = Reader { engine, digest_key, look, purged, next_slice, stopped };
-    let mut unreadable = None;
-    let mut hear = |told| match told {
-        Told::Entries(chunk) => {
-            pass.take(&chunk);
-            pass.corrupt.extend(chunk.corrupt);
-            progress(pass.report.entries);
+    let scanner = Scanner { engine, digest_key, mode, gc_cursor, next_slice, stopped };
+    let mut read_failure = None;
+    let mut handle_message = |message| match message {
+        ScanMessage::Entries(chunk) => {
+            scan_result.merge_chunk(&chunk);
+            scan_result.corrupt.extend(chunk.corrupt);
+            progress(scan_result.report.entries);
         }
-        Told::Found(found) => pass.found = found,
-        Told::Unreadable(at, error) => {
-            let first = unreadable.take().filter(|(known, _)| *known <= at);
-            unreadable = Some(first.unwrap_or((at, error)));
+        ScanMessage::IndexFingerprints(actual) => scan_result.actual = actual,
+        ScanMessage::ReadFailed(engine_key, error) => {
+            let earliest = read_failure.take().filter(|(earlier_key, _)| *earlier_key <= engine_key);
+            read_failure = Some(earliest.unwrap_or((engine_key, error)));
         }
     };
-    let processors = || thread::available_parallelism().map_or(1, usize::from);
-    let readers = engine.readers_max().min(THREADS_MAX);
-    match if readers > 1 { readers.min(processors()) } else { 1 } {
-        0 | 1 => reader.run(true, &mut |told| {
-            hear(told);
+    let cpu_count = || thread::available_parallelism().map_or(1, usize::from);
+    let max_threads = engine.max_reader_threads().min(THREADS_MAX);
+    match if max_threads > 1 { max_threads.min(cpu_count()) } else { 1 } {
+        0 | 1 => scanner.run(true, &mut |message| {
+            handle_message(message);
             Ok(())
         }),
         threads => thread::scope(|scope| {
-            let (tell, told) = sync_channel(CHUNKS_WAITING_MAX);
-            for number in 0..threads {
-                let (reader, tell) = (&reader, tell.clone());
-                scope.spawn(move || reader.run(number == 0, &mut |told| tell.send(told).map_err(drop)));
+            let (sender, receiver) = sync_channel(CHUNK_QUEUE_CAPACITY);
+            for thread_index in 0..threads {
+                let (scanner, sender) = (&scanner, sender.clone());
+                scope.spawn(move || {
+                    scanner.run(thread_index == 0, &mut |message| sender.send(message).map_err(drop))
+                });
             }
-            drop(tell);
-            told.into_iter().for_each(hear);
+            drop(sender);
+            receiver.into_iter().for_each(handle_message);
         }),
     }
-    pass.corrupt.sort();
-    pass.corrupt.iter().for_each(|(at, why)| pass.report.add(at, why.clone()));
-    if let Some((at, error)) = unreadable {
-        pass.report.cannot_read(&at, &error);
+    scan_result.corrupt.sort();
+    scan_result
+        .corrupt
+        .iter()
+        .for_each(|(engine_key, reason)| scan_result.report.record_corruption(engine_key, reason.clone()));
+    if let Some((engine_key, error)) = read_failure {
+        scan_result.report.record_read_failure(&engine_key, &error);
     }
-    pass
+    scan_result
 }
 
-impl Pass {
-    fn take(&mut self, chunk: &Chunk) {
+impl OpenScanResult {
+    fn merge_chunk(&mut self, chunk: &ScanChunk) {
         for (token, digest) in &chunk.digests {
             self.tree.update(*token, None, Some(*digest));
         }
-        self.sum = self.sum.wrapping_add(chunk.sum);
+        self.checksum = self.checksum.wrapping_add(chunk.checksum);
         self.report.entries += chunk.records;
-        self.tally.add_all(&chunk.tally);
-        self.wanted.names.add_all(&chunk.wanted.names);
-        self.wanted.rows.add_all(&chunk.wanted.rows);
+        self.stats.merge(&chunk.stats);
+        self.expected.key_index.merge(&chunk.expected.key_index);
+        self.expected.time_indexes.merge(&chunk.expected.time_indexes);
     }
 }
 
-impl Reader<'_> {
+impl Scanner<'_> {
     /// Ends when there is nothing left to read, or nobody listens.
-    fn run(&self, prints_too: bool, tell: Tell<'_>) {
-        let told = || self.prints().map_or_else(|error| Told::Unreadable(Box::default(), error), Told::Found);
-        if prints_too && tell(told()).is_err() {
+    fn run(&self, with_fingerprints: bool, send: ScanSink<'_>) {
+        let fingerprint_message = || {
+            self.index_fingerprints().map_or_else(
+                |error| ScanMessage::ReadFailed(Box::default(), error),
+                ScanMessage::IndexFingerprints,
+            )
+        };
+        if with_fingerprints && send(fingerprint_message()).is_err() {
             return;
         }
         while !self.stopped.load(Ordering::Relaxed) {
             let slice = self.next_slice.fetch_add(1, Ordering::Relaxed);
-            if slice >= SLICES || self.slice(slice as u8, tell).is_err() {
+            if slice >= SLICE_COUNT || self.slice(slice as u8, send).is_err() {
                 return;
             }
         }
     }
 
-    fn slice(&self, slice: u8, tell: Tell<'_>) -> Result<(), ()> {
-        let (mut chunk, mut last, mut unheard) = (Chunk::default(), Vec::new(), false);
+    fn slice(&self, slice: u8, send: ScanSink<'_>) -> Result<(), ()> {
+        let (mut chunk, mut last_key, mut disconnected) = (ScanChunk::default(), Vec::new(), false);
         let (first, next) = ([slice], slice.checked_add(1).map(|next| [next]));
         let from = if slice == 0 { Bound::Unbounded } else { Bound::Included(&first[..]) };
         let to = next.as_ref().map_or(Bound::Unbounded, |next| Bound::Excluded(&next[..]));
-        let part = if self.look == Look::Verify { Part::Whole } else { Part::First(record::HEAD_BYTES) };
-        let mut visit = |at: &[u8], value: &[u8]| {
-            self.record(at, value, &mut chunk);
-            last.clear();
-            last.extend_from_slice(at);
-            if chunk.records as usize + chunk.corrupt.len() >= ENTRIES_A_CHUNK {
-                unheard = tell(Told::Entries(std::mem::take(&mut chunk))).is_err();
-            }
-            if unheard { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        let part = if self.mode == ScanMode::Verify {
+            ValuePart::Full
+        } else {
+            ValuePart::Prefix(record::HEADER_BYTES)
         };
-        let scan = self.engine.range(Space::Entries, from, to, part, &mut visit);
-        tell(Told::Entries(chunk))?;
-        if let Err(error) = scan {
+        let mut visit = |engine_key: &[u8], value: &[u8]| {
+            self.scan_record(engine_key, value, &mut chunk);
+            last_key.clear();
+            last_key.extend_from_slice(engine_key);
+            if chunk.records as usize + chunk.corrupt.len() >= ENTRIES_PER_CHUNK {
+                disconnected = send(ScanMessage::Entries(std::mem::take(&mut chunk))).is_err();
+            }
+            if disconnected { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        };
+        let result = self.engine.range(Space::Entries, from, to, part, &mut visit);
+        send(ScanMessage::Entries(chunk))?;
+        if let Err(error) = result {
             self.stopped.store(true, Ordering::Relaxed);
-            tell(Told::Unreadable(last.into(), error))?;
+            send(ScanMessage::ReadFailed(last_key.into(), error))?;
         }
         Ok(())
     }
 
-    fn record(&self, at: &[u8], value: &[u8], chunk: &mut Chunk) {
-        let read = match self.look {
-            Look::Digests => record::read_entry_key(at).zip(record::read_head(value)).map_or_else(
-                || Err("it is cut short".to_owned()),
-                |((token, _), head)| {
-                    Ok((token, head.digest, Standing::of(head.digest, head.leaves, at, 0, self.purged)))
-                },
-            ),
-            Look::Verify => record::read_scanned_key(at).and_then(|(token, key)| {
-                let (digest, entry) = record::read(&key, value, self.digest_key)?;
-                let times = Times::of(&entry);
-                times.add_to(&mut chunk.wanted.rows, token);
-                let standing = Standing::of(digest, times.leaves, at, value.len(), self.purged);
-                chunk.tally.enter(standing);
-                Ok((token, digest, standing))
+    fn scan_record(&self, engine_key: &[u8], value: &[u8], chunk: &mut ScanChunk) {
+        let decoded = match self.mode {
+            ScanMode::DigestsOnly => {
+                record::split_engine_key(engine_key).zip(record::decode_header(value)).map_or_else(
+                    || Err("it is cut short".to_owned()),
+                    |((token, _), header)| {
+                        Ok((
+                            token,
+                            header.digest,
+                            EntryState::new(header.digest, header.gc_time, engine_key, 0, self.gc_cursor),
+                        ))
+                    },
+                )
+            }
+            ScanMode::Verify => record::decode_engine_key(engine_key).and_then(|(token, key)| {
+                let (digest, entry) = record::decode(&key, value, self.digest_key)?;
+                let times = IndexTimes::from_entry(&entry);
+                times.add_to_fingerprint(&mut chunk.expected.time_indexes, token);
+                let entry_state =
+                    EntryState::new(digest, times.gc_time, engine_key, value.len(), self.gc_cursor);
+                chunk.stats.add(entry_state);
+                Ok((token, digest, entry_state))
             }),
         };
-        match read {
-            Ok((token, digest, standing)) => {
-                chunk.sum = chunk.sum.wrapping_add(checksum::term(Some(digest)));
+        match decoded {
+            Ok((token, digest, entry_state)) => {
+                chunk.checksum = chunk.checksum.wrapping_add(checksum::digest_term(Some(digest)));
                 chunk.records += 1;
-                if standing.is_live() {
-                    chunk.wanted.names.add(token);
+                if entry_state.is_live() {
+                    chunk.expected.key_index.add(token);
                 }
-                chunk.digests.extend(standing.in_tree().map(|digest| (token, digest)));
+                chunk.digests.extend(entry_state.tree_digest().map(|digest| (token, digest)));
             }
-            Err(why) => chunk.corrupt.push((at.into(), why)),
+            Err(reason) => chunk.corrupt.push((engine_key.into(), reason)),
         }
     }
 
-    fn prints(&self) -> Result<Prints, EngineError> {
-        Ok(match self.look {
-            Look::Verify => Prints { names: self.names()?, rows: change::fingerprint(self.engine)? },
-            Look::Digests if self.engine.may_leave_gaps() => {
-                Prints { names: self.names()?, ..Prints::default() }
+    fn index_fingerprints(&self) -> Result<IndexFingerprints, EngineError> {
+        Ok(match self.mode {
+            ScanMode::Verify => IndexFingerprints {
+                key_index: self.key_index_fingerprint()?,
+                time_indexes: txn::time_index_fingerprint(self.engine)?,
+            },
+            ScanMode::DigestsOnly if self.engine.may_leave_gaps() => {
+                IndexFingerprints { key_index: self.key_index_fingerprint()?, ..IndexFingerprints::default() }
             }
-            Look::Digests => Prints::default(),
+            ScanMode::DigestsOnly => IndexFingerprints::default(),
         })
     }
 
-    fn names(&self) -> Result<Fingerprint, EngineError> {
-        let mut named = Fingerprint::default();
-        let mut visit = |name: &[u8], _: &[u8]| {
+    fn key_index_fingerprint(&self) -> Result<Fingerprint, EngineError> {
+        let mut fingerprint = Fingerprint::default();
+        let mut visit = |index_key: &[u8], _: &[u8]| {
             // What is no key is no live key's name either: it makes the sums differ.
-            named.add(Key::new(name.to_vec()).map_or(0, |key| key.token().0));
+            fingerprint.add(Key::new(index_key.to_vec()).map_or(0, |key| key.token().0));
             ControlFlow::Continue(())
         };
-        self.engine.range(Space::Names, Bound::Unbounded, Bound::Unbounded, Part::First(0), &mut visit)?;
-        Ok(named)
+        self.engine.range(
+            Space::KeyIndex,
+            Bound::Unbounded,
+            Bound::Unbounded,
+            ValuePart::Prefix(0),
+            &mut visit,
+        )?;
+        Ok(fingerprint)
     }
 }

@@ -5,14 +5,14 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{Store, StoreError};
-use crate::engine::{DiskUse, EngineError, Upkeep};
+use crate::engine::{DiskUsage, EngineError, MaintenanceContext};
 use crate::reserve::Reserve;
 
 /// No compaction runs before this fraction of the stored bytes, and this many bytes, have been deleted or replaced.
-const REPLACED_FRACTION: u64 = 32;
+const REPLACED_DIVISOR: u64 = 32;
 const REPLACED_BYTES_MIN: u64 = 256 << 10;
 /// While the disk has space, the live data must also have shrunk by this fraction of the stored bytes, and by this many bytes.
-const SHRUNK_FRACTION: u64 = 4;
+const SHRUNK_DIVISOR: u64 = 4;
 const SHRUNK_BYTES_MIN: u64 = 16 << 20;
 /// An empty store takes at most this many bytes.
 const EMPTY_BYTES_MAX: u64 = 4 << 20;
@@ -24,12 +24,12 @@ const RETRY_STEPS_MAX: u32 = 2_400;
 
 /// The bytes of the records that were written, and of those that they replaced, since the store was opened.
 #[derive(Debug, Default)]
-pub(super) struct Turnover {
+pub(super) struct ChurnCounters {
     written: AtomicU64,
     replaced: AtomicU64,
 }
 
-impl Turnover {
+impl ChurnCounters {
     pub(super) fn add(&self, written: u64, replaced: u64) {
         self.written.fetch_add(written, Ordering::Relaxed);
         self.replaced.fetch_add(replaced, Ordering::Relaxed);
@@ -51,29 +51,29 @@ pub struct DiskState {
 
 /// Schedules the background work of one store's engine.
 #[derive(Debug)]
-pub struct Reclaimer {
+pub struct CompactionScheduler {
     /// The bytes that were deleted or replaced since the last compaction.
-    replaced: u64,
+    replaced_bytes: u64,
     /// How far the live data is below its peak since the last compaction, in bytes.
-    shrunk: u64,
+    shrunk_bytes: u64,
     postponed_steps: u32,
     /// The free bytes when the engine declined the last compaction.
-    declined_at: Option<u64>,
+    free_when_declined: Option<u64>,
     /// The steps since the last compaction, and those after which an unfinished one is retried.
     idle_steps: u32,
     retry_steps: u32,
 }
 
-impl Reclaimer {
+impl CompactionScheduler {
     /// Starts with a store that has just been opened. Its files may hold any amount of garbage from earlier runs.
     #[must_use]
-    pub fn new(store: &Store) -> Reclaimer {
-        let replaced = store.disk_use().stored.saturating_sub(EMPTY_BYTES_MAX);
-        Reclaimer {
-            replaced,
-            shrunk: 0,
+    pub fn new(store: &Store) -> CompactionScheduler {
+        let replaced = store.disk_usage().stored.saturating_sub(EMPTY_BYTES_MAX);
+        CompactionScheduler {
+            replaced_bytes: replaced,
+            shrunk_bytes: 0,
             postponed_steps: 0,
-            declined_at: None,
+            free_when_declined: None,
             idle_steps: 0,
             retry_steps: 0,
         }
@@ -85,25 +85,29 @@ impl Reclaimer {
     /// # Errors
     /// The store is closed or has stopped, or the engine fails, which stops the store.
     pub fn step(&mut self, store: &Store, disk: DiskState) -> Result<bool, StoreError> {
-        drop(store.lock_open()?);
-        let (written, replaced) = store.turnover.take();
-        self.replaced = self.replaced.saturating_add(replaced);
-        self.shrunk = self.shrunk.saturating_add(replaced).saturating_sub(written);
+        drop(store.lock_if_open()?);
+        let (written, replaced) = store.churn.take();
+        self.replaced_bytes = self.replaced_bytes.saturating_add(replaced);
+        self.shrunk_bytes = self.shrunk_bytes.saturating_add(replaced).saturating_sub(written);
         self.idle_steps = self.idle_steps.saturating_add(1);
-        let is_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
-        self.postponed_steps = if is_settled { 0 } else { self.postponed_steps + 1 };
+        let deletes_settled = replaced == 0 || self.postponed_steps >= POSTPONED_STEPS_MAX;
+        self.postponed_steps = if deletes_settled { 0 } else { self.postponed_steps + 1 };
 
-        let proceed = || store.lock_open().is_ok();
-        let upkeep = Upkeep { disk_is_low: disk.is_low, is_settled, proceed: &proceed };
-        let failed = |error: EngineError| store.stop(&format!("background work failed: {error}"));
-        store.engine.tidy(&upkeep).map_err(failed)?;
-        if !is_settled || !self.is_due(store.disk_use().stored, disk) {
+        let should_continue = || store.lock_if_open().is_ok();
+        let maintenance = MaintenanceContext {
+            disk_is_low: disk.is_low,
+            deletes_settled,
+            should_continue: &should_continue,
+        };
+        let stop_store = |error: EngineError| store.stop(&format!("background work failed: {error}"));
+        store.engine.run_maintenance(&maintenance).map_err(stop_store)?;
+        if !deletes_settled || !self.is_compaction_due(store.disk_usage().stored, disk) {
             return Ok(false);
         }
         // The engine has to hold the deletes before it can drop what they replaced.
         store.flush()?;
-        let compacted = store.engine.compact(&upkeep).map_err(failed)?;
-        (self.replaced, self.idle_steps) = (0, 0);
+        let compacted = store.engine.compact(&maintenance).map_err(stop_store)?;
+        (self.replaced_bytes, self.idle_steps) = (0, 0);
         if disk.is_low && !compacted && self.retry_steps == 0 {
             tracing::warn!(
                 "a compaction would not fit on the disk or would free too little: delete more keys, or free disk space"
@@ -112,23 +116,25 @@ impl Reclaimer {
         self.retry_steps =
             if compacted { 0 } else { (2 * self.retry_steps).clamp(RETRY_STEPS_MIN, RETRY_STEPS_MAX) };
         // What was not worth its cost so far is due as soon as the disk is low.
-        self.declined_at = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
+        self.free_when_declined = (!compacted).then_some(if disk.is_low { disk.free } else { 0 });
         if compacted {
-            self.shrunk = 0;
+            self.shrunk_bytes = 0;
         }
         Ok(compacted)
     }
 
-    fn is_due(&self, stored: u64, disk: DiskState) -> bool {
-        let is_worthwhile = self.replaced >= (stored / REPLACED_FRACTION).max(REPLACED_BYTES_MIN);
+    fn is_compaction_due(&self, stored: u64, disk: DiskState) -> bool {
+        let is_worthwhile = self.replaced_bytes >= (stored / REPLACED_DIVISOR).max(REPLACED_BYTES_MIN);
         if disk.is_low {
-            let may_fit_now = |before: u64| disk.free > before.saturating_add((before / 4).max(1 << 20));
+            let may_fit_now = |previous_free: u64| {
+                disk.free > previous_free.saturating_add((previous_free / 4).max(1 << 20))
+            };
             is_worthwhile
-                || self
-                    .declined_at
-                    .is_some_and(|before| may_fit_now(before) || self.idle_steps >= self.retry_steps)
+                || self.free_when_declined.is_some_and(|previous_free| {
+                    may_fit_now(previous_free) || self.idle_steps >= self.retry_steps
+                })
         } else {
-            is_worthwhile && self.shrunk >= (stored / SHRUNK_FRACTION).max(SHRUNK_BYTES_MIN)
+            is_worthwhile && self.shrunk_bytes >= (stored / SHRUNK_DIVISOR).max(SHRUNK_BYTES_MIN)
         }
     }
 }
@@ -136,12 +142,12 @@ impl Reclaimer {
 impl Store {
     /// The space that the engine takes and needs on the disk. It may wait for the disk.
     #[must_use]
-    pub fn disk_use(&self) -> DiskUse {
-        self.engine.disk_use()
+    pub fn disk_usage(&self) -> DiskUsage {
+        self.engine.disk_usage()
     }
 
     /// Lets writes draw on this reserve when the disk is full.
-    pub fn use_reserve(&self, reserve: std::sync::Arc<Reserve>) {
-        self.engine.use_reserve(reserve);
+    pub fn set_reserve(&self, reserve: std::sync::Arc<Reserve>) {
+        self.engine.set_reserve(reserve);
     }
 }

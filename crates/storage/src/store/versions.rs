@@ -7,34 +7,34 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A section of a merge changes 3 % of so many.
-const VERSIONS: usize = 4_096;
+const STRIPE_COUNT: usize = 4_096;
 
 /// How often the records of each group of tokens were written.
-pub(super) struct Versions(Box<[AtomicU32]>);
+pub(super) struct StripedVersions(Box<[AtomicU32]>);
 
 /// The version of a token at some moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version(u32);
 
-impl Versions {
-    pub(super) fn new() -> Versions {
-        Versions(std::iter::repeat_with(AtomicU32::default).take(VERSIONS).collect())
+impl StripedVersions {
+    pub(super) fn new() -> StripedVersions {
+        StripedVersions(std::iter::repeat_with(AtomicU32::default).take(STRIPE_COUNT).collect())
     }
 
     /// A read that begins after this call sees every write that the version counts.
-    pub(super) fn of(&self, token: u64) -> Version {
-        Version(self.shared_by(token).map_or(0, |version| version.load(Ordering::Acquire)))
+    pub(super) fn get(&self, token: u64) -> Version {
+        Version(self.stripe(token).map_or(0, |version| version.load(Ordering::Acquire)))
     }
 
     /// In the critical section, once the engine has the write.
-    pub(super) fn wrote(&self, token: u64) {
-        if let Some(version) = self.shared_by(token) {
+    pub(super) fn increment(&self, token: u64) {
+        if let Some(version) = self.stripe(token) {
             version.fetch_add(1, Ordering::Release);
         }
     }
 
     /// By the low bits: merges that run side by side are neighbours in token order.
-    fn shared_by(&self, token: u64) -> Option<&AtomicU32> {
-        self.0.get(token as usize % VERSIONS)
+    fn stripe(&self, token: u64) -> Option<&AtomicU32> {
+        self.0.get(token as usize % STRIPE_COUNT)
     }
 }

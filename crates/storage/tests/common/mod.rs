@@ -1,6 +1,6 @@
 //! What the tests of the store share.
 
-pub mod slow;
+pub mod slow_engine;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,25 +10,26 @@ use std::sync::Arc;
 use merkle::RangeDigest;
 use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 use storage::{
-    Counts, Engine, EngineKind, EngineOptions, LIST_BYTES_MAX, Listing, Marks, Row, Store, StoreError,
+    Engine, EngineKind, EngineOptions, EntryCounts, GcBounds, LIST_BYTES_MAX, ListingQuery, ListingRow,
+    Store, StoreError,
 };
 
 pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
 
 /// What a store should hold.
-pub type Map = BTreeMap<Key, Entry>;
+pub type EntryMap = BTreeMap<Key, Entry>;
 
 pub fn key(text: impl AsRef<[u8]>) -> Key {
     Key::new(text.as_ref().to_vec()).unwrap()
 }
 
-pub fn open(engine: Arc<dyn Engine>) -> Store {
-    Store::open(engine, DIGEST_KEY, Marks::default(), &mut |_| {}).unwrap()
+pub fn open_store(engine: Arc<dyn Engine>) -> Store {
+    Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap()
 }
 
 /// Goes on without what is lost.
-pub fn open_healing(engine: Arc<dyn Engine>) -> Store {
-    Store::open_healing(engine, DIGEST_KEY, Marks::default(), &mut |_| {}, &mut |_| Ok(())).unwrap()
+pub fn open_store_with_recovery(engine: Arc<dyn Engine>) -> Store {
+    Store::open_with_recovery(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}, &mut |_| Ok(())).unwrap()
 }
 
 /// Makes a test of each of these, with each engine on disk.
@@ -45,21 +46,21 @@ macro_rules! on_each_engine {
 pub(crate) use on_each_engine;
 
 /// An engine in this folder, which has lost nothing.
-pub fn engine(kind: EngineKind, dir: &Path) -> Arc<dyn Engine> {
+pub fn open_engine(kind: EngineKind, dir: &Path) -> Arc<dyn Engine> {
     let opened = kind.open(dir, &EngineOptions::default()).unwrap();
     assert_eq!(opened.losses, None);
     opened.engine
 }
 
 /// All files below a folder, by their names in it, with their lengths.
-pub fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
+pub fn list_files(dir: &Path) -> Vec<(PathBuf, u64)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap()) {
         let name = PathBuf::from(entry.file_name());
         match entry.file_type().unwrap().is_dir() {
-            true => {
-                files.extend(self::files(&entry.path()).into_iter().map(|(file, len)| (name.join(file), len)))
-            }
+            true => files.extend(
+                self::list_files(&entry.path()).into_iter().map(|(file, len)| (name.join(file), len)),
+            ),
             false => files.push((name, entry.metadata().unwrap().len())),
         }
     }
@@ -68,18 +69,18 @@ pub fn files(dir: &Path) -> Vec<(PathBuf, u64)> {
 }
 
 /// The file that holds most of what an engine holds.
-pub fn largest(dir: &Path) -> (PathBuf, u64) {
-    files(dir).into_iter().max_by_key(|(_, len)| *len).unwrap()
+pub fn largest_file(dir: &Path) -> (PathBuf, u64) {
+    list_files(dir).into_iter().max_by_key(|(_, len)| *len).unwrap()
 }
 
 /// Copies a folder with all that is in it.
-pub fn copy(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for file in fs::read_dir(from).unwrap() {
         let file = file.unwrap();
         let to = to.join(file.file_name());
         if file.file_type().unwrap().is_dir() {
-            copy(&file.path(), &to);
+            copy_dir(&file.path(), &to);
         } else {
             fs::copy(file.path(), to).unwrap();
         }
@@ -91,16 +92,16 @@ pub fn dot(time: u64, writer: u64) -> Dot {
 }
 
 /// `entry` after a client's write that replaces all it holds: with a value, or by nothing.
-pub fn written(mut entry: Entry, dot: Dot, value: Option<&[u8]>) -> Entry {
+pub fn with_write(mut entry: Entry, dot: Dot, value: Option<&[u8]>) -> Entry {
     let sibling =
         value.map(|v| Sibling::new(dot, v.to_vec().into(), Some("text/plain".into()), Expiry::NEVER));
-    let seen = entry.context().clone();
-    entry.write(&seen, dot, sibling);
+    let context = entry.context().clone();
+    entry.write(&context, dot, sibling);
     entry
 }
 
 /// An entry of one sibling, as another replica would hold it.
-pub fn single(dot: Dot, value: &[u8]) -> Entry {
+pub fn single_value(dot: Dot, value: &[u8]) -> Entry {
     let mut entry = Entry::default();
     let sibling = Sibling::new(dot, value.to_vec().into(), None, Expiry::NEVER);
     entry.write(&Context::default(), dot, Some(sibling));
@@ -108,12 +109,12 @@ pub fn single(dot: Dot, value: &[u8]) -> Entry {
 }
 
 /// Puts a value, replacing what is there.
-pub fn put(store: &Store, key: &Key, dot: Dot, value: &[u8]) -> storage::Updated {
-    store.update(key, |entry| Ok::<_, ()>(Some(written(entry, dot, Some(value))))).unwrap()
+pub fn put(store: &Store, key: &Key, dot: Dot, value: &[u8]) -> storage::UpdateOutcome {
+    store.update(key, |entry| Ok::<_, ()>(Some(with_write(entry, dot, Some(value))))).unwrap()
 }
 
-pub fn delete(store: &Store, key: &Key, dot: Dot) -> storage::Updated {
-    store.update(key, |entry| Ok::<_, ()>(Some(written(entry, dot, None)))).unwrap()
+pub fn delete(store: &Store, key: &Key, dot: Dot) -> storage::UpdateOutcome {
+    store.update(key, |entry| Ok::<_, ()>(Some(with_write(entry, dot, None)))).unwrap()
 }
 
 pub fn root_of<'a>(entries: impl IntoIterator<Item = (&'a Key, &'a Entry)>) -> RangeDigest {
@@ -122,26 +123,32 @@ pub fn root_of<'a>(entries: impl IntoIterator<Item = (&'a Key, &'a Entry)>) -> R
     })
 }
 
-pub fn counts_of(map: &Map) -> Counts {
-    let keys = map.values().filter(|entry| !entry.siblings().is_empty()).count() as u64;
-    Counts { keys, tombstones: map.len() as u64 - keys }
+pub fn counts_of(entries: &EntryMap) -> EntryCounts {
+    let keys = entries.values().filter(|entry| !entry.siblings().is_empty()).count() as u64;
+    EntryCounts { keys, tombstones: entries.len() as u64 - keys }
 }
 
-pub fn live(map: &Map) -> impl Iterator<Item = (&Key, &Entry)> {
-    map.iter().filter(|(_, entry)| !entry.siblings().is_empty())
+pub fn live_entries(entries: &EntryMap) -> impl Iterator<Item = (&Key, &Entry)> {
+    entries.iter().filter(|(_, entry)| !entry.siblings().is_empty())
 }
 
 /// Keys with their entries, and where the next page starts.
-pub type Paged = (Vec<(Key, Entry)>, Option<Key>);
+pub type EntryPage = (Vec<(Key, Entry)>, Option<Key>);
 
 /// Live keys that begin so, from `start` on, with their entries.
-pub fn page(store: &Store, prefix: &[u8], start: Option<&[u8]>, limit: usize) -> Result<Paged, StoreError> {
+pub fn list_page(
+    store: &Store,
+    prefix: &[u8],
+    start: Option<&[u8]>,
+    limit: usize,
+) -> Result<EntryPage, StoreError> {
     let start = start.map(<[u8]>::to_vec);
-    let listing = Listing { prefix: prefix.to_vec(), start, entries: true, ..Listing::default() };
-    let page = store.list(&listing, limit, LIST_BYTES_MAX)?;
+    let query =
+        ListingQuery { prefix: prefix.to_vec(), start, include_entries: true, ..ListingQuery::default() };
+    let page = store.list(&query, limit, LIST_BYTES_MAX)?;
     let keys = page.rows.into_iter().map(|row| match row {
-        Row::Key(key, entry) => (key, entry.unwrap()),
-        Row::Folder(folder) => panic!("{folder}: nothing is folded"),
+        ListingRow::Key(key, entry) => (key, entry.unwrap()),
+        ListingRow::CommonPrefix(common_prefix) => panic!("{common_prefix}: nothing is folded"),
     });
     Ok((keys.collect(), page.next))
 }
@@ -151,7 +158,7 @@ pub fn list_all(store: &Store, prefix: &[u8], limit: usize) -> Vec<(Key, Entry)>
     let mut all = Vec::new();
     let mut start: Option<Key> = None;
     loop {
-        let (keys, next) = page(store, prefix, start.as_ref().map(Key::as_bytes), limit).unwrap();
+        let (keys, next) = list_page(store, prefix, start.as_ref().map(Key::as_bytes), limit).unwrap();
         assert!(keys.len() <= limit);
         all.extend(keys);
         match next {
@@ -162,13 +169,13 @@ pub fn list_all(store: &Store, prefix: &[u8], limit: usize) -> Vec<(Key, Entry)>
 }
 
 /// The store holds exactly this, whichever way it is asked.
-pub fn assert_holds(store: &Store, map: &Map) {
-    assert_eq!(store.root(), root_of(map));
-    assert_eq!(store.counts(), counts_of(map));
+pub fn assert_contents(store: &Store, expected: &EntryMap) {
+    assert_eq!(store.root(), root_of(expected));
+    assert_eq!(store.counts(), counts_of(expected));
     let listed = list_all(store, b"", 64);
-    assert!(listed.iter().map(|(k, e)| (k, e)).eq(live(map)), "listing differs");
-    for (key, entry) in map {
+    assert!(listed.iter().map(|(k, e)| (k, e)).eq(live_entries(expected)), "listing differs");
+    for (key, entry) in expected {
         assert_eq!(store.get(key).unwrap().as_ref(), Some(entry), "{key}");
     }
-    assert_eq!(store.failure(), None);
+    assert_eq!(store.stop_reason(), None);
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{EntrySummary, Key};
-use storage::{Stored, View};
+use storage::{StoreSnapshot, StoredEntry};
 
 use super::super::Failure;
 use super::super::flow::Flow;
@@ -21,7 +21,7 @@ struct Joined {
     /// Which name it is, and what the namer holds; none where this side alone has found it.
     name: Option<(u64, EntrySummary)>,
     /// The entry, if it need not be read again.
-    stored: Option<Stored>,
+    stored: Option<StoredEntry>,
 }
 
 /// The joining side of an exchange.
@@ -110,7 +110,7 @@ impl Joiner {
         Ok(())
     }
 
-    pub fn data(&mut self, items: Vec<Item>, view: &View<'_>) -> Result<Vec<Came>, Failure> {
+    pub fn data(&mut self, items: Vec<Item>, view: &StoreSnapshot<'_>) -> Result<Vec<Came>, Failure> {
         let mut taken = Vec::with_capacity(items.len());
         for Item { place, delta, .. } in items {
             let says = if matches!(place, Place::Key(_)) { Says::InReturn } else { Says::Lacking };

@@ -24,7 +24,7 @@ use bytes::Bytes;
 pub use joiner::Joiner;
 use model::{Delta, Entry, EntrySummary, Key};
 pub use namer::Namer;
-use storage::{FrozenRow, Store, Stored, View};
+use storage::{SnapshotRow, Store, StoreSnapshot, StoredEntry};
 
 use super::flow::Flow;
 use super::frames::{Close, Names, SessionFrame};
@@ -43,7 +43,7 @@ const ROWS_A_STEP: usize = 1_024;
 /// What an exchange is lent for a step.
 pub struct ExchangeEnv<'a> {
     pub store: &'a Store,
-    pub view: View<'a>,
+    pub view: StoreSnapshot<'a>,
     pub flow: &'a mut Flow,
     pub tally: &'a mut Tally,
     /// Bytes of data that may still be sent in this step; the last frame may go beyond.
@@ -98,7 +98,7 @@ impl Came {
 impl<'a> ExchangeEnv<'a> {
     pub fn new(
         store: &'a Store,
-        view: View<'a>,
+        view: StoreSnapshot<'a>,
         flow: &'a mut Flow,
         tally: &'a mut Tally,
         bytes: u64,
@@ -125,7 +125,7 @@ impl<'a> ExchangeEnv<'a> {
 impl ExchangeEnv<'_> {
     /// The entry that was read where the frozen view has this digest. What is as it was then is durable: the session
     /// itself began only once the view was.
-    pub fn entry(&mut self, frozen: Option<u128>, read: Option<Stored>) -> Option<Entry> {
+    pub fn entry(&mut self, frozen: Option<u128>, read: Option<StoredEntry>) -> Option<Entry> {
         self.newer |= read.as_ref().map(|stored| stored.digest) != frozen;
         read.map(|stored| stored.entry)
     }
@@ -197,7 +197,7 @@ impl Exchange {
     pub fn data(
         &mut self,
         items: Vec<Item>,
-        view: &View<'_>,
+        view: &StoreSnapshot<'_>,
         judge: Judge,
         tally: &mut Tally,
     ) -> Result<Vec<Came>, Failure> {
@@ -324,7 +324,7 @@ pub enum Own {
     /// All of the frozen view, a page at a time, with the entries themselves.
     All {
         /// The page.
-        page: VecDeque<FrozenRow>,
+        page: VecDeque<SnapshotRow>,
         /// The token at which the next page begins.
         next: Option<u64>,
         /// How many entries are left, with those of the page.
@@ -357,12 +357,13 @@ impl Own {
     }
 
     /// Token and key of the next one.
-    pub fn peek(&mut self, view: &View<'_>) -> Result<Option<(u64, &Key)>, Failure> {
+    pub fn peek(&mut self, view: &StoreSnapshot<'_>) -> Result<Option<(u64, &Key)>, Failure> {
         match self {
             Self::Found { rest, .. } => Ok(rest.front().map(|found| (found.token, &found.key))),
             Self::All { page, next, .. } => {
                 while let Some(first) = next.filter(|_| page.is_empty()) {
-                    let (rows, behind) = view.rows(first, BYTES_AT_A_TIME).map_err(|_| Failure::ViewLost)?;
+                    let (rows, behind) =
+                        view.read_rows(first, BYTES_AT_A_TIME).map_err(|_| Failure::ViewLost)?;
                     (*page, *next) = (rows.into(), behind);
                 }
                 Ok(page.front().map(|row| (row.token, &row.key)))
@@ -371,9 +372,9 @@ impl Own {
     }
 
     /// Takes the next one, if there is one that was looked at.
-    pub fn next(&mut self) -> Option<FrozenRow> {
+    pub fn next(&mut self) -> Option<SnapshotRow> {
         match self {
-            Self::Found { rest, .. } => rest.pop_front().map(|Found { token, key, digest }| FrozenRow {
+            Self::Found { rest, .. } => rest.pop_front().map(|Found { token, key, digest }| SnapshotRow {
                 token,
                 key,
                 digest,
@@ -398,7 +399,7 @@ const FEW: usize = 16;
 
 /// What is held under these keys, fastest where they ascend by token and key; perhaps only under the first of them, but
 /// at least under one. `held` is about how many entries the store holds.
-pub fn read(store: &Store, places: &[(u64, Key)], held: u64) -> Result<Vec<Option<Stored>>, Failure> {
+pub fn read(store: &Store, places: &[(u64, Key)], held: u64) -> Result<Vec<Option<StoredEntry>>, Failure> {
     let (Some((first, _)), Some((last, _))) = (places.first(), places.last()) else { return Ok(Vec::new()) };
     let wanted = places.len() as u64;
     let between = (u128::from(last.saturating_sub(*first)) * u128::from(held)) >> 64;
@@ -416,7 +417,7 @@ fn by_range(
     store: &Store,
     places: &[(u64, Key)],
     (first, last): (u64, u64),
-) -> Result<Vec<Option<Stored>>, Failure> {
+) -> Result<Vec<Option<StoredEntry>>, Failure> {
     let rows_max = places.len() * (DENSE as usize + 1);
     let range = store.read_range(None, first, last, BYTES_AT_A_TIME, rows_max).map_err(Failure::Store)?;
     let mut rows = range.rows.into_iter().map(|(key, stored)| (key.token().0, key, stored)).peekable();
@@ -427,7 +428,7 @@ fn by_range(
             Some((_, row, _)) if row == key => entries.push(rows.next().map(|(_, _, stored)| stored)),
             Some(_) => entries.push(None),
             // What lies behind the bound was not read.
-            None if range.more => break,
+            None if range.has_more => break,
             None => entries.push(None),
         }
     }
@@ -440,14 +441,14 @@ mod tests {
 
     use bytes::Bytes;
     use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
-    use storage::{Marks, MemoryEngine};
+    use storage::{GcBounds, MemoryEngine};
 
     use super::*;
 
     #[test]
     fn keys_in_disorder_are_read_as_well() {
         let store =
-            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {})
+            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
         let mut entry = Entry::default();
         entry.write(&Context::default(), Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) }, None);
@@ -465,7 +466,7 @@ mod tests {
     #[test]
     fn both_ways_give_the_same() {
         let store =
-            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), Marks::default(), &mut |_| {})
+            Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
                 .unwrap();
         let mut rows: Vec<(u64, Key)> =
             (0..600).map(|n| Key::new(format!("key {n}")).unwrap()).map(|key| (key.token().0, key)).collect();

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use merkle::{RangeDigest, RootRemainder, SnapshotReader};
 use model::{Delta, Entry, EntrySummary, Key};
-use storage::View;
+use storage::StoreSnapshot;
 
 use super::super::frames::{Close, Names, SessionFrame};
 use super::super::packed::{Item, Name, Place, Want, pack_names};
@@ -117,7 +117,7 @@ impl Namer {
     pub fn data(
         &mut self,
         items: Vec<Item>,
-        view: &View<'_>,
+        view: &StoreSnapshot<'_>,
         judge: Judge,
         tally: &mut Tally,
     ) -> Result<Vec<Came>, Failure> {
@@ -153,7 +153,7 @@ impl Namer {
         token: u64,
         key: &Key,
         delta: &Delta,
-        (view, judge): (&View<'_>, Judge),
+        (view, judge): (&StoreSnapshot<'_>, Judge),
     ) -> Result<(), Failure> {
         let own = self.own.binary_search_by(|found| (found.token, &found.key).cmp(&(token, key)));
         if own.is_ok() {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use http_api::{Encoder, Histogram, metric};
-use storage::{FlushStep, Store};
+use storage::{FlushEvent, Store};
 use tokio::sync::Semaphore;
 use transport::{Snapshot, Transport};
 use walkdir::WalkDir;
@@ -41,11 +41,11 @@ struct Flushes {
 }
 
 impl Flushes {
-    fn step(&self, step: FlushStep) {
+    fn step(&self, step: FlushEvent) {
         let mut began = self.began.lock().unwrap_or_else(PoisonError::into_inner);
         match step {
-            FlushStep::Begins => *began = Some(Instant::now()),
-            FlushStep::Ended => {
+            FlushEvent::Started => *began = Some(Instant::now()),
+            FlushEvent::Finished => {
                 if let Some(began) = began.take() {
                     self.times.took(began.elapsed());
                 }
@@ -72,8 +72,8 @@ impl Measuring {
         let flushes = Arc::clone(&self.flushes);
         store.on_flush(Box::new(move |step| {
             match step {
-                FlushStep::Begins => tracker.begin(),
-                FlushStep::Ended => tracker.end(),
+                FlushEvent::Started => tracker.begin(),
+                FlushEvent::Finished => tracker.end(),
             }
             flushes.step(step);
         }));
@@ -109,7 +109,7 @@ impl NodeState {
         let (member, measuring) = (self.member(), &self.measuring);
         let member = member.as_ref();
         let (disk, process) = measuring.look().await;
-        page.one(&metric::WRITES_STOPPED, member.is_some_and(|member| member.store.failure().is_some()));
+        page.one(&metric::WRITES_STOPPED, member.is_some_and(|member| member.store.stop_reason().is_some()));
         page.one(&metric::DISK_NEARLY_FULL, self.space.room().is_err());
         let watches = member.map(|member| member.watches.measured()).unwrap_or_default();
         page.one(&metric::WATCHES, watches.open);
@@ -208,9 +208,9 @@ mod tests {
     fn a_flush_that_hangs_is_seen_while_it_does() {
         let flushes = Flushes::default();
         assert_eq!(flushes.runs(), None);
-        flushes.step(FlushStep::Begins);
+        flushes.step(FlushEvent::Started);
         assert!(flushes.runs().is_some());
-        flushes.step(FlushStep::Ended);
+        flushes.step(FlushEvent::Finished);
         assert_eq!(flushes.runs(), None);
     }
 

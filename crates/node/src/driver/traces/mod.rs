@@ -199,7 +199,7 @@ impl Traces {
     /// A question has its answer, which leaves once all up to `after` is durable: until then it takes.
     pub fn answered(self: &Arc<Self>, question: Question, flusher: &Flusher, after: Seq) {
         let traces = Arc::clone(self);
-        flusher.when_durable(after, Box::new(move |_| traces.done(question.span())));
+        flusher.on_durable(after, Box::new(move |_| traces.done(question.span())));
     }
 }
 

@@ -19,7 +19,7 @@ const LOOKED_AT_EVERY: Duration = Duration::from_secs(60);
 pub fn begin(member: &Arc<ActiveMember>, draining: CancellationToken) {
     let (ring, rung) = channel(1);
     // The store has the only sender.
-    member.store.on_sooner_expiry(Box::new(move || _ = ring.try_send(())));
+    member.store.on_earlier_expiry(Box::new(move || _ = ring.try_send(())));
     let member = Arc::downgrade(member);
     tokio::spawn(draining.run_until_cancelled_owned(async move { run(&member, rung).await }));
 }
@@ -27,7 +27,7 @@ pub fn begin(member: &Arc<ActiveMember>, draining: CancellationToken) {
 async fn run(member: &Weak<ActiveMember>, mut rung: Receiver<()>) {
     loop {
         let Some(own) = member.upgrade() else { return };
-        let told = move || own.store.tell_expired(Hlc::new(own.expiry_time().now_ms, u16::MAX));
+        let told = move || own.store.log_expired_keys(Hlc::new(own.expiry_time().now_ms, u16::MAX));
         // Who has stopped tells nobody anything.
         let Ok(Ok(next)) = tokio::task::spawn_blocking(told).await else { return };
         sleep(TOLD_EVERY).await;

@@ -164,7 +164,7 @@ impl Watches {
     fn current(&self, store: &Store) -> MutexGuard<'_, Table> {
         let mut table = self.lock();
         if table.seats.is_empty() {
-            table.taken_up = store.last_change();
+            table.taken_up = store.last_change_seq();
         }
         table
     }
@@ -177,14 +177,14 @@ impl Watches {
             return None;
         }
         let Some(changes) = store.changes_after(table.taken_up, CHANGES_TOGETHER_MAX, true) else {
-            table.taken_up = store.last_change();
+            table.taken_up = store.last_change_seq();
             table.told = table.taken_up;
             let reset = reset_event(self.id(table.told), ResetReason::TooMany);
             // Whoever has no room for it has lost its place in the log, too.
             table.seats.all().for_each(|seat| seat.line.push(Seq(1), &reset));
             return Some((Vec::new(), table.told));
         };
-        let upto = changes.last()?;
+        let upto = changes.last_seq()?;
         table.taken_up = upto;
         let (mut seen, mut found) = (HashSet::new(), Vec::new());
         for (seq, bytes) in changes.iter().rev().filter(|(_, bytes)| !bytes.starts_with(RESERVED_PREFIX)) {

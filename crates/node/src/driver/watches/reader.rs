@@ -66,7 +66,7 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch,
     match request.after {
         None => reader.sit_down(member, None),
         Some(EventId { incarnation, change })
-            if incarnation == member.incarnation && Seq(change) <= member.store.last_change() =>
+            if incarnation == member.incarnation && Seq(change) <= member.store.last_change_seq() =>
         {
             reader.after = Seq(change);
             reader.first = Some(beat(reader.watches.id(reader.after)));
@@ -157,7 +157,7 @@ impl Reader {
             drop(table);
             return self.lost(member);
         };
-        let last = changes.last().filter(|_| changes.len() == PAST_TOGETHER_MAX);
+        let last = changes.last_seq().filter(|_| changes.len() == PAST_TOGETHER_MAX);
         let upto = last.map_or(table.taken_up, |last| last.min(table.taken_up));
         if upto == table.taken_up {
             self.seat(member, table);

@@ -1,0 +1,253 @@
+//! The engine's folder: made as a whole, and looked at before the engine reads it.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, Read};
+use std::path::Path;
+
+use fjall::{Database, KeyspaceCreateOptions};
+
+use super::check::{self, JournalScan};
+use super::gate::MergeGate;
+use super::pacer::{Journal, journal_numbers, journal_path, memtable_bytes};
+use super::{FLUSH_COUNT_KEY, Trees, write_flush_count};
+use crate::crash_cleanup;
+use crate::disk_engine::EngineOptions;
+use crate::engine::catch_panic;
+use crate::marker::{FlushMarker, WriteFailureFlag};
+use crate::recovery::sibling_path;
+use crate::small_file::{self, create_dir_durably, ignore_not_found, sync_files_in, sync_parent};
+
+/// What the engine calls the trees.
+const TREE_NAMES: [&str; 3] = ["entries", "rows", "large"];
+/// How the name of a folder goes on that is being made.
+const STAGING_SUFFIX: &str = ".making";
+/// So many bytes of journals are kept before all that is in the oldest is written to tables.
+const JOURNAL_BYTES_MAX: u64 = 128 << 20;
+/// The engine's first thread only writes tables from memory. It hands requests to merge back to the queue, and spins on them as long as
+/// no other thread is free. So there is one more for each tree.
+const WORKER_THREADS: usize = 1 + TREE_NAMES.len();
+/// The engine keeps at most this many tables open. Its default of 900 exceeds what the node reserves for files.
+const OPEN_TABLES_MAX: usize = 128;
+/// A small file in a repaired copy. It holds the highest missing flush number whose loss has been reported already.
+const REPORTED_GAP_FILE: &str = "reported-gap";
+const REPORTED_GAP_VERSION: u32 = 1;
+
+/// Makes a folder with all trees, durably and in one step.
+pub(super) fn create(dir: &Path) -> fjall::Result<()> {
+    let staging = sibling_path(dir, STAGING_SUFFIX)?;
+    ignore_not_found(fs::remove_dir_all(&staging))?;
+    create_dir_durably(&staging)?;
+    {
+        let db = Database::builder(&staging).manual_journal_persist(true).worker_threads(1).open()?;
+        let trees = open_trees(&db)?;
+        write_flush_count(&db, &trees, 0)?;
+        Journal::new(&db, &staging).sync()?;
+    }
+    // The engine syncs this folder before it has put the trees there.
+    sync_parent(&staging.join("keyspaces/0"))?;
+    sync_files_in(&staging)?;
+    fs::rename(&staging, dir)?;
+    Ok(sync_parent(dir)?)
+}
+
+/// Makes a folder ready to be read, or says what is wrong with it.
+///
+/// What a killed process had written is synced, and what the system could not write forgotten: see `leftovers`. Of the newest journal
+/// what no sync has covered may be there in part: it is cut off. Those in front of it were synced as a whole, and so was all in front
+/// of the last flush that is known.
+///
+/// Another process, or an engine that has just been dropped, may still write there: the lock is held meanwhile.
+pub(super) fn prepare_for_open(dir: &Path) -> fjall::Result<Result<WriteFailureFlag, String>> {
+    let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join("lock"))?;
+    match lock.try_lock() {
+        Ok(()) => {}
+        Err(TryLockError::WouldBlock) => return Err(fjall::Error::Locked),
+        Err(TryLockError::Error(error)) => return Err(error.into()),
+    }
+    if let Err(reason) = check::verify_trees(dir)? {
+        return Ok(Err(reason));
+    }
+    // The log of the other engine is a file of this name: a program that knows only that one does not take the folder for an empty one.
+    match fs::create_dir(dir.join("db")) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
+        _ => {}
+    }
+    let failure_flag = WriteFailureFlag::open(&dir.join("mark"))?;
+    // That a write has failed is noted for all journals, and the first of them would take the note away.
+    let has_failed = failure_flag.is_set()?;
+    let (numbers, mut files) = (journal_numbers(dir)?, Vec::new());
+    for number in &numbers {
+        let file = OpenOptions::new().read(true).write(true).open(journal_path(dir, *number))?;
+        if has_failed {
+            failure_flag.set()?;
+        }
+        crash_cleanup::sync_log_after_crash(&file, &failure_flag)?;
+        files.push(file);
+    }
+    if files.is_empty() {
+        // The engine would restart its sequence numbers at 0, and the tables would hide every new write.
+        return Ok(Err("there is no journal".into()));
+    }
+    let scans = check::scan_journals(&files)?;
+    // As it stands in a journal: the length of its key, that of its value twice, and both.
+    let (_, flush_count) = FlushMarker::open(&dir.join("mark"))?;
+    let flush_record =
+        [&[1, 0, 8, 0, 0, 0, 8, 0, 0, 0][..], &FLUSH_COUNT_KEY, &flush_count.to_be_bytes()].concat();
+    // Behind it there may be one that could not be begun.
+    let newest = scans.iter().rposition(|scan| scan.valid_end > 0).unwrap_or(0);
+    for (index, ((number, file), scan)) in numbers.iter().zip(&files).zip(&scans).enumerate() {
+        let JournalScan { valid_end: end, trailing_bytes, out_of_order, .. } = *scan;
+        if out_of_order {
+            return Ok(Err(format!(
+                "the journal {number}.jnl is damaged at {end}: a sequence number is out of order"
+            )));
+        }
+        if trailing_bytes > 0
+            && (index < newest || check::contains_bytes(file, end, trailing_bytes, &flush_record)?)
+        {
+            return Ok(Err(format!("the journal {number}.jnl is damaged at {end}")));
+        }
+    }
+    if let Err(reason) = check_no_journal_is_lost(dir, &scans)? {
+        return Ok(Err(reason));
+    }
+    for (file, scan) in files.iter().zip(&scans).filter(|(_, scan)| scan.trailing_bytes > 0) {
+        file.set_len(scan.valid_end)?;
+        file.sync_all()?;
+    }
+    Ok(Ok(failure_flag))
+}
+
+/// Checks that the tables contain every flush that the journals do not.
+fn check_no_journal_is_lost(dir: &Path, scans: &[JournalScan]) -> fjall::Result<Result<(), String>> {
+    let missing = check::last_missing_flush(scans);
+    let reported = small_file::load(&dir.join(REPORTED_GAP_FILE)).ok().flatten();
+    if missing <= reported.and_then(|file| file.bytes.try_into().ok()).map_or(0, u64::from_be_bytes) {
+        return Ok(Ok(()));
+    }
+    let in_tables = match catch_panic("read the tables", || Ok(check::last_flush_in_tables(dir))) {
+        Ok(in_tables) => in_tables?,
+        Err(panic) => return Ok(Err(panic.to_string())),
+    };
+    if in_tables >= missing {
+        return Ok(Ok(()));
+    }
+    Ok(Err(format!(
+        "a journal is missing or incomplete: flush {missing} is in no journal, and the tables end at {in_tables}"
+    )))
+}
+
+/// How much is in a folder.
+pub(super) fn total_bytes(dir: &Path) -> u64 {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let sizes = entries.map(|entry| match entry.metadata() {
+        Ok(metadata) if metadata.is_dir() => total_bytes(&entry.path()),
+        metadata => metadata.map_or(0, |metadata| metadata.len()),
+    });
+    sizes.sum()
+}
+
+/// Copies a damaged folder with the readable part of its journals. The caller reports the loss, so the copy notes its gaps as reported.
+pub(super) fn copy_readable(dir: &Path, to: &Path) -> io::Result<()> {
+    copy_except_journals(dir, to)?;
+    let mut numbers = journal_numbers(dir)?;
+    numbers.retain(|number| journal_path(dir, *number).is_file());
+    let files = numbers
+        .iter()
+        .map(|number| File::open(journal_path(dir, *number)))
+        .collect::<io::Result<Vec<_>>>()?;
+    let scans = check::scan_journals(&files)?;
+    for (number, scan) in numbers.iter().zip(&scans) {
+        let mut from = File::open(journal_path(dir, *number))?.take(scan.valid_end);
+        io::copy(&mut from, &mut File::create(journal_path(to, *number))?)?;
+    }
+    if numbers.is_empty() {
+        File::create(journal_path(to, 0))?;
+    }
+    let missing = check::last_missing_flush(&scans).to_be_bytes();
+    small_file::save(&to.join(REPORTED_GAP_FILE), REPORTED_GAP_VERSION, &missing)
+        .map_err(io::Error::other)?;
+    sync_files_in(to)
+}
+
+fn copy_except_journals(dir: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.extension().is_some_and(|extension| extension == "jnl") {
+            continue;
+        }
+        if entry.file_type()?.is_dir() {
+            copy_except_journals(&from, &to)?;
+        } else {
+            io::copy(&mut File::open(&from)?, &mut File::create(to)?)?;
+        }
+    }
+    sync_files_in(to)
+}
+
+/// Whether the engine flushes and merges on threads of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WorkerThreads {
+    Enabled,
+    Disabled,
+}
+
+pub(super) fn open(
+    dir: &Path,
+    options: &EngineOptions,
+    gate: &MergeGate,
+    threads: WorkerThreads,
+) -> fjall::Result<(Database, Trees)> {
+    let cache_bytes = options.cache_bytes.max(8 << 20);
+    let db = Database::builder(dir)
+        .cache_size(cache_bytes - memtable_bytes(cache_bytes))
+        .max_cached_files(Some(OPEN_TABLES_MAX))
+        .max_journaling_size(JOURNAL_BYTES_MAX)
+        .manual_journal_persist(true)
+        .worker_threads_unchecked(if threads == WorkerThreads::Enabled { WORKER_THREADS } else { 0 })
+        .with_compaction_filter_factories(gate.filter_factories())
+        .open()?;
+    if !TREE_NAMES.into_iter().all(|name| db.keyspace_exists(name)) {
+        return Err(fjall::Error::Unrecoverable);
+    }
+    let trees = open_trees(&db)?;
+    Ok((db, trees))
+}
+
+fn open_trees(db: &Database) -> fjall::Result<Trees> {
+    let options =
+        || KeyspaceCreateOptions::default().manual_journal_persist(true).max_memtable_size(u64::MAX);
+    let [entries, rows, large] = TREE_NAMES.map(|name| db.keyspace(name, options));
+    Ok(Trees { entries: entries?, rows: rows?, large: large? })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use fjall::AbstractTree;
+
+    use super::*;
+
+    #[test]
+    fn bounds_open_files_when_reading_many_tables() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dir = temp_dir.path().canonicalize().unwrap().join("engine");
+        create(&dir).unwrap();
+        let (_database, trees) =
+            open(&dir, &EngineOptions::default(), &MergeGate::new(&dir), WorkerThreads::Disabled).unwrap();
+        let all = trees.all();
+        let keys = || (0..2 * OPEN_TABLES_MAX).map(usize::to_be_bytes).zip(all.into_iter().cycle());
+        for ((key, tree), sequence) in keys().zip(1_000..) {
+            tree.tree.insert(key, "value", sequence);
+            tree.tree.flush_active_memtable(0).unwrap();
+        }
+        assert!(keys().all(|(key, tree)| tree.tree.get(key, u64::MAX).unwrap().is_some()));
+        let files = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let open_count = files
+            .filter(|file| fs::read_link(file.path()).is_ok_and(|target| target.starts_with(&dir)))
+            .count();
+        // The lock and the journal are open, too.
+        assert!(open_count <= OPEN_TABLES_MAX + 16, "{open_count} files are open");
+    }
+}

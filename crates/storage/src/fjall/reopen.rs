@@ -1,0 +1,180 @@
+//! The engine that the store sees. It can close its database and open it again, for the compaction in `offline`.
+
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock, RwLockWriteGuard};
+use std::time::Duration;
+use std::{fmt, io, thread};
+
+use bytes::Bytes;
+
+use super::directory::{self, WorkerThreads};
+use super::{OpenDatabase, check, offline, salvage, to_engine_error};
+use crate::disk_engine::{self, DiskEngine, EngineKind, EngineOptions, OpenError, OpenedEngine};
+use crate::engine::{
+    Batch, DiskUsage, Engine, EngineError, KeyVisitor, MaintenanceContext, Space, ValuePart, Visitor,
+    catch_panic, damaged_error,
+};
+
+const OPERATION: &str = "reopen the engine";
+/// A reopening waits for a moment without other calls, at most this many times and this long each.
+const LOCK_ATTEMPTS_MAX: u32 = 5_000;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(1);
+
+/// An engine on disk that keeps its data in a folder of fjall's.
+pub struct FjallEngine {
+    /// The error is that of a reopening that has failed.
+    database: RwLock<Result<OpenDatabase, EngineError>>,
+    dir: PathBuf,
+    options: EngineOptions,
+}
+
+impl fmt::Debug for FjallEngine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FjallEngine").finish_non_exhaustive()
+    }
+}
+
+impl FjallEngine {
+    /// Opens the engine in `dir`, which it has to itself, creating it if need be. A folder whose contents cannot be opened is
+    /// moved aside, never deleted, and an empty engine takes its place: see [`crate::EngineKind::replace`].
+    ///
+    /// # Errors
+    /// The folder is in use elsewhere or cannot be written, the disk fails or is full, or the folder cannot be read and the options
+    /// allow no empty one. The folder is left as it is.
+    pub fn open(dir: &Path, options: &EngineOptions) -> Result<OpenedEngine<FjallEngine>, EngineError> {
+        disk_engine::open(dir, options)
+    }
+
+    fn with_database<T>(
+        &self,
+        call: impl FnOnce(&OpenDatabase) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        call(self.database.read().unwrap_or_else(PoisonError::into_inner).as_ref().map_err(Clone::clone)?)
+    }
+
+    /// Closes the database and opens it again, which compacts it. All other calls wait. Returns false if the engine was never idle.
+    fn reopen(&self) -> Result<bool, EngineError> {
+        let Some(mut database) = self.lock_exclusively() else { return Ok(false) };
+        database.as_ref().map_err(Clone::clone)?.flush()?;
+        // This drops the database, which must be closed before the folder is opened again.
+        *database = Err(EngineError::io(OPERATION, &io::ErrorKind::Interrupted.into()));
+        *database = match disk_engine::open_with_retry::<FjallEngine>(&self.dir, &self.options) {
+            Ok((reopened, None)) => reopened.database.into_inner().unwrap_or_else(PoisonError::into_inner),
+            Ok((_, Some(loss))) => Err(damaged_error(OPERATION, &loss)),
+            Err(error) => Err(error.into_error(OPERATION)),
+        };
+        database.as_ref().map(|_| true).map_err(Clone::clone)
+    }
+
+    /// It polls, because a waiting writer would block new calls, and a call that is under way may depend on one of those.
+    fn lock_exclusively(&self) -> Option<RwLockWriteGuard<'_, Result<OpenDatabase, EngineError>>> {
+        (0..LOCK_ATTEMPTS_MAX)
+            .find_map(|_| self.database.try_write().map_err(|_| thread::sleep(LOCK_RETRY_DELAY)).ok())
+    }
+}
+
+impl DiskEngine for FjallEngine {
+    const KIND: EngineKind = EngineKind::Fjall;
+
+    /// Damaged journals can be repaired. A damaged table can only if no live row is affected.
+    fn recoverable_bytes(dir: &Path) -> Option<u64> {
+        check::verify_trees(dir).is_ok_and(|result| result.is_ok()).then(|| directory::total_bytes(dir))
+    }
+
+    fn copy_for_recovery(dir: &Path, to: &Path) -> io::Result<()> {
+        if salvage::copy_live_rows(dir, to)? { Ok(()) } else { directory::copy_readable(dir, to) }
+    }
+
+    fn try_open(dir: &Path, options: &EngineOptions) -> Result<(FjallEngine, Option<String>), OpenError> {
+        offline::compact_if_needed(dir, options)?;
+        let (database, loss) = OpenDatabase::open(dir, options, WorkerThreads::Enabled)?;
+        salvage::verify_if_requested(&database).map_err(OpenError::from_engine_error)?;
+        Ok((
+            FjallEngine { database: RwLock::new(Ok(database)), dir: dir.into(), options: options.clone() },
+            loss,
+        ))
+    }
+}
+
+impl Engine for FjallEngine {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get(space, key))
+    }
+
+    fn get_small(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.with_database(|database| database.get_small(space, key))
+    }
+
+    fn range(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        part: ValuePart,
+        visit: Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.with_database(|database| database.range(space, from, to, part, visit))
+    }
+
+    fn range_keys_rev(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        visit: KeyVisitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.with_database(|database| database.range_keys_rev(space, from, to, visit))
+    }
+
+    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
+        self.with_database(|database| database.apply(batch))
+    }
+
+    fn flush(&self) -> Result<(), EngineError> {
+        self.with_database(Engine::flush)
+    }
+
+    /// It must not block, and a database that is being reopened does not keep up.
+    fn has_write_capacity(&self) -> bool {
+        self.database
+            .try_read()
+            .is_ok_and(|database| database.as_ref().map_or(true, Engine::has_write_capacity))
+    }
+
+    fn wait_for_write_capacity(&self) {
+        if let Ok(database) = &*self.database.read().unwrap_or_else(PoisonError::into_inner) {
+            database.wait_for_write_capacity();
+        }
+    }
+
+    /// Recovery replays whichever journals it finds, and no checksum covers the sequence number of a batch.
+    fn may_leave_gaps(&self) -> bool {
+        true
+    }
+
+    /// It seeks in each of its tables.
+    fn seek_cost_in_rows(&self) -> u64 {
+        32
+    }
+
+    fn disk_usage(&self) -> DiskUsage {
+        self.with_database(|database| Ok(database.disk_usage())).unwrap_or_default()
+    }
+
+    fn run_maintenance(&self, maintenance: &MaintenanceContext<'_>) -> Result<(), EngineError> {
+        self.with_database(|database| database.run_maintenance(maintenance))
+    }
+
+    fn compact(&self, maintenance: &MaintenanceContext<'_>) -> Result<bool, EngineError> {
+        let needs_reopen = |database: &OpenDatabase| {
+            catch_panic(OPERATION, || {
+                database.needs_offline_compaction().map_err(|error| to_engine_error(OPERATION, error))
+            })
+        };
+        if maintenance.disk_is_low && self.with_database(needs_reopen)? && self.reopen()? {
+            return Ok(true);
+        }
+        self.with_database(|database| database.compact(maintenance))
+    }
+}

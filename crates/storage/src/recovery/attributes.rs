@@ -1,0 +1,77 @@
+//! What an operator has set up on an engine's folder, and what must survive when another folder replaces it.
+
+use std::fs::{self, Metadata};
+use std::io;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::Path;
+
+use crate::data_dir::display_path;
+
+/// Gives `new` and all folders in it the group and the mode of `old`, and its files those of the file `mark` in `old`. The owner is the
+/// same already: see [`crate::DataDir::lock`].
+pub(crate) fn copy_attributes(old: &Path, new: &Path) -> io::Result<()> {
+    apply_recursively(
+        new,
+        &fs::metadata(old)?,
+        fs::metadata(old.join("mark")).ok().filter(Metadata::is_file).as_ref(),
+    )
+}
+
+fn apply_recursively(
+    path: &Path,
+    dir_template: &Metadata,
+    file_template: Option<&Metadata>,
+) -> io::Result<()> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.is_dir() {
+        fs::read_dir(path)?
+            .try_for_each(|entry| apply_recursively(&entry?.path(), dir_template, file_template))?;
+    }
+    let Some(template) = (if metadata.is_dir() { Some(dir_template) } else { file_template }) else {
+        return Ok(());
+    };
+    if metadata.gid() != template.gid() {
+        chown(path, None, Some(template.gid())).map_err(|error| {
+            io::Error::new(
+                error.kind(),
+                format!("the new files cannot be given the group {}: {error}", template.gid()),
+            )
+        })?;
+    }
+    fs::set_permissions(path, template.permissions())
+}
+
+/// Names a symbolic link or a mount point at or below `path`, if there is one. Replacing such a folder would move the data to
+/// another disk, or fail halfway.
+pub(crate) fn find_link_or_mount(path: &Path) -> io::Result<Option<String>> {
+    let metadata = fs::symlink_metadata(path)?;
+    if metadata.is_symlink() {
+        return Ok(Some(format!("{} is a symbolic link", display_path(path).display())));
+    }
+    // Only directories are compared: on an overlay file system, files report the device of their layer.
+    let on_other_device = metadata.is_dir() && fs::metadata(path.join(".."))?.dev() != metadata.dev();
+    if on_other_device || is_mount_root(path) {
+        return Ok(Some(format!("{} is a mount point", display_path(path).display())));
+    }
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path)? {
+            if let Some(description) = find_link_or_mount(&entry?.path())? {
+                return Ok(Some(description));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Also detects a bind mount from the same device.
+#[cfg(target_os = "linux")]
+fn is_mount_root(path: &Path) -> bool {
+    use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+    statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
+        .is_ok_and(|stats| stats.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_mount_root(_: &Path) -> bool {
+    false
+}

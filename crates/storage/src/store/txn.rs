@@ -1,0 +1,512 @@
+//! What a write changes, and how tree, counts, views and indexes move along with it.
+
+use std::ops::{Bound, ControlFlow};
+
+use bytes::Bytes;
+use model::{DigestKey, Entry, Hlc, Key};
+
+use super::GcCursor;
+use super::record::{decode, decode_engine_key, split_engine_key, tombstone_gc_time};
+use crate::checksum::{self, Checksum};
+use crate::engine::{Batch, Engine, EngineError, Space, ValuePart};
+use crate::store::open::{Fingerprint, for_each_key};
+use crate::store::{self, EntryCounts, LoadedRecord, Seq, Store, StoreError, StoreState, TombstoneStats};
+
+/// How an entry counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryState {
+    /// There is none.
+    Absent,
+    /// It has siblings.
+    Live { digest: u128 },
+    /// It has none, and waits for the watermark.
+    Tombstone { digest: u128, bytes: u64 },
+    /// It has left tree and count, and waits on the disk for the grace to end.
+    Collected { bytes: u64 },
+}
+
+impl EntryState {
+    /// Of a record of so many bytes under an engine key; `leaves` as in [`IndexTimes`].
+    pub(super) fn new(
+        digest: u128,
+        gc_time: Option<Hlc>,
+        engine_key: &[u8],
+        record_len: usize,
+        gc_cursor: &GcCursor,
+    ) -> EntryState {
+        let bytes = (engine_key.len() + record_len) as u64;
+        match gc_time {
+            None => EntryState::Live { digest },
+            Some(time) if gc_cursor.has_passed(time, engine_key) => EntryState::Collected { bytes },
+            Some(_) => EntryState::Tombstone { digest, bytes },
+        }
+    }
+
+    /// What the tree knows of it.
+    pub(super) fn tree_digest(self) -> Option<u128> {
+        match self {
+            EntryState::Live { digest } | EntryState::Tombstone { digest, .. } => Some(digest),
+            EntryState::Absent | EntryState::Collected { .. } => None,
+        }
+    }
+
+    pub(super) fn is_live(self) -> bool {
+        matches!(self, EntryState::Live { .. })
+    }
+}
+
+/// What was there before a write.
+#[derive(Clone, Copy)]
+pub(super) struct PreviousRecord {
+    /// Of the record, whether or not the tree has it.
+    pub(super) digest: Option<u128>,
+    pub(super) times: IndexTimes,
+    pub(super) entry_state: EntryState,
+    /// Of its siblings.
+    siblings_hash: u64,
+    /// The size of the engine key and the record, or 0 if there was none.
+    bytes: usize,
+}
+
+impl PreviousRecord {
+    pub(super) fn new(loaded: &LoadedRecord, engine_key: &[u8], gc_cursor: &GcCursor) -> PreviousRecord {
+        let times = IndexTimes::from_entry(&loaded.entry);
+        let entry_state = loaded.digest.map_or(EntryState::Absent, |digest| {
+            EntryState::new(digest, times.gc_time, engine_key, loaded.record_len, gc_cursor)
+        });
+        let bytes = loaded.digest.map_or(0, |_| engine_key.len() + loaded.record_len);
+        PreviousRecord {
+            digest: loaded.digest,
+            times,
+            entry_state,
+            siblings_hash: hash_siblings(&loaded.entry),
+            bytes,
+        }
+    }
+
+    /// The same where nobody was shown its siblings any more.
+    pub(super) fn without_siblings(self) -> PreviousRecord {
+        PreviousRecord { siblings_hash: 0, ..self }
+    }
+}
+
+/// Tells one set of siblings from another: each one's hash covers its dot. 0 where there is none.
+fn hash_siblings(entry: &Entry) -> u64 {
+    entry.siblings().iter().fold(0, |sum, sibling| sum.wrapping_add(sibling.hash().prefix_u64()))
+}
+
+/// What becomes of one key.
+pub(super) struct KeyChange<'a> {
+    pub(super) key: &'a Key,
+    pub(super) token: u64,
+    pub(super) old_state: EntryState,
+    pub(super) new_state: EntryState,
+    /// Which of the section's writes it is, from 0 on, where other siblings are there than before.
+    pub(super) change_log_offset: Option<u64>,
+}
+
+/// What is to stand under a key: none where it is to be removed.
+pub(crate) type NewRecord<'a> = Option<(&'a Entry, u128, Bytes)>;
+
+/// A record that is written, or removed.
+struct RecordWrite {
+    engine_key: Box<[u8]>,
+    record: Option<Bytes>,
+    /// What it changes the checksum by.
+    checksum_delta: u64,
+}
+
+/// The writes of one critical section, and the changes that they make.
+#[derive(Default)]
+pub(super) struct WriteTxn<'a> {
+    pub(super) changes: Vec<KeyChange<'a>>,
+    /// Whether new names wait in memory instead of being written.
+    pub(super) defer_key_index: bool,
+    records: Vec<RecordWrite>,
+    index_puts: Vec<(Space, Box<[u8]>)>,
+    index_deletes: Vec<(Space, Box<[u8]>)>,
+    /// When the first of what comes expires.
+    earliest_expiry: Option<Hlc>,
+    /// The size of the records that are written, and of those that they replace.
+    written_bytes: usize,
+    replaced_bytes: usize,
+}
+
+impl<'a> WriteTxn<'a> {
+    pub(super) fn with_capacity(keys: usize) -> WriteTxn<'a> {
+        WriteTxn {
+            changes: Vec::with_capacity(keys),
+            records: Vec::with_capacity(keys),
+            ..WriteTxn::default()
+        }
+    }
+
+    /// Adds that a key's record is replaced, or removed.
+    pub(super) fn replace(
+        &mut self,
+        (key, token, engine_key): (&'a Key, u64, &[u8]),
+        previous: PreviousRecord,
+        new_record: NewRecord<'_>,
+        gc_cursor: &GcCursor,
+    ) {
+        let times =
+            new_record.as_ref().map_or(IndexTimes::default(), |(entry, ..)| IndexTimes::from_entry(entry));
+        let new_state = new_record.as_ref().map_or(EntryState::Absent, |(_, digest, record)| {
+            EntryState::new(*digest, times.gc_time, engine_key, record.len(), gc_cursor)
+        });
+        for (space, old_time, new_time) in times.changes_since(previous.times) {
+            if old_time != new_time {
+                if space == Space::Expiry {
+                    self.earliest_expiry = self.earliest_expiry.into_iter().chain(new_time).min();
+                }
+                self.index_puts.extend(new_time.map(|time| (space, encode_index_row(time, engine_key))));
+                self.index_deletes.extend(old_time.map(|time| (space, encode_index_row(time, engine_key))));
+            }
+        }
+        let siblings_hash = new_record.as_ref().map_or(0, |(entry, ..)| hash_siblings(entry));
+        let change_log_offset = (siblings_hash != previous.siblings_hash).then_some(self.write_count());
+        let (digest, record) = new_record.map(|(_, digest, record)| (digest, record)).unzip();
+        let checksum_delta =
+            checksum::digest_term(digest).wrapping_sub(checksum::digest_term(previous.digest));
+        self.written_bytes += record.as_ref().map_or(0, |record| engine_key.len() + record.len());
+        self.replaced_bytes += previous.bytes;
+        self.records.push(RecordWrite { engine_key: engine_key.into(), record, checksum_delta });
+        self.changes.push(KeyChange {
+            key,
+            token,
+            old_state: previous.entry_state,
+            new_state,
+            change_log_offset,
+        });
+    }
+
+    /// Adds that a row of an index, which no record goes with, is removed.
+    pub(super) fn delete_index_row(&mut self, space: Space, row: Box<[u8]>) {
+        self.index_deletes.push((space, row));
+    }
+
+    /// How many records are written.
+    pub(super) fn write_count(&self) -> u64 {
+        self.records.len() as u64
+    }
+
+    /// The keys that begin to be live, or those that cease to.
+    fn keys_becoming(&self, live: bool) -> impl Iterator<Item = &'a [u8]> {
+        let transitions = move |change: &&KeyChange<'_>| {
+            change.new_state.is_live() == live && change.old_state.is_live() != live
+        };
+        self.changes.iter().filter(transitions).map(|change| change.key.as_bytes())
+    }
+
+    /// The writes, in the order that makes any prefix harmless: see [`Store`]. Names ascend, and so do records if
+    /// they were added so.
+    fn build_batch(&mut self, checksum: Option<&mut Checksum>) -> Batch {
+        let mut added_keys: Vec<_> =
+            if self.defer_key_index { Vec::new() } else { self.keys_becoming(true).collect() };
+        let mut removed_keys: Vec<_> = self.keys_becoming(false).collect();
+        added_keys.sort_unstable();
+        removed_keys.sort_unstable();
+        self.index_puts.sort_unstable();
+        self.index_deletes.sort_unstable();
+        let index_writes = self.index_puts.len() + self.index_deletes.len();
+        let write_count = added_keys.len() + self.records.len() + removed_keys.len() + index_writes;
+        let mut batch = Batch::with_capacity(write_count + 1);
+        if let Some(checksum) = checksum.filter(|_| write_count > 0) {
+            checksum.write_checkpoint(&mut batch, self.records.iter().map(|record| record.checksum_delta));
+        }
+        for key in added_keys {
+            batch.put(Space::KeyIndex, key, Bytes::new());
+        }
+        for (space, row) in self.index_puts.drain(..) {
+            batch.put(space, row, Bytes::new());
+        }
+        for RecordWrite { engine_key, record, .. } in self.records.drain(..) {
+            match record {
+                Some(record) => batch.put(Space::Entries, engine_key, record),
+                None => batch.remove(Space::Entries, engine_key),
+            };
+        }
+        for (space, row) in self.index_deletes.drain(..) {
+            batch.remove(space, row);
+        }
+        for key in removed_keys {
+            batch.remove(Space::KeyIndex, key);
+        }
+        batch
+    }
+}
+
+impl Store {
+    /// Hands writes to the engine. If that fails, the store stops. An engine on disk tells of a failure with a later write or flush.
+    pub(super) fn apply(&self, batch: &Batch) -> Result<(), StoreError> {
+        self.engine.apply(batch).map_err(|error| self.stop(&format!("a write failed: {error}")))
+    }
+
+    /// Applies the writes of a section, if there are any, and moves everything along with them: the last number.
+    pub(super) fn commit(&self, state: &mut StoreState, mut txn: WriteTxn<'_>) -> Result<Seq, StoreError> {
+        let write_count = txn.write_count();
+        let batch = txn.build_batch(state.checksum.as_mut());
+        if txn.defer_key_index {
+            self.deferred_index_keys.add(txn.keys_becoming(true));
+        }
+        if !batch.is_empty() {
+            self.apply(&batch)?;
+        }
+        self.deferred_index_keys.remove(txn.keys_becoming(false));
+        self.churn.add(txn.written_bytes as u64, txn.replaced_bytes as u64);
+        for change in &txn.changes {
+            let (old_digest, new_digest) = (change.old_state.tree_digest(), change.new_state.tree_digest());
+            self.versions.increment(change.token);
+            state.tree.update(change.token, old_digest, new_digest);
+            state.stats.subtract(change.old_state);
+            state.stats.add(change.new_state);
+            for snapshot in state.snapshots.values_mut() {
+                snapshot.record_change(change.token, change.key.as_bytes(), old_digest, new_digest);
+            }
+        }
+        let seq = match write_count {
+            0 => self.last_assigned_seq(),
+            // A bulk load: its sender has it on disk, and a flush follows the last name. One in between would put its number into fjall's
+            // tables. Without it they do not overlap, and fjall keeps them as they are instead of merging them again and again.
+            _ if txn.defer_key_index && self.has_deferred_index_keys() => {
+                self.assign_seqs_without_flush(write_count)
+            }
+            _ => self.assign_seqs(write_count),
+        };
+        self.append_to_change_log(&txn, write_count, seq);
+        txn.earliest_expiry.into_iter().for_each(|expiry| self.expiry_notifier.notify_if_earlier(expiry));
+        // A step that fails stops the store. What was written is written: whoever waits for it is told so there.
+        let _ = self.resize_tree_step(state, store::resize_entries_per_txn(txn.changes.len()));
+        Ok(seq)
+    }
+}
+
+/// How many entries stand how.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct EntryStats {
+    pub(super) keys: u64,
+    pub(super) tombstone_stats: TombstoneStats,
+}
+
+impl EntryStats {
+    pub(super) fn add(&mut self, entry_state: EntryState) {
+        self.adjust(entry_state, u64::wrapping_add);
+    }
+
+    fn subtract(&mut self, entry_state: EntryState) {
+        self.adjust(entry_state, u64::wrapping_sub);
+    }
+
+    pub(super) fn merge(&mut self, other: &EntryStats) {
+        self.keys += other.keys;
+        self.tombstone_stats.tombstones += other.tombstone_stats.tombstones;
+        self.tombstone_stats.tombstone_bytes += other.tombstone_stats.tombstone_bytes;
+        self.tombstone_stats.collected += other.tombstone_stats.collected;
+        self.tombstone_stats.collected_bytes += other.tombstone_stats.collected_bytes;
+    }
+
+    pub(super) fn counts(&self) -> EntryCounts {
+        EntryCounts { keys: self.keys, tombstones: self.tombstone_stats.tombstones }
+    }
+
+    fn adjust(&mut self, entry_state: EntryState, op: fn(u64, u64) -> u64) {
+        let tombstone_stats = &mut self.tombstone_stats;
+        match entry_state {
+            EntryState::Absent => {}
+            EntryState::Live { .. } => self.keys = op(self.keys, 1),
+            EntryState::Tombstone { bytes, .. } => {
+                tombstone_stats.tombstones = op(tombstone_stats.tombstones, 1);
+                tombstone_stats.tombstone_bytes = op(tombstone_stats.tombstone_bytes, bytes);
+            }
+            EntryState::Collected { bytes } => {
+                tombstone_stats.collected = op(tombstone_stats.collected, 1);
+                tombstone_stats.collected_bytes = op(tombstone_stats.collected_bytes, bytes);
+            }
+        }
+    }
+}
+
+// Two indexes by time: what expires when, and which tombstones the watermark has yet to pass. A row is a time and an
+// engine key, and nothing else.
+//
+// Rows come before the record that they go with, and go after it: whatever a crash leaves, no row is missing. A row
+// without its record is harmless, for whoever follows a row looks at the record.
+//
+// An entry has one row in the index of expiries, for what of it expires next. When that sibling leaves, the entry is written
+// again, and its next row with it.
+
+/// The spaces that are indexes.
+const TIME_INDEXES: [Space; 2] = [Space::Expiry, Space::Tombstones];
+/// Rows put right in one batch of the engine.
+const ROWS_PER_BATCH: usize = 4096;
+
+/// The times under which an entry stands in the indexes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct IndexTimes {
+    /// When something of it expires next.
+    pub(super) expiry: Option<Hlc>,
+    /// Of a tombstone, the newest dot that it has seen: it leaves the tree when the watermark gets there.
+    pub(super) gc_time: Option<Hlc>,
+}
+
+impl IndexTimes {
+    pub(super) fn from_entry(entry: &Entry) -> IndexTimes {
+        IndexTimes { expiry: entry.next_expiry().time(), gc_time: tombstone_gc_time(entry) }
+    }
+
+    /// For each index, the time under which the entry stood before and under which it stands now.
+    pub(super) fn changes_since(self, previous: IndexTimes) -> [(Space, Option<Hlc>, Option<Hlc>); 2] {
+        [(Space::Expiry, previous.expiry, self.expiry), (Space::Tombstones, previous.gc_time, self.gc_time)]
+    }
+
+    fn time_for(self, space: Space) -> Option<Hlc> {
+        if space == Space::Expiry { self.expiry } else { self.gc_time }
+    }
+
+    /// What these rows add to the fingerprint of the indexes.
+    pub(super) fn add_to_fingerprint(self, fingerprint: &mut Fingerprint, token: u64) {
+        for space in TIME_INDEXES {
+            if let Some(time) = self.time_for(space) {
+                fingerprint.add(hash_index_row(space, time, token));
+            }
+        }
+    }
+}
+
+/// A row of an index.
+pub(super) fn encode_index_row(time: Hlc, engine_key: &[u8]) -> Box<[u8]> {
+    [&time.as_u64().to_be_bytes()[..], engine_key].concat().into()
+}
+
+/// The time and the engine key in a row.
+pub(super) fn decode_index_row(row: &[u8]) -> Option<(Hlc, &[u8])> {
+    let (time, engine_key) = row.split_first_chunk::<8>()?;
+    Some((Hlc::from_u64(u64::from_be_bytes(*time)), engine_key))
+}
+
+/// So that rows that have exchanged their times are told from those that should be there. (Steele, Lea, Flood, "Fast
+/// splittable pseudorandom number generators", 2014: its finalizer.)
+fn hash_index_row(space: Space, time: Hlc, token: u64) -> u64 {
+    let mix = |x: u64| {
+        let x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        x ^ (x >> 31)
+    };
+    mix(mix(time.as_u64() ^ (space.index() as u64) << 60) ^ token)
+}
+
+/// The first rows of an index from a place on, up to a time and with it, at most so many.
+pub(super) fn read_index_rows(
+    engine: &dyn Engine,
+    space: Space,
+    from: Bound<&[u8]>,
+    up_to: Hlc,
+    limit: usize,
+) -> Result<Vec<Box<[u8]>>, EngineError> {
+    let mut rows: Vec<Box<[u8]>> = Vec::with_capacity(limit.min(64));
+    let end = up_to.next().map(|next| next.as_u64().to_be_bytes());
+    let to = end.as_ref().map_or(Bound::Unbounded, |end| Bound::Excluded(&end[..]));
+    engine.range(space, from, to, ValuePart::Prefix(0), &mut |row, _| {
+        rows.push(row.into());
+        if rows.len() < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(rows)
+}
+
+/// The fingerprint of all rows that are there.
+pub(super) fn time_index_fingerprint(engine: &dyn Engine) -> Result<Fingerprint, EngineError> {
+    let mut fingerprint = Fingerprint::default();
+    for space in TIME_INDEXES {
+        engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut |row, _| {
+            let decoded = decode_index_row(row)
+                .and_then(|(time, engine_key)| Some((time, split_engine_key(engine_key)?.0)));
+            // What is no row goes with no record either: it makes the sums differ.
+            fingerprint.add(decoded.map_or(0, |(time, token)| hash_index_row(space, time, token)));
+            ControlFlow::Continue(())
+        })?;
+    }
+    Ok(fingerprint)
+}
+
+/// Removes rows that go with no record, and adds those that are missing: how many of each.
+pub(super) fn rebuild_indexes(
+    engine: &dyn Engine,
+    digest_key: &DigestKey,
+) -> Result<(u64, u64), EngineError> {
+    let mut stale = IndexWriter::new(engine);
+    for space in TIME_INDEXES {
+        for_each_key(engine, space, &mut |row| {
+            let is_valid = match decode_index_row(row) {
+                Some((time, engine_key)) => {
+                    read_index_times(engine, engine_key, digest_key)?.time_for(space) == Some(time)
+                }
+                None => false,
+            };
+            if is_valid { Ok(()) } else { stale.remove(space, row) }
+        })?;
+    }
+    let removed = stale.finish()?;
+    let mut missing = IndexWriter::new(engine);
+    for_each_key(engine, Space::Entries, &mut |engine_key| {
+        let times = read_index_times(engine, engine_key, digest_key)?;
+        for space in TIME_INDEXES {
+            let Some(row) = times.time_for(space).map(|time| encode_index_row(time, engine_key)) else {
+                continue;
+            };
+            if engine.get(space, &row)?.is_none() {
+                missing.put(space, &row)?;
+            }
+        }
+        Ok(())
+    })?;
+    Ok((removed, missing.finish()?))
+}
+
+/// Rows of names and indexes, written in batches of bounded size.
+pub(super) struct IndexWriter<'a> {
+    engine: &'a dyn Engine,
+    batch: Batch,
+    written: u64,
+}
+
+impl<'a> IndexWriter<'a> {
+    pub(super) fn new(engine: &'a dyn Engine) -> IndexWriter<'a> {
+        IndexWriter { engine, batch: Batch::new(), written: 0 }
+    }
+
+    pub(super) fn put(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
+        self.batch.put(space, row, Bytes::new());
+        self.apply_if_at_least(ROWS_PER_BATCH)
+    }
+
+    pub(super) fn remove(&mut self, space: Space, row: &[u8]) -> Result<(), EngineError> {
+        self.batch.remove(space, row);
+        self.apply_if_at_least(ROWS_PER_BATCH)
+    }
+
+    /// Writes the rest, and says how many rows there were in all.
+    pub(super) fn finish(mut self) -> Result<u64, EngineError> {
+        self.apply_if_at_least(1)?;
+        Ok(self.written)
+    }
+
+    fn apply_if_at_least(&mut self, min_rows: usize) -> Result<(), EngineError> {
+        if self.batch.writes().len() >= min_rows {
+            let batch = std::mem::take(&mut self.batch);
+            self.engine.apply(&batch)?;
+            self.written += batch.writes().len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// The times of the record under an engine key; none of one that is not there or damaged.
+fn read_index_times(
+    engine: &dyn Engine,
+    engine_key: &[u8],
+    digest_key: &DigestKey,
+) -> Result<IndexTimes, EngineError> {
+    let Some(record) = engine.get(Space::Entries, engine_key)? else { return Ok(IndexTimes::default()) };
+    let decoded = decode_engine_key(engine_key).and_then(|(_, key)| decode(&key, &record, digest_key));
+    Ok(decoded.map_or(IndexTimes::default(), |(_, entry)| IndexTimes::from_entry(&entry)))
+}

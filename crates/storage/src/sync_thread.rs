@@ -1,0 +1,196 @@
+//! The thread that syncs an engine's log while others write on. It lives as long as the engine: where the system starts no more
+//! threads, none is needed.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+
+/// Syncs a log up to places in it, which only rise. Dropping it waits for a sync that is under way.
+///
+/// The log is written in steps, and one is begun only once all is synced but the step in front of it.
+#[derive(Debug)]
+pub(crate) struct SyncThread {
+    shared: Arc<Shared>,
+    thread: Option<JoinHandle<()>>,
+    /// How long a step is.
+    window: i64,
+}
+
+#[derive(Debug)]
+struct Shared {
+    state: Mutex<State>,
+    /// Rung when anything in the state has changed.
+    condvar: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    /// All in front of this place is to be synced,
+    requested_offset: i64,
+    /// ... and all in front of this one is.
+    synced_offset: i64,
+    /// Why nothing more will be.
+    failure: Option<(io::ErrorKind, String)>,
+    shutdown: bool,
+}
+
+impl SyncThread {
+    /// Starts the thread, with a log that is written up to `end`. `sync` has all synced in front of a place.
+    pub(crate) fn start(
+        window: i64,
+        end: i64,
+        mut sync: impl FnMut(i64) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<SyncThread> {
+        let synced_offset = (end - end % window - window).max(0);
+        let state = State { requested_offset: synced_offset, synced_offset, failure: None, shutdown: false };
+        let shared = Arc::new(Shared { state: Mutex::new(state), condvar: Condvar::new() });
+        let thread_shared = Arc::clone(&shared);
+        let thread =
+            std::thread::Builder::new().name("sync".into()).spawn(move || thread_shared.run(&mut sync))?;
+        Ok(SyncThread { shared, thread: Some(thread), window })
+    }
+
+    /// Where the step begins that this place lies in.
+    pub(crate) fn window_start(&self, offset: i64) -> i64 {
+        offset - offset % self.window
+    }
+
+    /// To be called once the log is written up to this place. Where a step has begun it waits, should the disk be so slow, until all is
+    /// synced that was in front of the last one.
+    pub(crate) fn advance_to(&self, offset: i64) -> io::Result<()> {
+        let window_start = self.window_start(offset);
+        self.wait_until_synced(window_start - self.window)?;
+        self.request_sync(window_start);
+        Ok(())
+    }
+
+    /// What must be synced before the next step begins, once that is near.
+    fn required_offset(&self, offset: i64) -> Option<i64> {
+        let window_start = self.window_start(offset);
+        (offset - window_start > self.window / 2).then_some(window_start)
+    }
+
+    /// Whether the next writes behind this place find that done.
+    pub(crate) fn has_write_capacity(&self, offset: i64) -> bool {
+        self.required_offset(offset).is_none_or(|required| self.is_sync_finished(required))
+    }
+
+    /// Waits for it. An error is met again by the next write.
+    pub(crate) fn wait_for_write_capacity(&self, offset: i64) {
+        let _ = self.required_offset(offset).map(|required| self.wait_until_synced(required));
+    }
+
+    /// Has all synced in front of this place, without waiting for it.
+    pub(crate) fn request_sync(&self, offset: i64) {
+        let mut state = self.shared.lock();
+        if offset > state.requested_offset {
+            state.requested_offset = offset;
+            self.shared.condvar.notify_all();
+        }
+    }
+
+    /// Returns once all in front of this place is synced.
+    pub(crate) fn wait_until_synced(&self, offset: i64) -> io::Result<()> {
+        self.request_sync(offset);
+        let is_pending = |state: &mut State| state.synced_offset < offset && state.failure.is_none();
+        let state = self.shared.wait_while(is_pending);
+        match &state.failure {
+            Some((kind, reason)) => Err(io::Error::new(*kind, reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether [`SyncThread::wait_until_synced`] would return at once.
+    pub(crate) fn is_sync_finished(&self, offset: i64) -> bool {
+        let state = self.shared.lock();
+        state.synced_offset >= offset || state.failure.is_some()
+    }
+
+    /// Somebody else has synced all in front of this place.
+    pub(crate) fn mark_synced(&self, offset: i64) {
+        self.shared.advance_synced(offset);
+    }
+}
+
+impl Drop for SyncThread {
+    fn drop(&mut self) {
+        self.shared.lock().shutdown = true;
+        self.shared.condvar.notify_all();
+        let _result = self.thread.take().map(JoinHandle::join);
+    }
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Nothing under this lock can leave the state half changed.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn wait_while(&self, is_pending: impl FnMut(&mut State) -> bool) -> MutexGuard<'_, State> {
+        self.condvar.wait_while(self.lock(), is_pending).unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn advance_synced(&self, offset: i64) {
+        let mut state = self.lock();
+        if offset > state.synced_offset {
+            state.synced_offset = offset;
+            drop(state);
+            self.condvar.notify_all();
+        }
+    }
+
+    fn run(&self, sync: &mut dyn FnMut(i64) -> io::Result<()>) {
+        loop {
+            let state =
+                self.wait_while(|state| state.requested_offset <= state.synced_offset && !state.shutdown);
+            if state.shutdown {
+                return;
+            }
+            let offset = state.requested_offset;
+            drop(state);
+            let panic_to_error = |_| Err(io::Error::other("a sync of the log panicked"));
+            match catch_unwind(AssertUnwindSafe(|| sync(offset))).unwrap_or_else(panic_to_error) {
+                Ok(()) => self.advance_synced(offset),
+                Err(error) => {
+                    self.lock().failure = Some((error.kind(), error.to_string()));
+                    return self.condvar.notify_all();
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn writer_waits_only_for_requested_offset() {
+        let (started_tx, started_rx) = mpsc::channel();
+        let (finish_tx, finish_rx) = mpsc::channel::<()>();
+        let sync_thread = SyncThread::start(10, 20, move |offset| {
+            started_tx.send(offset).unwrap();
+            finish_rx.recv().map_err(|_| io::ErrorKind::StorageFull.into())
+        });
+        let sync_thread = sync_thread.unwrap();
+        sync_thread.request_sync(20);
+        assert_eq!(started_rx.recv().unwrap(), 20);
+        sync_thread.wait_until_synced(10).unwrap();
+        assert!(!sync_thread.is_sync_finished(20));
+        // Somebody else was quicker.
+        sync_thread.mark_synced(20);
+        sync_thread.wait_until_synced(20).unwrap();
+        sync_thread.request_sync(30);
+        finish_tx.send(()).unwrap();
+        assert_eq!(started_rx.recv().unwrap(), 30);
+        finish_tx.send(()).unwrap();
+        sync_thread.wait_until_synced(30).unwrap();
+        // After an error nothing counts on anything.
+        drop(finish_tx);
+        assert_eq!(sync_thread.wait_until_synced(40).unwrap_err().kind(), io::ErrorKind::StorageFull);
+        assert!(sync_thread.is_sync_finished(50) && sync_thread.wait_until_synced(30).is_err());
+    }
+}

@@ -1,0 +1,95 @@
+//! A memory engine whose flushes and reads take a while, as a disk's do.
+
+use std::ops::Bound;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::Duration;
+
+use bytes::Bytes;
+use storage::{Batch, Engine, EngineError, KeyVisitor, MemoryEngine, Space, Store, ValuePart, Visitor};
+
+use super::open_store;
+
+pub struct SlowEngine {
+    pub inner: MemoryEngine,
+    flush_delay: Duration,
+    /// Whether the disk has not kept up. Nobody is to wait for it then.
+    pub is_backlogged: AtomicBool,
+    /// What others do while a read is on its way back: once, after so many reads.
+    read_hook: Mutex<Option<(usize, ReadHook)>>,
+}
+
+type ReadHook = Box<dyn FnOnce() + Send>;
+
+impl SlowEngine {
+    /// The read after so many others returns only once `meanwhile` is done.
+    pub fn set_read_hook(&self, reads_to_skip: usize, hook: impl FnOnce() + Send + 'static) {
+        *self.read_hook.lock().unwrap() = Some((reads_to_skip, Box::new(hook)));
+    }
+
+    fn run_read_hook<T>(&self, result: T) -> T {
+        let mut slot = self.read_hook.lock().unwrap();
+        match slot.take() {
+            Some((0, hook)) => {
+                drop(slot);
+                let (done_tx, done_rx) = mpsc::channel();
+                std::thread::spawn(move || {
+                    hook();
+                    done_tx.send(())
+                });
+                done_rx.recv_timeout(Duration::from_secs(20)).expect("a read holds up the others");
+            }
+            pending => *slot = pending.map(|(reads_to_skip, hook)| (reads_to_skip - 1, hook)),
+        }
+        result
+    }
+}
+
+impl Engine for SlowEngine {
+    fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        self.run_read_hook(self.inner.get(space, key))
+    }
+    fn range(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        part: ValuePart,
+        visit: Visitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.run_read_hook(self.inner.range(space, from, to, part, visit))
+    }
+    fn range_keys_rev(
+        &self,
+        space: Space,
+        from: Bound<&[u8]>,
+        to: Bound<&[u8]>,
+        visit: KeyVisitor<'_>,
+    ) -> Result<(), EngineError> {
+        self.inner.range_keys_rev(space, from, to, visit)
+    }
+    fn apply(&self, batch: &Batch) -> Result<(), EngineError> {
+        self.inner.apply(batch)
+    }
+    fn flush(&self) -> Result<(), EngineError> {
+        std::thread::sleep(self.flush_delay);
+        self.inner.flush()
+    }
+    fn has_write_capacity(&self) -> bool {
+        !self.is_backlogged.load(Ordering::Relaxed)
+    }
+    fn wait_for_write_capacity(&self) {
+        assert!(self.has_write_capacity(), "somebody waits for the disk");
+    }
+}
+
+pub fn slow_store(flush_delay: Duration) -> (Arc<SlowEngine>, Arc<Store>) {
+    let engine = Arc::new(SlowEngine {
+        inner: MemoryEngine::new(),
+        flush_delay,
+        is_backlogged: AtomicBool::new(false),
+        read_hook: Mutex::new(None),
+    });
+    let store = Arc::new(open_store(engine.clone()));
+    (engine, store)
+}

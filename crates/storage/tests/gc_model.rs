@@ -1,0 +1,145 @@
+//! The store against a plain map while tombstones and expired values are forgotten: after any writes, marks, crashes
+//! and reopenings tree, sketch, counts, indexes and frozen views are those of the entries and the marks.
+
+mod check;
+mod world;
+
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use storage::MemoryEngine;
+use world::{Backend, World, nth_key};
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// A client's write: with an expiry so far ahead, or none.
+    Put(u8, Option<u64>),
+    Delete(u8),
+    /// Entries of other replicas: key, how long ago, when they expire (from now), what they are and replaced.
+    Merge(Vec<world::RemoteEntrySpec>),
+    /// The marks rise, and some steps are taken.
+    RaiseBounds(u64, u64, usize),
+    FinishGc,
+    /// Up to so long ago, so many.
+    Purge(u64, usize),
+    Flush,
+    Reopen {
+        clean_stop: bool,
+    },
+    /// Keeps about this share of the unflushed writes.
+    Crash(f64),
+    TakeSnapshot,
+    ReleaseSnapshot,
+    Maintain,
+}
+
+fn any_steps() -> impl Strategy<Value = Vec<Step>> {
+    let key = 0..12_u8;
+    let remote_spec = (key.clone(), 0..60_u64, prop::option::of(-40..60_i64), 0..4_u8);
+    let any_step = prop_oneof![
+        6 => (key.clone(), prop::option::of(1..60_u64)).prop_map(|(key, ttl)| Step::Put(key, ttl)),
+        4 => key.prop_map(Step::Delete),
+        5 => prop::collection::vec(remote_spec, 1..8).prop_map(Step::Merge),
+        3 => (0..60_u64, 0..60_u64, 1..6_usize).prop_map(|(watermark, horizon, rows_max)| Step::RaiseBounds(watermark, horizon, rows_max)),
+        3 => Just(Step::FinishGc),
+        2 => (0..40_u64, 1..8_usize).prop_map(|(age_ms, limit)| Step::Purge(age_ms, limit)),
+        2 => Just(Step::Flush),
+        1 => any::<bool>().prop_map(|clean_stop| Step::Reopen { clean_stop }),
+        2 => (0.0..1.0_f64).prop_map(Step::Crash),
+        2 => Just(Step::TakeSnapshot),
+        1 => Just(Step::ReleaseSnapshot),
+        1 => Just(Step::Maintain),
+    ];
+    prop::collection::vec(any_step, 1..80)
+}
+
+impl World {
+    fn apply(&mut self, apply: Step) {
+        match apply {
+            Step::Put(i, ttl) => self.write(nth_key(i), Some(ttl)),
+            Step::Delete(i) => self.write(nth_key(i), None),
+            Step::Merge(remote_specs) => self.merge(remote_specs),
+            Step::RaiseBounds(watermark, horizon, rows_max) => {
+                self.raise_bounds(watermark, horizon, rows_max)
+            }
+            Step::FinishGc => self.finish_gc(),
+            Step::Purge(age_ms, limit) => self.purge(age_ms, limit),
+            Step::Flush => self.flush(),
+            Step::Reopen { clean_stop } => self.reopen(clean_stop),
+            Step::Crash(surviving_fraction) => self.crash(surviving_fraction),
+            Step::TakeSnapshot => self.take_snapshot(),
+            Step::ReleaseSnapshot => {
+                if let Some((id, _)) = self.snapshot.take() {
+                    self.store().release_snapshot(id);
+                }
+            }
+            Step::Maintain => drop(self.store().maintain().unwrap()),
+        }
+        if self.is_gc_done {
+            self.check();
+        }
+    }
+}
+
+fn run(backend: Backend, steps: Vec<Step>) {
+    let mut world = World::new(backend);
+    for step in steps {
+        world.apply(step);
+    }
+    world.finish_gc();
+    world.reopen(false);
+    world.reopen(true);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    #[test]
+    fn gc_matches_model_in_memory(steps in any_steps()) {
+        run(Backend::Memory(Arc::new(MemoryEngine::new())), steps);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn gc_matches_model_on_disk(
+        steps in any_steps(),
+        kind in prop::sample::select(&storage::EngineKind::ALL[..]),
+    ) {
+        run(Backend::OnDisk(kind, tempfile::tempdir().unwrap()), steps);
+    }
+}
+
+/// The horizon rises once more before all has been done for the time before: an entry is settled by the former one still.
+#[test]
+fn entry_may_be_expired_by_earlier_horizon() {
+    use Step::{Delete, FinishGc, Merge, Put, RaiseBounds};
+    let tombstones = |keys: &[u8]| keys.iter().map(|key| (*key, 0, None, 0)).collect::<Vec<_>>();
+    let merge_with = |mut specs: Vec<world::RemoteEntrySpec>, index: usize, spec| {
+        specs.insert(index, spec);
+        Merge(specs)
+    };
+    let steps = vec![
+        Put(6, Some(8)),
+        Put(0, None),
+        Put(0, None),
+        merge_with(tombstones(&[]), 0, (5, 0, Some(0), 1)),
+        merge_with(tombstones(&[0, 0, 0]), 0, (1, 0, Some(-1), 1)),
+        Merge(tombstones(&[2, 0, 0, 0, 0, 0])),
+        FinishGc,
+        Put(11, Some(1)),
+        merge_with(tombstones(&[0, 2, 0, 0]), 1, (7, 0, Some(-1), 1)),
+        merge_with(tombstones(&[0, 2, 0, 0, 0, 0]), 5, (2, 0, Some(-22), 1)),
+        merge_with(tombstones(&[0, 0]), 0, (11, 0, Some(-24), 1)),
+        Put(3, None),
+        Put(3, None),
+        merge_with(tombstones(&[0]), 0, (1, 0, Some(-18), 2)),
+        Delete(0),
+        RaiseBounds(0, 41, 2),
+        RaiseBounds(0, 0, 1),
+        Delete(11),
+    ];
+    run(Backend::Memory(Arc::new(MemoryEngine::new())), steps);
+}

@@ -1,0 +1,155 @@
+//! Deleted values give their space back while the store is open, and damage in them does not stop it for good.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use storage::{
+    Batch, CompactionScheduler, DiskState, Engine, EngineKind, EngineOptions, MaintenanceContext, Space,
+    Store,
+};
+
+use crate::common::*;
+
+on_each_engine! {
+    deleting_most_large_values_shrinks_files,
+    low_disk_reclaims_small_values_during_writes,
+}
+
+/// The bytes of the files that hold the data. fjall's journals have a bound of their own.
+fn data_bytes(dir: &Path) -> u64 {
+    list_files(dir)
+        .iter()
+        .filter(|(name, _)| name.extension().is_none_or(|extension| extension != "jnl"))
+        .map(|file| file.1)
+        .sum()
+}
+
+/// Writes `count` values of this size, deletes all but one in `kept`, and returns what the store should hold.
+fn write_and_delete(
+    store: &Store,
+    scheduler: &mut CompactionScheduler,
+    (count, keep_one_in): (u64, u64),
+    value_bytes: usize,
+) -> EntryMap {
+    let mut expected = EntryMap::new();
+    for n in 0..count {
+        let key = key(format!("k/{n}"));
+        expected.insert(key.clone(), put(store, &key, dot(1, 1), &vec![n as u8; value_bytes]).entry);
+    }
+    store.flush().unwrap();
+    assert!(!scheduler.step(store, disk_state(false)).unwrap(), "there is nothing to gain");
+    for key in (0..count).filter(|n| n % keep_one_in != 0).map(|n| key(format!("k/{n}"))) {
+        expected.insert(key.clone(), delete(store, &key, dot(2, 1)).entry);
+    }
+    store.flush().unwrap();
+    expected
+}
+
+fn disk_state(is_low: bool) -> DiskState {
+    DiskState { free: 1 << 30, is_low }
+}
+
+fn compact(store: &Store, scheduler: &mut CompactionScheduler, is_low: bool) {
+    assert!((0..30).any(|_| scheduler.step(store, disk_state(is_low)).unwrap()), "no compaction was due");
+}
+
+fn deleting_most_large_values_shrinks_files(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    let store = open_store(open_engine(kind, &dir));
+    let mut scheduler = CompactionScheduler::new(&store);
+    let expected = write_and_delete(&store, &mut scheduler, (600, 20), 100_000);
+    let bytes_before = data_bytes(&dir);
+    compact(&store, &mut scheduler, false);
+    let bytes_after = data_bytes(&dir);
+    println!("{bytes_before} bytes became {bytes_after}");
+    assert!(bytes_after < bytes_before / 2, "{bytes_before} bytes became {bytes_after}, and 3 MB are live");
+    assert!(!scheduler.step(&store, disk_state(true)).unwrap(), "nothing was deleted since");
+    assert_contents(&store, &expected);
+    drop(store);
+    assert_contents(&open_store(open_engine(kind, &dir)), &expected);
+}
+
+fn low_disk_reclaims_small_values_during_writes(kind: EngineKind) {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    let store = open_store(open_engine(kind, &dir));
+    let mut scheduler = CompactionScheduler::new(&store);
+    let mut expected = write_and_delete(&store, &mut scheduler, (10_000, 4), 4_000);
+    let (bytes_before, done) = (data_bytes(&dir), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for time in (3..).take_while(|_| !done.load(Ordering::Relaxed)) {
+                let key = key(format!("new/{}", time % 100));
+                expected.insert(key.clone(), put(&store, &key, dot(time, 1), b"v").entry);
+                store.flush().unwrap();
+            }
+        });
+        let compacted = (0..30).any(|_| scheduler.step(&store, disk_state(true)).unwrap_or(true));
+        done.store(true, Ordering::Relaxed);
+        assert!(compacted);
+    });
+    let bytes_after = data_bytes(&dir) - store.disk_usage().reusable;
+    println!("{bytes_before} bytes became {bytes_after}");
+    assert!(bytes_after < bytes_before * 2 / 3, "{bytes_before} bytes became {bytes_after}");
+    assert_contents(&store, &expected);
+    drop(store);
+    assert_contents(&open_store(open_engine(kind, &dir)), &expected);
+}
+
+/// Writes enough for several merges of fjall's.
+fn write_large_values(engine: &dyn Engine, keys: std::ops::Range<u16>) -> Result<(), storage::EngineError> {
+    for n in keys {
+        engine.wait_for_write_capacity();
+        engine.apply(Batch::new().put(Space::Entries, n.to_le_bytes(), vec![n as u8; 100_000]))?;
+    }
+    engine.flush()
+}
+
+/// sled has no merge that reads replaced values. It meets them when it reads its log, like any other damage.
+#[test]
+fn fjall_recovers_from_damage_in_overwritten_value() {
+    const MARKER: &[u8] = b"the replaced value";
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path().join("engine");
+    // As on a single node, no empty engine may take the place of this one.
+    let options = EngineOptions { cache_bytes: 8 << 20, allow_empty_replacement: false };
+    let reopen = || -> Arc<dyn Engine> { EngineKind::Fjall.open(&dir, &options).unwrap().engine };
+    let engine = reopen();
+    // The marker lies behind the first bytes, of which the value's head has a copy.
+    let old_value = [&[1; 50_000], MARKER, &[1; 50_000]].concat();
+    engine.apply(Batch::new().put(Space::Entries, [0, 200], old_value)).unwrap();
+    write_large_values(&*engine, 0..130).unwrap();
+    engine.apply(Batch::new().put(Space::Entries, [0, 200], &b"new"[..])).unwrap();
+    engine.flush().unwrap();
+    drop(engine);
+    let mut flipped = 0;
+    for (name, _) in list_files(&dir)
+        .iter()
+        .filter(|(name, _)| name.extension().is_none_or(|extension| extension != "jnl"))
+    {
+        let mut bytes = fs::read(dir.join(name)).unwrap();
+        if let Some(offset) = bytes.windows(MARKER.len()).position(|window| window == MARKER) {
+            bytes[offset] ^= 1;
+            fs::write(dir.join(name), bytes).unwrap();
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 0, "the value is in no table");
+    // Background merges may or may not reach the damaged table. A full merge always reads it.
+    let engine = reopen();
+    let maintenance =
+        MaintenanceContext { disk_is_low: false, deletes_settled: true, should_continue: &|| true };
+    let result = write_large_values(&*engine, 130..500).and_then(|()| engine.compact(&maintenance));
+    assert!(result.is_err(), "no merge found the damage: {result:?}");
+    drop(engine);
+    let engine = reopen();
+    write_large_values(&*engine, 130..500).unwrap();
+    assert_eq!(engine.get(Space::Entries, &[0, 200]).unwrap().unwrap(), &b"new"[..]);
+    for n in 0..500_u16 {
+        let value = engine.get(Space::Entries, &n.to_le_bytes()).unwrap();
+        assert!(value.is_some_and(|value| value == vec![n as u8; 100_000]), "{n}");
+    }
+}

@@ -1,0 +1,172 @@
+//! Many token ranges read at once are the ranges read one by one, and cells of a view are those of its instant,
+//! whatever is written meanwhile; on all engines.
+
+use std::sync::Arc;
+
+use merkle::{SketchCells, SketchField, SnapshotEntry, SnapshotReader};
+use proptest::{collection::vec, prelude::*};
+use storage::{Engine, EngineKind, MemoryEngine, Store, StoreSnapshot};
+
+use crate::common::{DIGEST_KEY, delete, dot, key, on_each_engine, open_engine, open_store, put};
+
+const KEY_COUNT: u64 = 3_000;
+
+/// All entries of some spans as `scan_many` gives them, page by page.
+fn read_spans_batched(
+    snapshot: &StoreSnapshot<'_>,
+    spans: &[(u64, u64)],
+    limit: usize,
+) -> Vec<(usize, SnapshotEntry)> {
+    let mut rows: Vec<(usize, SnapshotEntry)> = Vec::new();
+    let (mut span_index, mut after) = (0, None);
+    while span_index < spans.len() {
+        let resume: Option<(u64, Box<[u8]>)> = after.take();
+        let resume = resume.as_ref().map(|(token, key)| (*token, &**key));
+        let len_before = rows.len();
+        snapshot
+            .scan_many(&spans[span_index..], resume, limit, &mut |offset, token, key, digest| {
+                rows.push((span_index + offset, (token, key.into(), digest)));
+            })
+            .unwrap();
+        assert!(rows.len() - len_before <= limit);
+        if rows.len() - len_before < limit {
+            break;
+        }
+        let (last_span, (token, key, _)) = rows.last().unwrap();
+        (span_index, after) = (*last_span, Some((*token, key.clone())));
+    }
+    rows
+}
+
+fn read_spans_individually(
+    snapshot: &StoreSnapshot<'_>,
+    spans: &[(u64, u64)],
+) -> Vec<(usize, SnapshotEntry)> {
+    let rows = spans.iter().enumerate().flat_map(|(span_index, (first, last))| {
+        let rows = snapshot.entries(*first, *last, None, usize::MAX).unwrap();
+        rows.into_iter().map(move |row| (span_index, row))
+    });
+    rows.collect()
+}
+
+/// Spans out of bounds in any order: ascending, disjoint, some next to each other, some far apart.
+fn spans_from_bounds(mut bounds: Vec<u64>, dense: bool) -> Vec<(u64, u64)> {
+    if dense {
+        bounds.iter_mut().for_each(|bound| *bound >>= 6);
+    }
+    bounds.sort_unstable();
+    bounds.dedup();
+    bounds.chunks_exact(2).map(|pair| (pair[0], pair[1] - 1)).collect()
+}
+
+fn filled_store(engine: Arc<dyn Engine>) -> Store {
+    let store = open_store(engine);
+    (0..KEY_COUNT).for_each(|n| _ = put(&store, &key(n.to_string()), dot(1, 1), b"a value"));
+    store
+}
+
+fn apply_write(store: &Store, n: u64, kind: u8) {
+    let test_key = key(n.to_string());
+    _ = match kind {
+        0 => delete(store, &test_key, dot(2, 1)),
+        1 => store.update(&test_key, |_| Ok::<_, ()>(Some(model::Entry::default()))).unwrap(),
+        _ => put(store, &test_key, dot(3, 1), b"another"),
+    };
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn batched_span_scan_matches_individual_scans(
+        bounds in vec(any::<u64>(), 0..300),
+        dense in any::<bool>(),
+        limit in prop_oneof![1..40_usize, Just(1_024)],
+        writes in vec((0..KEY_COUNT + 200, 0..3_u8), 0..60),
+    ) {
+        let store = filled_store(Arc::new(MemoryEngine::new()));
+        let (id, _) = store.take_snapshot().unwrap();
+        let snapshot = store.snapshot(id);
+        let spans = spans_from_bounds(bounds, dense);
+        let expected = read_spans_individually(&snapshot, &spans);
+        prop_assert_eq!(&read_spans_batched(&snapshot, &spans, limit), &expected);
+        writes.into_iter().for_each(|(n, kind)| apply_write(&store, n, kind));
+        prop_assert_eq!(&read_spans_batched(&snapshot, &spans, limit), &expected);
+        prop_assert_eq!(&read_spans_individually(&snapshot, &spans), &expected);
+    }
+}
+
+/// The cells that entries make up.
+#[test]
+fn snapshot_rows_ignore_later_writes() {
+    for bytes_max in [1, 5_000, usize::MAX] {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = filled_store(engine.clone());
+        put(&store, &key("large"), dot(2, 1), &[7; 20_000]);
+        let expected = storage::read_all(&*engine, &DIGEST_KEY).unwrap();
+        let snapshot = store.snapshot(store.take_snapshot().unwrap().0);
+        let (mut rows, mut next_token, mut write_numbers) = (Vec::new(), Some(0), 0..400);
+        while let Some(first) = next_token {
+            write_numbers.by_ref().take(50).for_each(|n| apply_write(&store, n * 11, n as u8 % 3));
+            let (page, continuation) = snapshot.read_rows(first, bytes_max).unwrap();
+            assert!(page.iter().filter(|row| row.stored.is_some()).count() <= bytes_max.div_ceil(50));
+            rows.extend(page);
+            next_token = continuation;
+        }
+        assert_eq!(rows.len(), expected.len());
+        for (row, (key, entry)) in rows.iter().zip(&expected) {
+            assert_eq!(
+                (row.token, &row.key, row.digest),
+                (key.token().0, key, entry.digest(key, &DIGEST_KEY))
+            );
+            match &row.stored {
+                stored if key.as_bytes() == b"large" => assert_eq!(*stored, None),
+                Some(stored) => assert_eq!(&stored.entry, entry),
+                None => assert_ne!(store.get(key).unwrap().as_ref(), Some(entry)),
+            }
+        }
+        assert!(rows.iter().any(|row| row.stored.is_none()));
+    }
+}
+
+fn cells_of(entries: &[SnapshotEntry], len: usize) -> SketchCells {
+    let mut cells = SketchCells::empty(SketchField::Small, 0, len);
+    entries.iter().for_each(|(token, _, digest)| cells.update(*token, None, Some(*digest)));
+    cells
+}
+
+fn check_snapshot_cells(store: &Store) {
+    let (id, _) = store.take_snapshot().unwrap();
+    let snapshot = store.snapshot(id);
+    let cell_count = 3 << snapshot.tree_summary().unwrap().leaf_bits;
+    let expected = cells_of(&snapshot.entries(0, u64::MAX, None, usize::MAX).unwrap(), cell_count);
+    assert_eq!(snapshot.cells(0, cell_count).unwrap(), expected);
+    // Enough new keys that the tree grows twice, some of the old ones changed.
+    (0..3 * KEY_COUNT).for_each(|n| apply_write(store, n * 2, (n % 3) as u8 * 2));
+    while store.maintain().unwrap() {}
+    assert_eq!(snapshot.cells(0, cell_count).unwrap(), expected);
+    let (new_id, _) = store.take_snapshot().unwrap();
+    let new_snapshot = store.snapshot(new_id);
+    let new_cell_count = 3 << new_snapshot.tree_summary().unwrap().leaf_bits;
+    assert!(new_cell_count > cell_count, "it has grown");
+    let entries = new_snapshot.entries(0, u64::MAX, None, usize::MAX).unwrap();
+    assert_eq!(new_snapshot.cells(0, new_cell_count).unwrap(), cells_of(&entries, new_cell_count));
+}
+
+#[test]
+fn snapshot_cells_ignore_later_writes_in_memory() {
+    check_snapshot_cells(&filled_store(Arc::new(MemoryEngine::new())));
+}
+
+on_each_engine!(snapshot_cells_and_spans_are_consistent_on_disk);
+
+fn snapshot_cells_and_spans_are_consistent_on_disk(kind: EngineKind) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = filled_store(open_engine(kind, &dir.path().join("engine")));
+    let (id, _) = store.take_snapshot().unwrap();
+    let snapshot = store.snapshot(id);
+    let spans =
+        spans_from_bounds((1..200).map(|n: u64| n.wrapping_mul(0x9E37_79B9_7F4A_7C15)).collect(), true);
+    assert_eq!(read_spans_batched(&snapshot, &spans, 7), read_spans_individually(&snapshot, &spans));
+    check_snapshot_cells(&store);
+}
