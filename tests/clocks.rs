@@ -125,7 +125,7 @@ fn a_value_lives_as_long_as_it_was_given_after_a_clock_that_was_a_year_ahead() {
     let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap();
     let ahead = Hlc::new(now_ms + 31_536_000_000, 0);
     let mut meta = Meta::decode(&small_file::load(&member).unwrap().unwrap().bytes).unwrap();
-    (meta.stability.horizon, meta.stability.published) = (ahead, ahead);
+    (meta.stability.horizon, meta.stability.published_at) = (ahead, ahead);
     small_file::save(&member, FORM, &meta.encode()).unwrap();
     small_file::save(&clock, FORM, &ahead.as_u64().to_be_bytes()).unwrap();
     cluster.nodes[0].start_ready();

@@ -45,7 +45,7 @@ fn a_founder_that_has_lost_its_disk_waits_for_the_others_where_they_found_togeth
         let told = cluster.nodes[0].api().fetch("/readyz")?.text();
         if told.contains("unreachable") { Ok(()) } else { Err(told) }
     });
-    std::thread::sleep(gossip::bootstrap::FOUND_GRACE * 2);
+    std::thread::sleep(gossip::bootstrap::FOUNDING_GRACE * 2);
     assert_eq!(cluster.nodes[0].api().fetch("/readyz").unwrap().status, 503);
     cluster.nodes[1].start_ready();
     cluster.nodes[2].start_ready();

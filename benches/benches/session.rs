@@ -12,7 +12,8 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use gossip::clock::Now;
 use gossip::membership::MembershipVersion;
 use gossip::session::{
-    Allowance, Begin, Ending, Session, SessionEnv, SessionFrame, SessionId, Stability, Step,
+    RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
+    StabilityInfo,
 };
 use gossip::wire::{self, Frame};
 use mangrove_benches::{fill, key, open_store, overwrite, value};
@@ -44,16 +45,16 @@ impl<'a> Side<'a> {
     }
 
     fn session_env(&self) -> SessionEnv<'a> {
-        SessionEnv { now: NOW, store: self.store, allowed: Allowance::ALL }
+        SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED }
     }
 
-    fn begin(&self) -> Begin {
-        Begin {
+    fn begin(&self) -> SessionParams {
+        SessionParams {
             peer: self.peer,
-            membership: MembershipVersion([0; 16]),
+            membership_version: MembershipVersion([0; 16]),
             behind: false,
-            prefer: merkle::MethodPreference::Auto,
-            stability: Stability::default(),
+            diff_preference: merkle::MethodPreference::Auto,
+            stability: StabilityInfo::default(),
             rules: Default::default(),
         }
     }
@@ -62,32 +63,33 @@ impl<'a> Side<'a> {
     fn handle(&mut self, bytes: Option<&Bytes>, sent: &mut VecDeque<Bytes>) {
         let steps = match (bytes.map(|bytes| wire::decode(bytes).unwrap()), &mut self.session) {
             (None, _) => {
-                let (session, steps) = Session::open(ID, self.begin(), self.session_env()).unwrap();
+                let (session, steps) = Session::initiate(ID, self.begin(), self.session_env()).unwrap();
                 self.session = Some(session);
                 steps
             }
             (Some(Frame::Session { body: SessionFrame::Open(open), .. }), None) => {
                 let (session, steps) =
-                    Session::answer(ID, self.begin(), &open, None, false, self.session_env())
+                    Session::respond(ID, self.begin(), &open, None, false, self.session_env())
                         .unwrap()
                         .unwrap();
                 self.session = Some(session);
                 steps
             }
-            (Some(Frame::Session { body, .. }), Some(session)) => {
-                session.frame(body, SessionEnv { now: NOW, store: self.store, allowed: Allowance::ALL })
-            }
+            (Some(Frame::Session { body, .. }), Some(session)) => session.handle_frame(
+                body,
+                SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED },
+            ),
             (frame, _) => panic!("{frame:?} out of place"),
         };
         self.act(steps, sent);
     }
 
-    fn act(&mut self, steps: Vec<Step>, sent: &mut VecDeque<Bytes>) {
+    fn act(&mut self, steps: Vec<SessionAction>, sent: &mut VecDeque<Bytes>) {
         let mut steps = VecDeque::from(steps);
         let session_env = self.session_env();
         while let Some(step) = steps.pop_front() {
             let more = match step {
-                Step::Send { frame, after } => {
+                SessionAction::Send { frame, after_durable: after } => {
                     // It may leave only once what it rests on is durable.
                     if after > self.store.durable_seq() {
                         self.store.flush().unwrap();
@@ -95,20 +97,20 @@ impl<'a> Side<'a> {
                     sent.push_back(wire::encode(&Frame::Session { id: ID, body: frame }).unwrap());
                     Vec::new()
                 }
-                Step::Merge(entries) => {
+                SessionAction::Merge(entries) => {
                     self.store.merge(&entries).unwrap();
-                    self.session.as_mut().unwrap().stored(session_env)
+                    self.session.as_mut().unwrap().handle_stored(session_env)
                 }
-                Step::Quarantine(entries) => panic!("{} entries", entries.len()),
-                Step::Again => self.session.as_mut().unwrap().resume(session_env),
-                Step::Flush(seq) => {
+                SessionAction::Quarantine(entries) => panic!("{} entries", entries.len()),
+                SessionAction::ScheduleResume => self.session.as_mut().unwrap().resume(session_env),
+                SessionAction::Flush(seq) => {
                     self.store.flush().unwrap();
-                    self.session.as_mut().unwrap().flushed(seq, session_env)
+                    self.session.as_mut().unwrap().handle_flushed(seq, session_env)
                 }
-                Step::End(ending) => {
-                    assert!(matches!(ending, Ending::Identical), "{ending:?}");
+                SessionAction::End(ending) => {
+                    assert!(matches!(ending, SessionOutcome::Identical), "{ending:?}");
                     self.identical = true;
-                    self.session.as_ref().unwrap().release(self.store);
+                    self.session.as_ref().unwrap().release_snapshot(self.store);
                     Vec::new()
                 }
             };

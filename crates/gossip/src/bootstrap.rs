@@ -32,22 +32,22 @@ use thiserror::Error;
 use crate::clock::Now;
 use crate::liveness::LivenessState;
 use crate::membership::{
-    Add, Contact, IDS_HARD_MAX, IDS_MAX, Membership, MembershipChange, MembershipError, check_address,
+    Addition, Contact, IDS_HARD_MAX, IDS_MAX, Membership, MembershipChange, MembershipError, check_address,
     check_http, check_name,
 };
 
 /// The pause between rounds of asking starts here and doubles.
-pub const ROUND_PAUSE_MIN: Duration = Duration::from_millis(200);
+pub const ROUND_BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// The longest pause between rounds of asking, before up to a quarter is added or taken at random.
-pub const ROUND_PAUSE_MAX: Duration = Duration::from_secs(2);
+pub const ROUND_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// How long a node that may found looks for members at least.
-pub const FOUND_GRACE: Duration = Duration::from_secs(3);
+pub const FOUNDING_GRACE: Duration = Duration::from_secs(3);
 /// How many full rounds it asks at least.
-pub const FOUND_ROUNDS_MIN: u64 = 2;
+pub const FOUNDING_ROUNDS_MIN: u64 = 2;
 /// How long a node of a smaller id that may found as well is given precedence after it was last seen.
-pub const RIVAL_MEMORY: Duration = Duration::from_secs(6);
+pub const RIVAL_TTL: Duration = Duration::from_secs(6);
 /// A round ends after this even if the driver never reports some attempts; such a round founds nothing.
-pub const ROUND_MAX: Duration = Duration::from_secs(30);
+pub const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What a node is told by its settings and made at its first start.
 #[derive(Clone, Debug)]
@@ -61,13 +61,13 @@ pub struct BootstrapSettings {
     /// The digest key of that cluster: random, from the system's source.
     pub digest_key: DigestKey,
     /// Whether it founds only with all its seeds there, none of which has a cluster. Counts where it may found at all.
-    pub together: bool,
+    pub require_all_seeds: bool,
 }
 
 /// What the driver has to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum BootstrapStep {
-    /// Resolve and ask this seed, and report with [`Bootstrap::result`], also when nothing answers. A time
+    /// Resolve and ask this seed, and report with [`Bootstrap::handle_result`], also when nothing answers. A time
     /// limit of a few seconds is the driver's.
     Dial {
         /// To be named in the result.
@@ -97,19 +97,19 @@ pub enum BootstrapStep {
 #[derive(Clone, Debug, PartialEq)]
 pub enum SeedResult {
     /// The seed answered.
-    Answered(JoinAnswer),
+    Response(JoinResponse),
     /// A node is there, and does not talk to this one: it is busy, of another version, or one of the two does not trust the
     /// other. It may well be a member. Why, for people.
-    Unwilling(String),
+    Declined(String),
     /// It did not: not resolved, not connected, not in time, or not in our language. Why, for people.
     Unreachable(String),
 }
 
 impl SeedResult {
     /// Of the bytes that a seed has answered.
-    pub fn of(answer: &[u8]) -> Self {
-        match JoinAnswer::decode(answer) {
-            Ok(answer) => Self::Answered(answer),
+    pub fn from_bytes(bytes: &[u8]) -> Self {
+        match JoinResponse::decode(bytes) {
+            Ok(response) => Self::Response(response),
             Err(error) => Self::Unreachable(error.to_string()),
         }
     }
@@ -117,14 +117,14 @@ impl SeedResult {
 
 /// What is known of a seed since it was last asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Seed {
-    Unasked,
-    Unwilling(String),
+enum SeedState {
+    NotContacted,
+    Declined(String),
     Unreachable(String),
-    Itself,
+    LocalNode,
     NotJoinedYet,
-    Refused(JoinRefusal),
-    BadAnswer,
+    Rejected(JoinRejection),
+    InvalidResponse,
 }
 
 /// Why a node is not ready yet, in words for people: one line a seed.
@@ -135,7 +135,7 @@ pub struct BootstrapReport {
     /// Each seed and what it said last.
     pub seeds: Vec<(String, String)>,
     /// A node that may found too and has precedence.
-    pub waits_for: Option<NodeId>,
+    pub preferred_founder: Option<NodeId>,
 }
 
 /// A node looking for its cluster.
@@ -143,42 +143,42 @@ pub struct BootstrapReport {
 pub struct Bootstrap {
     settings: BootstrapSettings,
     rng: StdRng,
-    started: Duration,
-    seeds: Vec<(String, Seed)>,
+    started_at: Duration,
+    seeds: Vec<(String, SeedState)>,
     /// Attempts of this round that have not been reported, and the seed's place.
-    open: BTreeMap<u64, usize>,
+    in_flight: BTreeMap<u64, usize>,
     attempts: u64,
     rounds: u64,
     /// When the next round starts, or this one is given up.
-    due: Duration,
-    asking: bool,
+    deadline: Duration,
+    round_in_progress: bool,
     /// Nodes that may found too, and when they were last seen.
     rivals: BTreeMap<NodeId, Duration>,
     done: bool,
 }
 
 impl Bootstrap {
-    /// Starts looking; call [`Bootstrap::wake`] next.
+    /// Starts looking; call [`Bootstrap::poll`] next.
     pub fn new(now: Now, settings: BootstrapSettings, seed: u64) -> Self {
-        let seeds = settings.seeds.iter().map(|seed| (seed.clone(), Seed::Unasked)).collect();
+        let seeds = settings.seeds.iter().map(|seed| (seed.clone(), SeedState::NotContacted)).collect();
         Self {
             settings,
             rng: StdRng::seed_from_u64(seed),
-            started: now.mono,
+            started_at: now.mono,
             seeds,
-            open: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             attempts: 0,
             rounds: 0,
-            due: now.mono,
-            asking: false,
+            deadline: now.mono,
+            round_in_progress: false,
             rivals: BTreeMap::new(),
             done: false,
         }
     }
 
-    /// When to call [`Bootstrap::wake`] next; never once it has founded or joined.
-    pub fn next_wake(&self) -> Option<Duration> {
-        (!self.done).then_some(self.due)
+    /// When to call [`Bootstrap::poll`] next; never once it has founded or joined.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        (!self.done).then_some(self.deadline)
     }
 
     /// Whether it has founded or joined.
@@ -192,24 +192,24 @@ impl Bootstrap {
     }
 
     /// Does what is due.
-    pub fn wake(&mut self, now: Now) -> Vec<BootstrapStep> {
-        if self.done || now.mono < self.due {
+    pub fn poll(&mut self, now: Now) -> Vec<BootstrapStep> {
+        if self.done || now.mono < self.deadline {
             return Vec::new();
         }
         if self.seeds.is_empty() {
-            return vec![self.found()];
+            return vec![self.found_cluster()];
         }
-        if self.asking {
-            self.open.clear();
-            self.pause(now);
+        if self.round_in_progress {
+            self.in_flight.clear();
+            self.schedule_next_round(now);
             return Vec::new();
         }
-        self.asking = true;
-        self.due = now.mono.saturating_add(ROUND_MAX);
-        let first = self.attempts + 1;
+        self.round_in_progress = true;
+        self.deadline = now.mono.saturating_add(ROUND_TIMEOUT);
+        let first_attempt = self.attempts + 1;
         self.attempts += self.seeds.len() as u64;
-        let dials: Vec<_> = (first..).zip(self.seeds.iter().enumerate()).collect();
-        self.open = dials.iter().map(|(attempt, (place, _))| (*attempt, *place)).collect();
+        let dials: Vec<_> = (first_attempt..).zip(self.seeds.iter().enumerate()).collect();
+        self.in_flight = dials.iter().map(|(attempt, (index, _))| (*attempt, *index)).collect();
         let dial = |(attempt, (_, (seed, _))): (u64, (usize, &(String, _)))| BootstrapStep::Dial {
             attempt,
             seed: seed.clone(),
@@ -218,75 +218,92 @@ impl Bootstrap {
     }
 
     /// An attempt ended. Being let in counts however late it comes, everything else only in its round.
-    pub fn result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<BootstrapStep> {
+    pub fn handle_result(&mut self, now: Now, attempt: u64, result: SeedResult) -> Vec<BootstrapStep> {
         if self.done || attempt == 0 || attempt > self.attempts {
             return Vec::new();
         }
-        let seen = match result {
-            SeedResult::Answered(JoinAnswer::Joined { cluster, digest_key, membership }) => {
+        let state = match result {
+            SeedResult::Response(JoinResponse::Joined { cluster, digest_key, membership }) => {
                 if membership.contains(self.settings.request.node) {
                     self.done = true;
                     return vec![BootstrapStep::Joined { cluster, digest_key, membership }];
                 }
-                Seed::BadAnswer
+                SeedState::InvalidResponse
             }
-            SeedResult::Answered(JoinAnswer::NotJoinedYet { node, may_found }) => {
-                self.saw(now, node, may_found);
-                if node == self.settings.request.node { Seed::Itself } else { Seed::NotJoinedYet }
+            SeedResult::Response(JoinResponse::NotJoinedYet { node, can_found }) => {
+                self.record_rival(now, node, can_found);
+                if node == self.settings.request.node {
+                    SeedState::LocalNode
+                } else {
+                    SeedState::NotJoinedYet
+                }
             }
-            SeedResult::Answered(JoinAnswer::Refused(refusal)) => Seed::Refused(refusal),
-            SeedResult::Unwilling(why) => Seed::Unwilling(why.chars().take(200).collect()),
-            SeedResult::Unreachable(why) => Seed::Unreachable(why.chars().take(200).collect()),
+            SeedResult::Response(JoinResponse::Rejected(rejection)) => SeedState::Rejected(rejection),
+            SeedResult::Declined(reason) => SeedState::Declined(reason.chars().take(200).collect()),
+            SeedResult::Unreachable(reason) => SeedState::Unreachable(reason.chars().take(200).collect()),
         };
-        let Some(place) = self.open.remove(&attempt) else { return Vec::new() };
-        if let Some((_, seed)) = self.seeds.get_mut(place) {
-            *seed = seen;
+        let Some(index) = self.in_flight.remove(&attempt) else { return Vec::new() };
+        if let Some((_, seed)) = self.seeds.get_mut(index) {
+            *seed = state;
         }
-        if self.open.is_empty() { self.end_round(now) } else { Vec::new() }
+        if self.in_flight.is_empty() { self.end_round(now) } else { Vec::new() }
     }
 
     /// What this node answers when another asks it to be let in.
-    pub fn asked(&mut self, now: Now, request: &JoinRequest) -> JoinAnswer {
+    pub fn handle_join_request(&mut self, now: Now, request: &JoinRequest) -> JoinResponse {
         if self.done {
-            return JoinAnswer::Refused(JoinRefusal::NotReady);
+            return JoinResponse::Rejected(JoinRejection::NotReady);
         }
-        self.saw(now, request.node, request.may_found);
-        let own = &self.settings.request;
-        JoinAnswer::NotJoinedYet { node: own.node, may_found: own.may_found }
+        self.record_rival(now, request.node, request.can_found);
+        let local = &self.settings.request;
+        JoinResponse::NotJoinedYet { node: local.node, can_found: local.can_found }
     }
 
     /// Why the node is not ready, for its 503 answers.
     pub fn report(&self, now: Now) -> BootstrapReport {
         BootstrapReport {
             rounds: self.rounds,
-            seeds: self.seeds.iter().map(|(seed, seen)| (seed.clone(), seen.to_string())).collect(),
-            waits_for: self.settings.request.may_found.then(|| self.rival(now)).flatten(),
+            seeds: self.seeds.iter().map(|(seed, state)| (seed.clone(), state.to_string())).collect(),
+            preferred_founder: self.settings.request.can_found.then(|| self.preferred_founder(now)).flatten(),
         }
     }
 
     fn end_round(&mut self, now: Now) -> Vec<BootstrapStep> {
         self.rounds += 1;
         // The grace is for seeds that do not answer; where all say that they have no cluster, there is none.
-        let all_say_none =
-            self.seeds.iter().all(|(_, seen)| matches!(seen, Seed::NotJoinedYet | Seed::Itself));
-        let graced = now.mono.saturating_sub(self.started) >= FOUND_GRACE;
+        let none_has_cluster = self
+            .seeds
+            .iter()
+            .all(|(_, state)| matches!(state, SeedState::NotJoinedYet | SeedState::LocalNode));
+        let grace_elapsed = now.mono.saturating_sub(self.started_at) >= FOUNDING_GRACE;
         // Where one name stands for all nodes, each may reach itself alone by it.
-        let somebody = self.seeds.iter().any(|(_, seen)| *seen == Seed::NotJoinedYet);
-        let together = all_say_none && somebody;
-        let there = if self.settings.together { together } else { all_say_none || graced };
-        let looked = self.rounds >= FOUND_ROUNDS_MIN && there;
+        let has_other_seed = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
+        let all_seeds_ready = none_has_cluster && has_other_seed;
+        let seeds_allow_founding =
+            if self.settings.require_all_seeds { all_seeds_ready } else { none_has_cluster || grace_elapsed };
+        let searched_enough = self.rounds >= FOUNDING_ROUNDS_MIN && seeds_allow_founding;
         // A refusal is a member's, and so may be an answer that makes no sense.
-        let member_seen = self.seeds.iter().any(|(_, seen)| {
-            matches!(seen, Seed::Refused(_) | Seed::Unwilling(_) | Seed::BadAnswer | Seed::Unasked)
+        let member_seen = self.seeds.iter().any(|(_, state)| {
+            matches!(
+                state,
+                SeedState::Rejected(_)
+                    | SeedState::Declined(_)
+                    | SeedState::InvalidResponse
+                    | SeedState::NotContacted
+            )
         });
-        if self.settings.request.may_found && looked && !member_seen && self.rival(now).is_none() {
-            return vec![self.found()];
+        if self.settings.request.can_found
+            && searched_enough
+            && !member_seen
+            && self.preferred_founder(now).is_none()
+        {
+            return vec![self.found_cluster()];
         }
-        self.pause(now);
+        self.schedule_next_round(now);
         Vec::new()
     }
 
-    fn found(&mut self) -> BootstrapStep {
+    fn found_cluster(&mut self) -> BootstrapStep {
         self.done = true;
         BootstrapStep::Founded {
             cluster: self.settings.cluster,
@@ -294,43 +311,46 @@ impl Bootstrap {
         }
     }
 
-    fn pause(&mut self, now: Now) {
-        self.asking = false;
+    fn schedule_next_round(&mut self, now: Now) {
+        self.round_in_progress = false;
         let doublings = u32::try_from(self.rounds.saturating_sub(1).min(16)).unwrap_or(16);
         // Somebody else looks too: one of us is about to found.
-        let soon = self.seeds.iter().any(|(_, seen)| *seen == Seed::NotJoinedYet);
-        let pause_max = if soon { ROUND_PAUSE_MIN } else { ROUND_PAUSE_MAX };
-        let pause = ROUND_PAUSE_MIN.saturating_mul(1 << doublings).min(pause_max);
+        let founding_is_near = self.seeds.iter().any(|(_, state)| *state == SeedState::NotJoinedYet);
+        let delay_max = if founding_is_near { ROUND_BACKOFF_MIN } else { ROUND_BACKOFF_MAX };
+        let delay = ROUND_BACKOFF_MIN.saturating_mul(1 << doublings).min(delay_max);
         let percent = self.rng.random_range(75..=125_u32);
-        self.due = now.mono.saturating_add(pause * percent / 100);
+        self.deadline = now.mono.saturating_add(delay * percent / 100);
     }
 
-    fn saw(&mut self, now: Now, node: NodeId, may_found: bool) {
-        self.rivals.retain(|_, seen| now.mono.saturating_sub(*seen) <= RIVAL_MEMORY);
+    fn record_rival(&mut self, now: Now, node: NodeId, can_found: bool) {
+        self.rivals.retain(|_, last_seen| now.mono.saturating_sub(*last_seen) <= RIVAL_TTL);
         // Only smaller ids matter; anyone can send requests, so what is remembered of them is bounded.
-        let room = self.rivals.len() < 64 || self.rivals.contains_key(&node);
-        if may_found && room && node < self.settings.request.node {
+        let has_capacity = self.rivals.len() < 64 || self.rivals.contains_key(&node);
+        if can_found && has_capacity && node < self.settings.request.node {
             self.rivals.insert(node, now.mono);
         }
     }
 
     /// The node that has precedence, if one was seen lately.
-    fn rival(&self, now: Now) -> Option<NodeId> {
-        let lately = |(_, seen): &(&NodeId, &Duration)| now.mono.saturating_sub(**seen) <= RIVAL_MEMORY;
-        self.rivals.iter().find(lately).map(|(node, _)| *node)
+    fn preferred_founder(&self, now: Now) -> Option<NodeId> {
+        let is_recent =
+            |(_, last_seen): &(&NodeId, &Duration)| now.mono.saturating_sub(**last_seen) <= RIVAL_TTL;
+        self.rivals.iter().find(is_recent).map(|(node, _)| *node)
     }
 }
 
-impl fmt::Display for Seed {
+impl fmt::Display for SeedState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unasked => f.write_str("not asked yet"),
-            Self::Unwilling(why) => write!(f, "the seed is there, but does not talk to this node: {why}"),
-            Self::Unreachable(why) => write!(f, "the seed is unreachable: {why}"),
-            Self::Itself => f.write_str("the seed is this node itself"),
+            Self::NotContacted => f.write_str("not asked yet"),
+            Self::Declined(reason) => {
+                write!(f, "the seed is there, but does not talk to this node: {reason}")
+            }
+            Self::Unreachable(reason) => write!(f, "the seed is unreachable: {reason}"),
+            Self::LocalNode => f.write_str("the seed is this node itself"),
             Self::NotJoinedYet => f.write_str("the seed has not joined a cluster yet"),
-            Self::Refused(refusal) => write!(f, "the seed refused: {refusal}"),
-            Self::BadAnswer => f.write_str("the seed answered with a roster that this node is not in"),
+            Self::Rejected(rejection) => write!(f, "the seed refused: {rejection}"),
+            Self::InvalidResponse => f.write_str("the seed answered with a roster that this node is not in"),
         }
     }
 }
@@ -338,10 +358,10 @@ impl fmt::Display for Seed {
 impl fmt::Display for BootstrapReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "not joined yet, asked {} times", self.rounds)?;
-        for (seed, said) in &self.seeds {
-            write!(f, "; {seed}: {said}")?;
+        for (seed, state) in &self.seeds {
+            write!(f, "; {seed}: {state}")?;
         }
-        match self.waits_for {
+        match self.preferred_founder {
             Some(node) => write!(f, "; node {node} may found too and goes first"),
             None => Ok(()),
         }
@@ -357,7 +377,7 @@ const VERSION: u8 = 2;
 const REQUEST_BYTES_MAX: usize = 2_048;
 
 /// The longest answer, bytes: a full membership.
-const ANSWER_BYTES_MAX: usize = 1_024 * IDS_HARD_MAX;
+const RESPONSE_BYTES_MAX: usize = 1_024 * IDS_HARD_MAX;
 
 /// The wire versions that a node speaks, both included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -370,7 +390,7 @@ pub struct WireVersions {
 
 impl WireVersions {
     /// Whether two nodes have a version in common.
-    pub fn meets(self, other: Self) -> bool {
+    pub fn overlaps(self, other: Self) -> bool {
         self.oldest.max(other.oldest) <= self.newest.min(other.newest)
     }
 }
@@ -387,9 +407,9 @@ pub struct JoinRequest {
     /// Where clients reach it, `host:port`.
     pub http: String,
     /// What it speaks.
-    pub wire: WireVersions,
+    pub wire_versions: WireVersions,
     /// Whether it may found a cluster itself.
-    pub may_found: bool,
+    pub can_found: bool,
     /// The cluster it is a member of; none for a node that looks for one. A member asks its seeds so as to
     /// find the others after addresses have changed.
     pub cluster: Option<ClusterId>,
@@ -397,7 +417,7 @@ pub struct JoinRequest {
 
 /// What a seed answers.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum JoinAnswer {
+pub enum JoinResponse {
     /// The asker is a member, and its add is on the introducer's disk.
     Joined {
         /// The cluster.
@@ -408,39 +428,39 @@ pub enum JoinAnswer {
         membership: Box<Membership>,
     },
     /// The seed is a member and does not let the asker in, now or ever.
-    Refused(JoinRefusal),
+    Rejected(JoinRejection),
     /// The seed is no member either.
     NotJoinedYet {
         /// Its id.
         node: NodeId,
         /// Whether it may found a cluster.
-        may_found: bool,
+        can_found: bool,
     },
 }
 
 /// Why a member does not let a node in. The membership is unchanged.
 #[derive(Clone, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
-pub enum JoinRefusal {
+pub enum JoinRejection {
     /// The asker is a member of another cluster than the one asked.
     #[error("the member is of cluster {}, and clusters never merge", .0.cluster)]
-    OtherCluster(ClusterFacts),
+    OtherCluster(ClusterSummary),
     /// The member is busy starting, or replacing another under that name. Ask again.
     #[error("the member is not ready to let anyone in yet")]
     NotReady,
     /// A member of that name answers, or has only just ended, and the asker is a second copy of it.
-    #[error("the name is in use by node {by}, which answers, or has ended a moment ago")]
+    #[error("the name is in use by node {owner}, which answers, or has ended a moment ago")]
     NameInUse {
         /// That member.
-        by: NodeId,
+        owner: NodeId,
     },
     /// The member of that name is down, but too few members promise to remove it.
     #[error(
-        "node {old} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
+        "node {owner} of that name is down, but only {promised} of the {needed} members needed promise to remove it: start more \
          members, or remove it there with `mangrove evict --force`"
     )]
     NoMajority {
         /// That member.
-        old: NodeId,
+        owner: NodeId,
         /// Promises so far.
         promised: u32,
         /// Promises needed.
@@ -448,47 +468,47 @@ pub enum JoinRefusal {
     },
     /// The asker's id was a member's once. It needs an empty data directory to come back.
     #[error("this node was removed from the cluster; only with an empty data directory can it join again")]
-    RemovedForEver,
+    PermanentlyRemoved,
     /// No wire version in common.
     #[error("the member speaks wire versions {} to {}, upgrade the older of the two", .0.oldest, .0.newest)]
-    Wire(WireVersions),
+    IncompatibleWire(WireVersions),
     /// The membership is full.
     #[error("the cluster has had as many members as it can")]
-    Full,
+    MembershipFull,
     /// The request breaks a rule.
     #[error("{0}")]
     BadRequest(String),
 }
 
-impl JoinRefusal {
+impl JoinRejection {
     /// Whether asking again may succeed without anyone changing the asker's settings. A joiner asks again
     /// in any case, since an operator may act on the other side.
-    pub fn may_pass(&self) -> bool {
+    pub fn is_retryable(&self) -> bool {
         matches!(self, Self::NotReady | Self::NameInUse { .. } | Self::NoMajority { .. })
     }
 }
 
 /// Why bytes are no request or answer. Nothing changes.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub enum JoinFormError {
+pub enum JoinDecodeError {
     /// Of another version.
     #[error("join version {0}, this node speaks {VERSION}")]
-    Version(u8),
+    UnsupportedVersion(u8),
     /// Too long, cut, or not of the form.
     #[error("not a join message: {0}")]
-    Form(String),
+    Malformed(String),
 }
 
-impl From<JoinFormError> for JoinRefusal {
-    fn from(error: JoinFormError) -> Self {
+impl From<JoinDecodeError> for JoinRejection {
+    fn from(error: JoinDecodeError) -> Self {
         Self::BadRequest(error.to_string())
     }
 }
 
 impl JoinRequest {
     /// That the asker is reached where it says, as of then.
-    pub fn contact(&self, at: Hlc) -> Contact {
-        Contact { stamp: at, gossip: self.gossip.clone(), http: self.http.clone() }
+    pub fn contact(&self, timestamp: Hlc) -> Contact {
+        Contact { stamp: timestamp, gossip: self.gossip.clone(), http: self.http.clone() }
     }
 
     /// The bytes to send.
@@ -500,17 +520,17 @@ impl JoinRequest {
     ///
     /// # Errors
     /// What is wrong with the bytes.
-    pub fn decode(bytes: &[u8]) -> Result<Self, JoinFormError> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, JoinDecodeError> {
         decode::<Self, REQUEST_BYTES_MAX>(bytes)
     }
 }
 
-impl JoinAnswer {
+impl JoinResponse {
     /// What `answer` says to the request that these bytes are. Bytes that are none are refused.
-    pub fn to(request: &[u8], answer: impl FnOnce(&JoinRequest) -> Self) -> Self {
+    pub fn for_request(request: &[u8], handler: impl FnOnce(&JoinRequest) -> Self) -> Self {
         match JoinRequest::decode(request) {
-            Ok(request) => answer(&request),
-            Err(error) => Self::Refused(error.into()),
+            Ok(request) => handler(&request),
+            Err(error) => Self::Rejected(error.into()),
         }
     }
 
@@ -523,8 +543,8 @@ impl JoinAnswer {
     ///
     /// # Errors
     /// What is wrong with the bytes.
-    pub fn decode(bytes: &[u8]) -> Result<Self, JoinFormError> {
-        decode::<Self, ANSWER_BYTES_MAX>(bytes)
+    pub fn decode(bytes: &[u8]) -> Result<Self, JoinDecodeError> {
+        decode::<Self, RESPONSE_BYTES_MAX>(bytes)
     }
 }
 
@@ -535,19 +555,19 @@ fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     bytes
 }
 
-fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T, JoinFormError> {
-    let (version, body) = bytes.split_first().ok_or_else(|| JoinFormError::Form("empty".into()))?;
+fn decode<T: DeserializeOwned, const BYTES_MAX: usize>(bytes: &[u8]) -> Result<T, JoinDecodeError> {
+    let (version, body) = bytes.split_first().ok_or_else(|| JoinDecodeError::Malformed("empty".into()))?;
     if *version != VERSION {
-        return Err(JoinFormError::Version(*version));
+        return Err(JoinDecodeError::UnsupportedVersion(*version));
     }
     if body.len() > BYTES_MAX {
-        return Err(JoinFormError::Form(format!("{} bytes, at most {BYTES_MAX}", body.len())));
+        return Err(JoinDecodeError::Malformed(format!("{} bytes, at most {BYTES_MAX}", body.len())));
     }
     let config = bincode::config::standard().with_limit::<BYTES_MAX>();
-    let (message, used) = bincode::serde::decode_from_slice(body, config)
-        .map_err(|error| JoinFormError::Form(error.to_string()))?;
-    if used != body.len() {
-        return Err(JoinFormError::Form("bytes too many".into()));
+    let (message, consumed) = bincode::serde::decode_from_slice(body, config)
+        .map_err(|error| JoinDecodeError::Malformed(error.to_string()))?;
+    if consumed != body.len() {
+        return Err(JoinDecodeError::Malformed("bytes too many".into()));
     }
     Ok(message)
 }
@@ -565,47 +585,47 @@ pub enum JoinDecision {
     /// It was let in already and has not heard of it, or moved: refresh its contact, answer with the membership.
     AlreadyMember,
     /// A member of that name is down: evict it by promises first (H23, H34), then decide again.
-    ReplaceFirst {
+    EvictFirst {
         /// The member to evict.
-        old: NodeId,
+        owner: NodeId,
     },
     /// Answer with the reason.
-    Refuse(JoinRefusal),
+    Reject(JoinRejection),
 }
 
 /// What member `me` does about a request, by its membership and by who answers. Changes nothing.
 pub fn decide_join(
     membership: &Membership,
-    me: NodeId,
+    local_id: NodeId,
     liveness: impl Fn(NodeId) -> LivenessState,
-    wire: WireVersions,
+    wire_versions: WireVersions,
     request: &JoinRequest,
 ) -> JoinDecision {
-    let refuse = JoinDecision::Refuse;
+    let reject = JoinDecision::Reject;
     if let Err(error) = check_request(request) {
-        return refuse(JoinRefusal::BadRequest(error.to_string()));
+        return reject(JoinRejection::BadRequest(error.to_string()));
     }
-    if !wire.meets(request.wire) {
-        return refuse(JoinRefusal::Wire(wire));
+    if !wire_versions.overlaps(request.wire_versions) {
+        return reject(JoinRejection::IncompatibleWire(wire_versions));
     }
     if membership.removal(request.node).is_some() {
-        return refuse(JoinRefusal::RemovedForEver);
+        return reject(JoinRejection::PermanentlyRemoved);
     }
     if membership.contains(request.node) {
         return JoinDecision::AlreadyMember;
     }
     // After a partition several members may have the name; all of them must be down.
     let owners = membership.all_by_name(&request.name);
-    let answers = |id: &&NodeId| **id == me || liveness(**id) != LivenessState::Down;
-    if let Some(by) = owners.iter().find(answers) {
-        return refuse(JoinRefusal::NameInUse { by: *by });
+    let is_reachable = |id: &&NodeId| **id == local_id || liveness(**id) != LivenessState::Down;
+    if let Some(owner) = owners.iter().find(is_reachable) {
+        return reject(JoinRejection::NameInUse { owner: *owner });
     }
     // A replaced id stays in the membership as removed, so a full one has no room for its successor either.
-    if membership.ids() >= IDS_MAX {
-        return refuse(JoinRefusal::Full);
+    if membership.id_count() >= IDS_MAX {
+        return reject(JoinRejection::MembershipFull);
     }
     match owners.first() {
-        Some(old) => JoinDecision::ReplaceFirst { old: *old },
+        Some(owner) => JoinDecision::EvictFirst { owner: *owner },
         None => JoinDecision::Add,
     }
 }
@@ -618,15 +638,18 @@ pub fn decide_join(
 /// a request that [`decide_join`] accepted has none.
 pub fn admit(
     membership: &mut Membership,
-    me: NodeId,
-    at: Hlc,
+    local_id: NodeId,
+    timestamp: Hlc,
     request: &JoinRequest,
 ) -> Result<MembershipChange, MembershipError> {
     let mut change = MembershipChange::default();
     if !membership.contains(request.node) {
-        change = membership.add(request.node, Add { at, introducer: me, name: request.name.clone() })?;
+        change = membership.add(
+            request.node,
+            Addition { at: timestamp, introducer: local_id, name: request.name.clone() },
+        )?;
     }
-    change.contacts |= membership.set_contact(request.node, request.contact(at))?.contacts;
+    change.contacts |= membership.set_contact(request.node, request.contact(timestamp))?.contacts;
     Ok(change)
 }
 
@@ -638,7 +661,7 @@ fn check_request(request: &JoinRequest) -> Result<(), MembershipError> {
 
 /// What matters of a cluster when two meet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterFacts {
+pub struct ClusterSummary {
     /// Which one.
     pub cluster: ClusterId,
     /// How many members it has.
@@ -647,9 +670,9 @@ pub struct ClusterFacts {
     pub entries: u64,
 }
 
-impl ClusterFacts {
+impl ClusterSummary {
     /// Those of a cluster of so many members, by what this one holds.
-    pub fn of(cluster: ClusterId, members: usize, store: &Store) -> Self {
+    pub fn from_store(cluster: ClusterId, members: usize, store: &Store) -> Self {
         let counts = store.counts();
         Self { cluster, members, entries: counts.keys + counts.tombstones }
     }
@@ -657,7 +680,9 @@ impl ClusterFacts {
 
 /// Whether this node gives up its cluster to join the other: only one that is alone in it and has no
 /// entries does, and of two such the one of the greater id (H16). All other clusters never merge.
-pub fn should_dissolve(own: ClusterFacts, other: ClusterFacts) -> bool {
-    let nothing_lost = |facts: ClusterFacts| facts.members == 1 && facts.entries == 0;
-    own.cluster != other.cluster && nothing_lost(own) && (!nothing_lost(other) || own.cluster > other.cluster)
+pub fn should_dissolve(local: ClusterSummary, remote: ClusterSummary) -> bool {
+    let is_disposable = |summary: ClusterSummary| summary.members == 1 && summary.entries == 0;
+    local.cluster != remote.cluster
+        && is_disposable(local)
+        && (!is_disposable(remote) || local.cluster > remote.cluster)
 }

@@ -48,7 +48,7 @@ impl Default for WriteLimits {
 
 /// Why a client's write is refused. The entry is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Refusal {
+pub enum WriteLimitError {
     /// The value is too long.
     #[error("the value has {bytes} bytes, at most {max} are accepted")]
     ValueTooLarge {
@@ -59,7 +59,7 @@ pub enum Refusal {
     },
     /// The value is to expire at once, or too late.
     #[error("a value expires after 1 ms to 100 years, and that is {}", if *.ttl < TTL_MIN { "less" } else { "more" })]
-    Ttl {
+    InvalidTtl {
         /// After how long it was to.
         ttl: Duration,
     },
@@ -102,36 +102,41 @@ pub struct NewValue {
 /// has expired everywhere else (H36). Not from the write's own time: that lies as far ahead as the clock ever was.
 ///
 /// # Errors
-/// [`Refusal::Ttl`]: not between [`TTL_MIN`] and [`TTL_MAX`].
-pub fn expiry(ttl: Option<Duration>, wall_ms: u64, horizon: Hlc, rules: Rules) -> Result<Expiry, Refusal> {
+/// [`WriteLimitError::InvalidTtl`]: not between [`TTL_MIN`] and [`TTL_MAX`].
+pub fn compute_expiry(
+    ttl: Option<Duration>,
+    wall_ms: u64,
+    horizon: Hlc,
+    rules: Rules,
+) -> Result<Expiry, WriteLimitError> {
     let Some(ttl) = ttl else { return Ok(Expiry::NEVER) };
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-        return Err(Refusal::Ttl { ttl });
+        return Err(WriteLimitError::InvalidTtl { ttl });
     }
     let now = Hlc::new(wall_ms.min(Hlc::MILLIS_MAX), 0);
-    let from = if rules.hold(Rule::H36) { now.max(horizon) } else { now };
+    let base = if rules.is_enabled(Rule::H36) { now.max(horizon) } else { now };
     let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
-    let at = Hlc::new(from.millis().saturating_add(millis), from.counter());
+    let expires_at = Hlc::new(base.millis().saturating_add(millis), base.counter());
     // The end of time is no time but never.
-    Ok(Expiry::at(at.min(Hlc::new(Hlc::MILLIS_MAX, 0))))
+    Ok(Expiry::at(expires_at.min(Hlc::new(Hlc::MILLIS_MAX, 0))))
 }
 
 /// What a write with a client's context replaces at a node with this membership and this watermark (H40).
-pub fn replaced(
-    seen: &ClientContext,
+pub fn effective_context(
+    client_context: &ClientContext,
     membership: MembershipVersion,
     watermark: Hlc,
     rules: Rules,
 ) -> Context {
-    if rules.hold(Rule::H40) {
-        seen.to_write_context(membership.short(), watermark)
+    if rules.is_enabled(Rule::H40) {
+        client_context.to_write_context(membership.short(), watermark)
     } else {
-        seen.context().clone()
+        client_context.context().clone()
     }
 }
 
 /// What a read shows of an entry at this time of the node's clock: ascending, as [`Entry::siblings`].
-pub fn shown(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
+pub fn visible_siblings(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
     let now = Hlc::new(now_wall_ms, u16::MAX);
     entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(now)).collect()
 }
@@ -141,61 +146,69 @@ pub fn shown(entry: &Entry, now_wall_ms: u64) -> Vec<&Sibling> {
 /// `seen` is the client's context, if it sent one; `dot` the write's own, new and above everything its
 /// writer made before; `watermark` becomes the floor, so that contexts stay at a component or two.
 pub fn put(
-    mut held: Entry,
-    seen: Option<&Context>,
+    mut entry: Entry,
+    client_context: Option<&Context>,
     dot: Dot,
-    new: NewValue,
+    new_value: NewValue,
     watermark: Hlc,
     limits: &WriteLimits,
-) -> Result<Entry, Refusal> {
-    if new.value.len() > limits.value_bytes_max {
-        return Err(Refusal::ValueTooLarge { bytes: new.value.len(), max: limits.value_bytes_max });
+) -> Result<Entry, WriteLimitError> {
+    if new_value.value.len() > limits.value_bytes_max {
+        return Err(WriteLimitError::ValueTooLarge {
+            bytes: new_value.value.len(),
+            max: limits.value_bytes_max,
+        });
     }
-    if new.content_type.as_ref().is_some_and(|t| t.len() > CONTENT_TYPE_BYTES_MAX) {
-        return Err(Refusal::ContentTypeTooLong);
+    if new_value.content_type.as_ref().is_some_and(|content_type| content_type.len() > CONTENT_TYPE_BYTES_MAX)
+    {
+        return Err(WriteLimitError::ContentTypeTooLong);
     }
-    let seen = seen.cloned().unwrap_or_else(|| held.context().clone());
-    held.write(&seen, dot, Some(Sibling::new(dot, new.value, new.content_type, new.expiry)));
-    if !limits.rules.hold(Rule::H35) {
-        held = as_if_never_replaced(held);
+    let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
+    entry.write(
+        &client_context,
+        dot,
+        Some(Sibling::new(dot, new_value.value, new_value.content_type, new_value.expiry)),
+    );
+    if !limits.rules.is_enabled(Rule::H35) {
+        entry = without_replaced_expiry(entry);
     }
-    let held = folded(held, watermark, limits);
-    check(&held, limits)?;
-    Ok(held)
+    let entry = compact_context(entry, watermark, limits);
+    check_limits(&entry, limits)?;
+    Ok(entry)
 }
 
 /// The entry as if nothing that it has replaced could outlive what it holds: for a run in which that rule is taken away.
-fn as_if_never_replaced(entry: Entry) -> Entry {
-    let last = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.last_expiry());
-    Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), last).unwrap_or(entry)
+fn without_replaced_expiry(entry: Entry) -> Entry {
+    let last_expiry = entry.siblings().iter().map(Sibling::expiry).max().unwrap_or(entry.last_expiry());
+    Entry::from_parts(entry.context().clone(), entry.siblings().to_vec(), last_expiry).unwrap_or(entry)
 }
 
 /// Folds a DELETE into the entry held; none when there is nothing to delete and nothing is written.
 pub fn delete(
-    mut held: Entry,
-    seen: Option<&Context>,
+    mut entry: Entry,
+    client_context: Option<&Context>,
     dot: Dot,
     watermark: Hlc,
     limits: &WriteLimits,
-) -> Result<Option<Entry>, Refusal> {
-    let nothing_to_say = seen.is_none() || !limits.rules.hold(Rule::H31);
-    if nothing_to_say && held.siblings().is_empty() {
+) -> Result<Option<Entry>, WriteLimitError> {
+    let can_skip = client_context.is_none() || !limits.rules.is_enabled(Rule::H31);
+    if can_skip && entry.siblings().is_empty() {
         return Ok(None);
     }
-    let seen = seen.cloned().unwrap_or_else(|| held.context().clone());
-    if !limits.rules.hold(Rule::H1) {
-        return Ok(Some(without_a_dot(&held, &seen)));
+    let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
+    if !limits.rules.is_enabled(Rule::H1) {
+        return Ok(Some(delete_without_dot(&entry, &client_context)));
     }
-    held.write(&seen, dot, None);
-    let held = folded(held, watermark, limits);
+    entry.write(&client_context, dot, None);
+    let entry = compact_context(entry, watermark, limits);
     // A deletion is never refused for the length of a context: a key that cannot be written can still go.
-    check_siblings(&held, limits)?;
-    Ok(Some(held))
+    check_siblings(&entry, limits)?;
+    Ok(Some(entry))
 }
 
 /// The entry with the watermark as its floor.
-fn folded(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
-    if limits.rules.hold(Rule::H3) {
+fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
+    if limits.rules.is_enabled(Rule::H3) {
         entry.raise_floor(watermark);
         return entry;
     }
@@ -205,33 +218,33 @@ fn folded(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
     latest.sort_unstable_by(|a, b| b.cmp(a));
     let mut context = Context::default();
     context.raise_floor(entry.context().floor());
-    let of_siblings = entry.siblings().iter().map(Sibling::dot);
-    let dots = latest.into_iter().take(2).map(|(hlc, writer)| Dot { hlc, writer }).chain(of_siblings);
+    let sibling_dots = entry.siblings().iter().map(Sibling::dot);
+    let dots = latest.into_iter().take(2).map(|(hlc, writer)| Dot { hlc, writer }).chain(sibling_dots);
     dots.for_each(|dot| context.insert(dot));
     Entry::from_parts(context, entry.siblings().to_vec(), entry.last_expiry()).unwrap_or(entry)
 }
 
 /// Never in a node: what was seen is gone, and nothing says when that was.
-fn without_a_dot(held: &Entry, seen: &Context) -> Entry {
-    let mut context = held.context().clone();
-    context.merge(seen);
-    let left = held.siblings().iter().filter(|sibling| !seen.covers(sibling.dot()));
-    Entry::from_parts(context, left.cloned().collect(), held.last_expiry()).unwrap_or_default()
+fn delete_without_dot(entry: &Entry, client_context: &Context) -> Entry {
+    let mut context = entry.context().clone();
+    context.merge(client_context);
+    let remaining = entry.siblings().iter().filter(|sibling| !client_context.covers(sibling.dot()));
+    Entry::from_parts(context, remaining.cloned().collect(), entry.last_expiry()).unwrap_or_default()
 }
 
-fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), Refusal> {
+fn check_siblings(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     let siblings = entry.siblings().len();
     if siblings > limits.siblings_max {
-        return Err(Refusal::TooManySiblings { siblings, max: limits.siblings_max });
+        return Err(WriteLimitError::TooManySiblings { siblings, max: limits.siblings_max });
     }
     Ok(())
 }
 
-fn check(entry: &Entry, limits: &WriteLimits) -> Result<(), Refusal> {
+fn check_limits(entry: &Entry, limits: &WriteLimits) -> Result<(), WriteLimitError> {
     check_siblings(entry, limits)?;
     let components = entry.context().writer_count();
     if components > limits.components_max {
-        return Err(Refusal::ContextTooLarge { components, max: limits.components_max });
+        return Err(WriteLimitError::ContextTooLarge { components, max: limits.components_max });
     }
     Ok(())
 }
@@ -240,95 +253,98 @@ fn check(entry: &Entry, limits: &WriteLimits) -> Result<(), Refusal> {
 mod tests {
     use super::*;
 
-    fn dot(t: u64, w: u64) -> Dot {
-        Dot { hlc: Hlc::new(t, 0), writer: WriterId(w) }
+    fn dot(millis: u64, writer: u64) -> Dot {
+        Dot { hlc: Hlc::new(millis, 0), writer: WriterId(writer) }
     }
 
     fn value(text: &'static str) -> NewValue {
         NewValue { value: Bytes::from(text), content_type: None, expiry: Expiry::NEVER }
     }
 
-    fn put_at(held: Entry, seen: Option<&Context>, at: Dot) -> Entry {
-        put(held, seen, at, value("v"), Hlc::ZERO, &WriteLimits::default()).unwrap()
+    fn put_at(entry: Entry, client_context: Option<&Context>, write_dot: Dot) -> Entry {
+        put(entry, client_context, write_dot, value("v"), Hlc::ZERO, &WriteLimits::default()).unwrap()
     }
 
     #[test]
-    fn a_naive_put_replaces_all_that_is_held() {
+    fn put_without_context_replaces_all_siblings() {
         let a = put_at(Entry::default(), None, dot(1, 1));
-        let mut both = put_at(Entry::default(), None, dot(2, 2));
-        both.merge(&a);
-        assert_eq!(both.siblings().len(), 2);
-        let after = put_at(both, None, dot(3, 1));
+        let mut concurrent = put_at(Entry::default(), None, dot(2, 2));
+        concurrent.merge(&a);
+        assert_eq!(concurrent.siblings().len(), 2);
+        let after = put_at(concurrent, None, dot(3, 1));
         assert_eq!(after.siblings().len(), 1);
         assert!(after.context().covers(dot(2, 2)));
     }
 
     #[test]
-    fn a_delete_makes_a_dot() {
-        let held = put_at(Entry::default(), None, dot(1, 1));
-        let gone = delete(held, None, dot(2, 1), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
-        assert!(gone.is_tombstone());
-        assert!(gone.context().covers(dot(2, 1)));
+    fn delete_creates_a_dot() {
+        let stored = put_at(Entry::default(), None, dot(1, 1));
+        let tombstone = delete(stored, None, dot(2, 1), Hlc::ZERO, &WriteLimits::default()).unwrap().unwrap();
+        assert!(tombstone.is_tombstone());
+        assert!(tombstone.context().covers(dot(2, 1)));
     }
 
     #[test]
-    fn a_delete_of_nothing_writes_nothing_unless_a_context_says_what_was_seen() {
+    fn delete_of_missing_key_writes_only_with_context() {
         let limits = WriteLimits::default();
         assert_eq!(delete(Entry::default(), None, dot(2, 1), Hlc::ZERO, &limits), Ok(None));
-        let elsewhere = put_at(Entry::default(), None, dot(60, 7));
-        let gone =
-            delete(Entry::default(), Some(elsewhere.context()), dot(61, 1), Hlc::ZERO, &limits).unwrap();
-        let mut late = gone.unwrap();
-        late.merge(&elsewhere);
-        assert!(late.is_tombstone(), "what the client saw and deleted stays deleted when it arrives");
+        let remote = put_at(Entry::default(), None, dot(60, 7));
+        let tombstone =
+            delete(Entry::default(), Some(remote.context()), dot(61, 1), Hlc::ZERO, &limits).unwrap();
+        let mut merged = tombstone.unwrap();
+        merged.merge(&remote);
+        assert!(merged.is_tombstone(), "what the client saw and deleted stays deleted when it arrives");
     }
 
     #[test]
-    fn an_expiry_counts_from_the_later_of_clock_and_horizon() {
-        let (now, horizon, all) = (1_000, Hlc::new(61_000, 2), Rules::default());
+    fn expiry_starts_at_later_of_clock_and_horizon() {
+        let (now, horizon, rules) = (1_000, Hlc::new(61_000, 2), Rules::default());
         let ttl = Some(Duration::from_secs(30));
-        assert_eq!(expiry(ttl, now, Hlc::ZERO, all), Ok(Expiry::at(Hlc::new(31_000, 0))));
+        assert_eq!(compute_expiry(ttl, now, Hlc::ZERO, rules), Ok(Expiry::at(Hlc::new(31_000, 0))));
         // A coordinator that is 60 s slow.
-        assert_eq!(expiry(ttl, now, horizon, all), Ok(Expiry::at(Hlc::new(91_000, 2))));
-        assert_eq!(expiry(None, now, horizon, all), Ok(Expiry::NEVER));
+        assert_eq!(compute_expiry(ttl, now, horizon, rules), Ok(Expiry::at(Hlc::new(91_000, 2))));
+        assert_eq!(compute_expiry(None, now, horizon, rules), Ok(Expiry::NEVER));
         for ttl in [Duration::ZERO, Duration::from_nanos(999_999), TTL_MAX + TTL_MIN, Duration::MAX] {
-            assert_eq!(expiry(Some(ttl), now, horizon, all), Err(Refusal::Ttl { ttl }));
+            assert_eq!(
+                compute_expiry(Some(ttl), now, horizon, rules),
+                Err(WriteLimitError::InvalidTtl { ttl })
+            );
         }
-        let longest = expiry(Some(TTL_MAX), crate::clock::WALL_MS_MAX, horizon, all).unwrap();
+        let longest = compute_expiry(Some(TTL_MAX), crate::clock::WALL_MS_MAX, horizon, rules).unwrap();
         assert!(longest < Expiry::NEVER && !longest.is_expired_at(Hlc::new(crate::clock::WALL_MS_MAX, 0)));
-        assert!(expiry(Some(TTL_MAX), u64::MAX, horizon, all).unwrap() < Expiry::NEVER);
+        assert!(compute_expiry(Some(TTL_MAX), u64::MAX, horizon, rules).unwrap() < Expiry::NEVER);
     }
 
     #[test]
-    fn an_expired_value_is_hidden_and_in_state() {
+    fn expired_value_is_hidden_but_still_stored() {
         let limits = WriteLimits::default();
-        let new = |text| NewValue { expiry: Expiry::at(Hlc::new(100, 3)), ..value(text) };
-        let held = put(Entry::default(), None, dot(60, 1), new("v"), Hlc::ZERO, &limits).unwrap();
-        assert_eq!((shown(&held, 99).len(), shown(&held, 100).len()), (1, 0));
+        let expiring = |text| NewValue { expiry: Expiry::at(Hlc::new(100, 3)), ..value(text) };
+        let stored = put(Entry::default(), None, dot(60, 1), expiring("v"), Hlc::ZERO, &limits).unwrap();
+        assert_eq!((visible_siblings(&stored, 99).len(), visible_siblings(&stored, 100).len()), (1, 0));
         // A delete of what has expired makes a dot: elsewhere it may be shown still.
-        let gone = delete(held.clone(), None, dot(101, 1), Hlc::ZERO, &limits).unwrap().unwrap();
-        assert!(gone.is_tombstone() && gone.last_expiry() == Expiry::NEVER);
+        let tombstone = delete(stored.clone(), None, dot(101, 1), Hlc::ZERO, &limits).unwrap().unwrap();
+        assert!(tombstone.is_tombstone() && tombstone.last_expiry() == Expiry::NEVER);
         // A write renews it, or makes it lasting.
-        let lasting = put(held, None, dot(101, 1), value("w"), Hlc::ZERO, &limits).unwrap();
-        assert_eq!((shown(&lasting, u64::MAX).len(), lasting.siblings().len()), (1, 1));
+        let permanent = put(stored, None, dot(101, 1), value("w"), Hlc::ZERO, &limits).unwrap();
+        assert_eq!((visible_siblings(&permanent, u64::MAX).len(), permanent.siblings().len()), (1, 1));
     }
 
     #[test]
-    fn the_limits_act_and_leave_nothing_behind() {
+    fn rejects_writes_that_exceed_limits() {
         let limits =
             WriteLimits { value_bytes_max: 3, siblings_max: 2, components_max: 2, rules: Rules::default() };
-        let long = put(Entry::default(), None, dot(1, 1), value("long"), Hlc::ZERO, &limits);
-        assert_eq!(long, Err(Refusal::ValueTooLarge { bytes: 4, max: 3 }));
-        let none = Context::default();
+        let oversized = put(Entry::default(), None, dot(1, 1), value("long"), Hlc::ZERO, &limits);
+        assert_eq!(oversized, Err(WriteLimitError::ValueTooLarge { bytes: 4, max: 3 }));
+        let empty_context = Context::default();
         let mut entry = Entry::default();
         for n in 1..=2 {
-            entry = put(entry, Some(&none), dot(n, n), value("v"), Hlc::ZERO, &limits).unwrap();
+            entry = put(entry, Some(&empty_context), dot(n, n), value("v"), Hlc::ZERO, &limits).unwrap();
         }
-        let third = put(entry.clone(), Some(&none), dot(3, 1), value("v"), Hlc::ZERO, &limits);
-        assert_eq!(third, Err(Refusal::TooManySiblings { siblings: 3, max: 2 }));
+        let third = put(entry.clone(), Some(&empty_context), dot(3, 1), value("v"), Hlc::ZERO, &limits);
+        assert_eq!(third, Err(WriteLimitError::TooManySiblings { siblings: 3, max: 2 }));
         let third = put(entry.clone(), None, dot(3, 3), value("v"), Hlc::ZERO, &limits);
-        assert_eq!(third, Err(Refusal::ContextTooLarge { components: 3, max: 2 }));
-        let folded = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
-        assert_eq!(folded.context().writer_count(), 1, "the watermark folds what lies under it");
+        assert_eq!(third, Err(WriteLimitError::ContextTooLarge { components: 3, max: 2 }));
+        let compacted = put(entry, None, dot(3, 3), value("v"), Hlc::new(2, 0), &limits).unwrap();
+        assert_eq!(compacted.context().writer_count(), 1, "the watermark folds what lies under it");
     }
 }

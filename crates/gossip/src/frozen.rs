@@ -13,27 +13,30 @@ use model::{
     SpanRef, WriterId,
 };
 
-use crate::bootstrap::{ClusterFacts, JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
-use crate::membership::{Add, Contact, Membership, MembershipVersion, Removal};
+use crate::bootstrap::{ClusterSummary, JoinRejection, JoinRequest, JoinResponse, WireVersions};
+use crate::membership::{Addition, Contact, Membership, MembershipVersion, Removal};
 use crate::meta::Meta;
-use crate::promise::{Answer, Ask, Promises, Refusal, Verdict};
-use crate::quorum::{self, Alike, KeyAnswer, KeyAsk};
-use crate::ranges::{Held, RangeAsk};
-use crate::session::packed::{Item, Name, Place, Want, pack_data, pack_names, pack_wants};
-use crate::session::{AbortReason, Close, Names, Open, Opened, SessionFrame, SessionId, Stability};
+use crate::promise::{PromiseDecision, PromiseRejection, PromiseRequest, PromiseResponse, Promises};
+use crate::quorum::{self, DigestCheck, KeyRequest, KeyResponse};
+use crate::ranges::{RangeRequest, RangeSummary};
+use crate::session::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_data, pack_offers, pack_requests};
+use crate::session::{
+    AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
+};
 use crate::stability::{
-    Adoptions, Agreed, Cause, Kept, Own, Places, Publications, Published, Said, SaidVector, Vector,
+    BehindReason, MemberIndex, PackedPublication, PackedVector, Publication, PublicationTable,
+    PublisherState, ReconfigurationHash, StabilityState, SummaryVector, SyncTimes,
 };
 use crate::wire::{self, Frame, Rumor};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
-const KEY: DigestKey = DigestKey([9; 32]);
+const DIGEST_KEY: DigestKey = DigestKey([9; 32]);
 /// Of which all that follows is a part.
-const START: u64 = 1_700_000_000_000;
+const START_MS: u64 = 1_700_000_000_000;
 const TRACE: SpanRef = SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MAX };
 
 fn at(ms: u64) -> Hlc {
-    Hlc::new(START + ms, 0)
+    Hlc::new(START_MS + ms, 0)
 }
 
 fn key(text: &'static str) -> Key {
@@ -45,17 +48,19 @@ fn membership() -> Membership {
     let mut membership = Membership::default();
     for n in 1..=4 {
         let id = NodeId(n << 56);
-        membership.add(id, Add { at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") }).unwrap();
+        membership
+            .add(id, Addition { at: at(n), introducer: NodeId(1 << 56), name: format!("n{n}") })
+            .unwrap();
         let (gossip, http) = (format!("n{n}.example:7001"), format!("n{n}.example:7000"));
         membership.set_contact(id, Contact { stamp: at(10 * n), gossip, http }).unwrap();
     }
-    membership.leave(NodeId(3 << 56), at(50)).unwrap();
-    membership.remove(NodeId(4 << 56), Removal { at: at(60), by: NodeId(2 << 56) }).unwrap();
+    membership.mark_leaving(NodeId(3 << 56), at(50)).unwrap();
+    membership.remove(NodeId(4 << 56), Removal { at: at(60), removed_by: NodeId(2 << 56) }).unwrap();
     membership
 }
 
-fn ask() -> Ask {
-    Ask {
+fn promise_request() -> PromiseRequest {
+    PromiseRequest {
         evictor: NodeId(1 << 56),
         target: NodeId(2 << 56),
         stamp: at(70),
@@ -66,38 +71,48 @@ fn ask() -> Ask {
 /// Two siblings, one of which expires and has a type.
 fn entry() -> Entry {
     let mut entry = Entry::default();
-    let ends = Expiry::at(at(1_000_000));
-    for (n, kind, expiry) in [(1, None, Expiry::NEVER), (2, Some("text/plain".to_owned()), ends)] {
-        let dot = Dot { hlc: Hlc::new(START + n, n as u16 - 1), writer: WriterId(n) };
-        entry.write(&Context::default(), dot, Some(Sibling::new(dot, "a value".into(), kind, expiry)));
+    let expires = Expiry::at(at(1_000_000));
+    for (n, content_type, expiry) in [(1, None, Expiry::NEVER), (2, Some("text/plain".to_owned()), expires)] {
+        let dot = Dot { hlc: Hlc::new(START_MS + n, n as u16 - 1), writer: WriterId(n) };
+        entry.write(
+            &Context::default(),
+            dot,
+            Some(Sibling::new(dot, "a value".into(), content_type, expiry)),
+        );
     }
     entry
 }
 
-fn deleted() -> Entry {
-    let (mut entry, seen) = (entry(), entry().context().clone());
-    entry.write(&seen, Dot { hlc: at(5), writer: WriterId(1) }, None);
+fn tombstone() -> Entry {
+    let (mut entry, context) = (entry(), entry().context().clone());
+    entry.write(&context, Dot { hlc: at(5), writer: WriterId(1) }, None);
     entry
 }
 
-fn stability() -> Stability {
+fn stability() -> StabilityInfo {
     let membership = membership();
     let members: Vec<NodeId> = membership.members().collect();
-    let places = Places { members: &members, version: membership.version() };
-    let vector: Vector =
-        members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START + 9_000 * n, n as u16))).collect();
-    let own = Own { membership: places.version, adopted: at(100), unproven: true };
-    let mut published = Published::new(members[0], own, &vector, &Publications::default());
-    published.meets = Adoptions::of([(members[0], Some(at(1)))]);
-    published.agreed = Agreed::of([(members[1], START)]);
-    Stability {
-        watermark: Hlc::new(START, 0),
-        horizon: Hlc::new(START + 10_000, 0),
+    let member_index = MemberIndex { members: &members, version: membership.version() };
+    let vector: SummaryVector =
+        members.iter().zip(1..).map(|(id, n)| (*id, Hlc::new(START_MS + 9_000 * n, n as u16))).collect();
+    let local = PublisherState {
+        membership_version: member_index.version,
+        reconfigured_at: at(100),
+        unvalidated: true,
+    };
+    let mut publication = Publication::new(members[0], local, &vector, &PublicationTable::default());
+    publication.covered_reconfigurations = ReconfigurationHash::from_times([(members[0], Some(at(1)))]);
+    publication.sync_times = SyncTimes::new([(members[1], START_MS)]);
+    StabilityInfo {
+        watermark: Hlc::new(START_MS, 0),
+        horizon: Hlc::new(START_MS + 10_000, 0),
         all_behind: false,
-        unproven: true,
-        published: at(30_000),
-        vector: Some(SaidVector::of(places, at(30_000), &vector)),
-        said: vec![Said::of(places, at(30_000), members[0], &published).unwrap()],
+        unvalidated: true,
+        published_at: at(30_000),
+        vector: Some(PackedVector::pack(member_index, at(30_000), &vector)),
+        publications: vec![
+            PackedPublication::pack(member_index, at(30_000), members[0], &publication).unwrap(),
+        ],
     }
 }
 
@@ -111,52 +126,61 @@ fn opening() -> Box<TreeSummary> {
     })
 }
 
-fn sessions() -> Vec<(&'static str, SessionFrame)> {
-    let names = [
-        Name { key: key("a"), summary: entry().summary() },
-        Name { key: key("b"), summary: deleted().summary() },
+fn session_frames() -> Vec<(&'static str, SessionFrame)> {
+    let offers = [
+        Offer { key: key("a"), summary: entry().summary() },
+        Offer { key: key("b"), summary: tombstone().summary() },
     ];
-    let wants =
-        [Want { skipped: 0, held: EntrySummary::default() }, Want { skipped: 300, held: entry().summary() }];
-    let all = entry().into_delta_for(&EntrySummary::default()).unwrap();
+    let requests = [
+        EntryRequest { skipped: 0, summary: EntrySummary::default() },
+        EntryRequest { skipped: 300, summary: entry().summary() },
+    ];
+    let full_delta = entry().into_delta_for(&EntrySummary::default()).unwrap();
     let (mut first, sibling) = (Entry::default(), entry().siblings()[0].clone());
     first.write(&Context::default(), sibling.dot(), Some(sibling));
-    let part = entry().into_delta_for(&first.summary()).unwrap();
-    let item = |place, delta: &Delta| Item { place, delta: delta.clone(), sibling_bytes: 0 };
-    let data =
-        [item(Place::Key(key("a")), &all), item(Place::Name(2), &part), item(Place::Next, &Delta::default())];
-    let open =
-        Open { membership: membership().version(), behind: true, tree: *opening(), stability: stability() };
-    let (find, _): (DiffMessage, _) =
+    let partial_delta = entry().into_delta_for(&first.summary()).unwrap();
+    let item = |key_ref, delta: &Delta| DataItem { key_ref, delta: delta.clone(), sibling_bytes: 0 };
+    let data = [
+        item(KeyRef::Explicit(key("a")), &full_delta),
+        item(KeyRef::Offered(2), &partial_delta),
+        item(KeyRef::NextRequested, &Delta::default()),
+    ];
+    let open = OpenRequest {
+        membership_version: membership().version(),
+        behind: true,
+        tree: *opening(),
+        stability: stability(),
+    };
+    let (diff, _): (DiffMessage, _) =
         bincode::serde::decode_from_slice(&[2, 1, 5], bincode::config::standard()).unwrap();
     let remainder = opening().root;
     let mut frames = each!(SessionFrame {
         Open "open" = SessionFrame::Open(Box::new(open)),
-        Find "find" = SessionFrame::Find(find),
-        Names "names" = SessionFrame::Names(Names { packed: pack_names(&names), last: true, truncated: false }),
-        Wants "wants" = SessionFrame::Wants(pack_wants(&wants)),
+        Diff "find" = SessionFrame::Diff(diff),
+        Offers "names" = SessionFrame::Offers(Offers { packed: pack_offers(&offers), is_last: true, truncated: false }),
+        Requests "wants" = SessionFrame::Requests(pack_requests(&requests)),
         Data "data" = SessionFrame::Data(pack_data(&data).0.into()),
-        Piece "a piece" = SessionFrame::Piece { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
-        Taken "taken" = SessionFrame::Taken { names: 3, data: 1 << 20 },
-        Close "close" = SessionFrame::Close(Close { remainder, truncated: true }),
-        Done "done" = SessionFrame::Done { left_out: true, withheld: false },
-        Opened "busy" = SessionFrame::Opened(Opened::Busy),
+        Chunk "a piece" = SessionFrame::Chunk { remaining: 70_000, bytes: Bytes::from_static(b"piece") },
+        Credit "taken" = SessionFrame::Credit { offer_frames: 3, data_bytes: 1 << 20 },
+        Close "close" = SessionFrame::Close(CloseFrame { remainder, truncated: true }),
+        Done "done" = SessionFrame::Done { incomplete: true, withheld: false },
+        Opened "busy" = SessionFrame::Opened(OpenResponse::Busy),
         Abort "abort" = SessionFrame::Abort(AbortReason::Protocol),
     });
-    let opened = each!(Opened {
-        Identical "identical" = Opened::Identical { behind: false, stability: Stability::default() },
-        Differ "differ" = Opened::Differ { behind: true, tree: opening(), stability: stability() },
-        MembershipFirst "the roster first" = Opened::MembershipFirst(Box::new(membership())),
-        Busy "busy, by itself" = Opened::Busy,
-        MarksFirst "watermark and horizon first" = Opened::MarksFirst(stability()),
+    let opened = each!(OpenResponse {
+        Identical "identical" = OpenResponse::Identical { behind: false, stability: StabilityInfo::default() },
+        Different "differ" = OpenResponse::Different { behind: true, tree: opening(), stability: stability() },
+        MembershipMismatch "the roster first" = OpenResponse::MembershipMismatch(Box::new(membership())),
+        Busy "busy, by itself" = OpenResponse::Busy,
+        GcBoundsMismatch "watermark and horizon first" = OpenResponse::GcBoundsMismatch(stability()),
     });
     let aborts = each!(AbortReason {
         Protocol "abort: protocol" = AbortReason::Protocol,
-        ViewLost "abort: view lost" = AbortReason::ViewLost,
+        SnapshotLost "abort: view lost" = AbortReason::SnapshotLost,
         TimedOut "abort: timed out" = AbortReason::TimedOut,
-        Overlong "abort: overlong" = AbortReason::Overlong,
+        TooSlow "abort: overlong" = AbortReason::TooSlow,
         Stopped "abort: stopped" = AbortReason::Stopped,
-        Unequal "abort: unequal" = AbortReason::Unequal,
+        RemainderMismatch "abort: unequal" = AbortReason::RemainderMismatch,
         NotMember "abort: not a member" = AbortReason::NotMember,
         Busy "abort: busy" = AbortReason::Busy,
     });
@@ -166,67 +190,77 @@ fn sessions() -> Vec<(&'static str, SessionFrame)> {
 }
 
 /// Questions about a key and a range, promises, and what is answered.
-fn answers() -> Vec<(&'static str, Frame)> {
-    let asked = |ask| Frame::KeyAsk(Box::new(KeyAsk { number: 7, key: key("a"), ask, trace: Some(TRACE) }));
-    let asks = each!(KeyQuestion {
-        Keep "keep this" = KeyQuestion::Keep { entry: entry(), told: vec![NodeId(1)] },
-        Show "show what you hold" = KeyQuestion::Show { unless: u128::MAX },
+fn request_frames() -> Vec<(&'static str, Frame)> {
+    let request_frame = |operation| {
+        Frame::KeyRequest(Box::new(KeyRequest {
+            request_id: 7,
+            key: key("a"),
+            operation,
+            trace: Some(TRACE),
+        }))
+    };
+    let requests = each!(KeyOp {
+        Write "keep this" = KeyOp::Write { entry: entry(), informed: vec![NodeId(1)] },
+        Read "show what you hold" = KeyOp::Read { known_digest: u128::MAX },
     });
-    let answered = |answer| Frame::KeyAnswer { number: 7, watermark: at(0), answer };
-    let answers = each!(KeyAnswer {
-        NotNow "not now" = KeyAnswer::NotNow,
-        Kept "kept" = KeyAnswer::Kept,
-        Holds "holds" = KeyAnswer::Holds { digest: 1, entry: Some(entry()) },
-        Heavy "holds what is heavy" = KeyAnswer::Heavy { digest: 2, context: entry().context().clone() },
+    let response_frame = |response| Frame::KeyResponse { request_id: 7, watermark: at(0), response };
+    let responses = each!(KeyResponse {
+        Unavailable "not now" = KeyResponse::Unavailable,
+        Stored "kept" = KeyResponse::Stored,
+        Value "holds" = KeyResponse::Value { digest: 1, entry: Some(entry()) },
+        TooLarge "holds what is heavy" = KeyResponse::TooLarge { digest: 2, context: entry().context().clone() },
     });
-    let verdicts = each!(Verdict {
-        Promised "promised" = Verdict::Promised,
-        Refused "not promised: another roster" = Verdict::Refused(Refusal::MembershipDiffers),
+    let decisions = each!(PromiseDecision {
+        Promised "promised" = PromiseDecision::Promised,
+        Rejected "not promised: another roster" = PromiseDecision::Rejected(PromiseRejection::MembershipMismatch),
     });
-    let refusals = each!(Refusal {
-        MembershipDiffers "not promised: the roster" = Refusal::MembershipDiffers,
-        NotTwoMembers "not promised: not two members" = Refusal::NotTwoMembers,
-        TargetAnswers "not promised: it answers" = Refusal::TargetAnswers,
-        EvictorLeaves "not promised: the evictor leaves" = Refusal::EvictorLeaves,
-        Earlier "not promised: a later stamp is needed" = Refusal::Earlier { than: at(9) },
+    let rejections = each!(PromiseRejection {
+        MembershipMismatch "not promised: the roster" = PromiseRejection::MembershipMismatch,
+        InvalidMembers "not promised: not two members" = PromiseRejection::InvalidMembers,
+        TargetNotDown "not promised: it answers" = PromiseRejection::TargetNotDown,
+        EvictorBeingEvicted "not promised: the evictor leaves" = PromiseRejection::EvictorBeingEvicted,
+        StampTooOld "not promised: a later stamp is needed" = PromiseRejection::StampTooOld { must_exceed: at(9) },
     });
-    let refusals = refusals.into_iter().map(|(name, refusal)| (name, Verdict::Refused(refusal)));
-    let promise = |(name, verdict)| (name, Frame::PromiseAnswer(Answer { ask: ask(), verdict }));
-    let asks = asks.into_iter().map(|(name, ask)| (name, asked(ask)));
-    let answers = answers.into_iter().map(|(name, answer)| (name, answered(answer)));
-    asks.chain(answers).chain(verdicts.into_iter().chain(refusals).map(promise)).collect()
+    let rejections =
+        rejections.into_iter().map(|(name, rejection)| (name, PromiseDecision::Rejected(rejection)));
+    let promise_frame = |(name, decision)| {
+        (name, Frame::PromiseResponse(PromiseResponse { request: promise_request(), decision }))
+    };
+    let requests = requests.into_iter().map(|(name, operation)| (name, request_frame(operation)));
+    let responses = responses.into_iter().map(|(name, response)| (name, response_frame(response)));
+    requests.chain(responses).chain(decisions.into_iter().chain(rejections).map(promise_frame)).collect()
 }
 
-type KeyQuestion = quorum::Ask;
+type KeyOp = quorum::KeyOperation;
 
 #[test]
-fn frames_keep_their_form() {
+fn frame_encoding_is_stable() {
     let id = SessionId { initiator: NodeId(1 << 56), number: 300 };
     let versions = (MembershipVersion([1; 16]), MembershipVersion([2; 16]));
-    let items = vec![(key("a"), entry()), (key("b"), deleted())];
-    let held = Held {
-        parts: vec![RangeDigest::from_entry(3); 2],
-        all: RangeDigest::from_entry(4),
+    let items = vec![(key("a"), entry()), (key("b"), tombstone())];
+    let summary = RangeSummary {
+        subranges: vec![RangeDigest::from_entry(3); 2],
+        total: RangeDigest::from_entry(4),
         entries: Some(vec![(key("a"), 5)]),
     };
     let mut frames = each!(Frame {
         Membership "a roster" = Frame::Membership(Box::new(membership())),
-        Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, answer: true, told: vec![NodeId(1), NodeId(u64::MAX)], items }),
-        RumorAnswer "the answer to a rumor" = Frame::RumorAnswer { batch: 300, known: vec![0, 70_000] },
-        PromiseAsk "a promise is asked for" = Frame::PromiseAsk(ask()),
+        Rumor "a rumor" = Frame::Rumor(Rumor { batch: 300, wants_response: true, informed: vec![NodeId(1), NodeId(u64::MAX)], items }),
+        RumorResponse "the answer to a rumor" = Frame::RumorResponse { batch: 300, duplicates: vec![0, 70_000] },
+        PromiseRequest "a promise is asked for" = Frame::PromiseRequest(promise_request()),
         Goodbye "goodbye" = Frame::Goodbye,
-        MembershipIs "the versions of a roster" = Frame::MembershipIs { members: versions.0, contacts: versions.1 },
-        MembershipNews "news of a roster" = Frame::MembershipNews(Box::new(membership())),
-        RangeAsk "a range is asked for" = Frame::RangeAsk(RangeAsk { number: 8, of: TokenPrefix::new(12, 0xabc).unwrap() }),
-        RangeAnswer "a range" = Frame::RangeAnswer { number: 8, held: Some(Box::new(held)) },
+        MembershipVersions "the versions of a roster" = Frame::MembershipVersions { members: versions.0, contacts: versions.1 },
+        MembershipUpdate "news of a roster" = Frame::MembershipUpdate(Box::new(membership())),
+        RangeRequest "a range is asked for" = Frame::RangeRequest(RangeRequest { request_id: 8, prefix: TokenPrefix::new(12, 0xabc).unwrap() }),
+        RangeResponse "a range" = Frame::RangeResponse { request_id: 8, summary: Some(Box::new(summary)) },
         // More of these follow.
-        Session "a session" = Frame::Session { id, body: SessionFrame::Opened(Opened::Busy) },
-        PromiseAnswer "an answer about a promise" = Frame::PromiseAnswer(Answer { ask: ask(), verdict: Verdict::Promised }),
-        KeyAsk "a question about a key" = answers().remove(0).1,
-        KeyAnswer "an answer about a key" = Frame::KeyAnswer { number: 0, watermark: Hlc::ZERO, answer: KeyAnswer::Kept },
+        Session "a session" = Frame::Session { id, body: SessionFrame::Opened(OpenResponse::Busy) },
+        PromiseResponse "an answer about a promise" = Frame::PromiseResponse(PromiseResponse { request: promise_request(), decision: PromiseDecision::Promised }),
+        KeyRequest "a question about a key" = request_frames().remove(0).1,
+        KeyResponse "an answer about a key" = Frame::KeyResponse { request_id: 0, watermark: Hlc::ZERO, response: KeyResponse::Stored },
     });
-    frames.extend(answers());
-    frames.extend(sessions().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
+    frames.extend(request_frames());
+    frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
     let mut golden = Golden::of(include_str!("../../../tests/frozen/frames.txt"));
     for (name, frame) in frames {
         golden.holds(name, &frame, &wire::encode(&frame).unwrap(), wire::decode);
@@ -235,85 +269,90 @@ fn frames_keep_their_form() {
 }
 
 #[test]
-fn questions_keep_their_form() {
+fn digest_check_encoding_is_stable() {
     let mut golden = Golden::of(include_str!("../../../tests/frozen/questions.txt"));
     for (name, trace) in [("do you hold the same", None), ("do you hold the same, traced", Some(TRACE))] {
-        let alike = Alike { key: key("a"), digest: 1, trace };
-        golden.holds(name, &alike, &alike.encode(), |bytes| Alike::decode(bytes).ok_or("no question"));
+        let check = DigestCheck { key: key("a"), digest: 1, trace };
+        golden.holds(name, &check, &check.encode(), |bytes| DigestCheck::decode(bytes).ok_or("no question"));
     }
-    for (name, is_held) in [("yes", true), ("no", false)] {
-        golden.holds(name, &is_held, &Alike::answer(is_held), |bytes| Ok::<_, ()>(Alike::is_yes(bytes)));
+    for (name, is_match) in [("yes", true), ("no", false)] {
+        golden.holds(name, &is_match, &DigestCheck::encode_response(is_match), |bytes| {
+            Ok::<_, ()>(DigestCheck::decode_response(bytes))
+        });
     }
     golden.finish();
 }
 
 #[test]
-fn joining_keeps_its_form() {
+fn join_encoding_is_stable() {
     let mut golden = Golden::of(include_str!("../../../tests/frozen/joining.txt"));
-    let (node, wire) = (NodeId(5), WireVersions { oldest: 5, newest: 5 });
+    let (node, wire_versions) = (NodeId(5), WireVersions { oldest: 5, newest: 5 });
     let (name, gossip, http) = ("n5".to_owned(), "n5.example:7001".to_owned(), "n5.example:7000".to_owned());
-    let request = JoinRequest { node, name, gossip, http, wire, may_found: true, cluster: Some(CLUSTER) };
+    let request =
+        JoinRequest { node, name, gossip, http, wire_versions, can_found: true, cluster: Some(CLUSTER) };
     golden.holds("a request", &request, &request.encode(), JoinRequest::decode);
-    let answers = each!(JoinAnswer {
-        Joined "joined" = JoinAnswer::Joined { cluster: CLUSTER, digest_key: KEY, membership: Box::new(membership()) },
-        Refused "refused" = JoinAnswer::Refused(JoinRefusal::NotReady),
-        NotJoinedYet "not joined yet" = JoinAnswer::NotJoinedYet { node, may_found: false },
+    let responses = each!(JoinResponse {
+        Joined "joined" = JoinResponse::Joined { cluster: CLUSTER, digest_key: DIGEST_KEY, membership: Box::new(membership()) },
+        Rejected "refused" = JoinResponse::Rejected(JoinRejection::NotReady),
+        NotJoinedYet "not joined yet" = JoinResponse::NotJoinedYet { node, may_found: false },
     });
-    let facts = ClusterFacts { cluster: CLUSTER, members: 3, entries: 300 };
-    let refusals = each!(JoinRefusal {
-        OtherCluster "refused: another cluster" = JoinRefusal::OtherCluster(facts),
-        NotReady "refused: not ready" = JoinRefusal::NotReady,
-        NameInUse "refused: the name is in use" = JoinRefusal::NameInUse { by: node },
-        NoMajority "refused: no majority" = JoinRefusal::NoMajority { old: node, promised: 1, needed: 2 },
-        RemovedForEver "refused: removed for ever" = JoinRefusal::RemovedForEver,
-        Wire "refused: no wire version in common" = JoinRefusal::Wire(wire),
-        Full "refused: full" = JoinRefusal::Full,
-        BadRequest "refused: a bad request" = JoinRefusal::BadRequest("why".into()),
+    let summary = ClusterSummary { cluster: CLUSTER, members: 3, entries: 300 };
+    let rejections = each!(JoinRejection {
+        OtherCluster "refused: another cluster" = JoinRejection::OtherCluster(summary),
+        NotReady "refused: not ready" = JoinRejection::NotReady,
+        NameInUse "refused: the name is in use" = JoinRejection::NameInUse { owner: node },
+        NoMajority "refused: no majority" = JoinRejection::NoMajority { owner: node, promised: 1, needed: 2 },
+        PermanentlyRemoved "refused: removed for ever" = JoinRejection::PermanentlyRemoved,
+        IncompatibleWire "refused: no wire version in common" = JoinRejection::IncompatibleWire(wire_versions),
+        MembershipFull "refused: full" = JoinRejection::MembershipFull,
+        BadRequest "refused: a bad request" = JoinRejection::BadRequest("why".into()),
     });
-    let refusals = refusals.into_iter().map(|(name, refusal)| (name, JoinAnswer::Refused(refusal)));
-    for (name, answer) in answers.into_iter().chain(refusals) {
-        golden.holds(name, &answer, &answer.encode(), JoinAnswer::decode);
+    let rejections =
+        rejections.into_iter().map(|(name, rejection)| (name, JoinResponse::Rejected(rejection)));
+    for (name, response) in responses.into_iter().chain(rejections) {
+        golden.holds(name, &response, &response.encode(), JoinResponse::decode);
     }
     golden.finish();
 }
 
 #[test]
-fn a_members_record_keeps_its_form() {
-    let (_, promises) = Promises::default().answer(NodeId(3 << 56), &membership(), &ask(), true);
+fn meta_encoding_is_stable() {
+    let (_, promises) =
+        Promises::default().handle_request(NodeId(3 << 56), &membership(), &promise_request(), true);
     let meta = |stability| Meta {
         node: NodeId(1 << 56),
         name: "n1".into(),
         cluster: CLUSTER,
-        digest_key: KEY,
+        digest_key: DIGEST_KEY,
         membership: membership(),
         promises: promises.clone().unwrap(),
         caught_up: true,
         stability,
-        identical: [(NodeId(2 << 56), START)].into(),
-        converged_ms: START,
-        unsearched: false,
+        last_identical_ms: [(NodeId(2 << 56), START_MS)].into(),
+        converged_ms: START_MS,
+        quarantine_pending: false,
     };
-    let kept = |behind| Kept {
-        founded_now: false,
+    let stability_state = |behind| StabilityState {
+        just_founded: false,
         watermark: at(1),
         horizon: at(2),
         vector: [(NodeId(2 << 56), at(3))].into_iter().collect(),
-        adopted: at(4),
-        published: at(5),
-        unproven: Some(at(6)),
-        lost: true,
-        alone: Some(at(7)),
-        behind: Some(behind),
-        inherited_ms: 8,
+        reconfigured_at: at(4),
+        published_at: at(5),
+        unvalidated_limit: Some(at(6)),
+        lost_own_writes: true,
+        maybe_solo_since: Some(at(7)),
+        behind_reason: Some(behind),
+        last_handover_ms: 8,
     };
     let mut golden = Golden::of(include_str!("../../../tests/frozen/member.txt"));
-    let causes = each!(Cause {
-        Joined "behind: joined" = Cause::Joined,
-        Lost "behind: lost" = Cause::Lost,
-        Restored "behind: restored" = Cause::Restored,
+    let causes = each!(BehindReason {
+        Joined "behind: joined" = BehindReason::Joined,
+        LostRecords "behind: lost" = BehindReason::LostRecords,
+        Restored "behind: restored" = BehindReason::Restored,
     });
-    let behind = causes.into_iter().map(|(name, cause)| (name, kept(cause)));
-    for (name, stability) in behind.chain([("not behind", Kept::default())]) {
+    let behind = causes.into_iter().map(|(name, cause)| (name, stability_state(cause)));
+    for (name, stability) in behind.chain([("not behind", StabilityState::default())]) {
         let meta = meta(stability);
         golden.holds(name, &meta, &meta.encode(), Meta::decode);
     }

@@ -2,7 +2,7 @@
 //! only file that names it.
 //!
 //! A member answers while heartbeats say so, or, where they do not get through, while connections with it stand: see
-//! `Reached`. Whom to repair with, tell news and ask all follows from that.
+//! `PeerConnections`. Whom to repair with, tell news and ask all follows from that.
 //!
 //! Foca keeps the member list of everyone it hears of; here it is held to the membership: packets from, and
 //! news about, ids that are no members are dropped before foca sees them. What is added to it:
@@ -12,7 +12,7 @@
 //! * A node is known by its id and an epoch that rises. Told that it is down, it comes back by itself under
 //!   the next epoch; shown that it was known under a later epoch than its own (its disk was restored), it
 //!   goes past that one.
-//! * Time in which this process did not run is not held against the others ([`Liveness::wake`]).
+//! * Time in which this process did not run is not held against the others ([`Liveness::poll_timers`]).
 //! * While nothing happens next to nothing is sent, and no timer wakes for nothing: see `idle`.
 //!
 //! Nothing here is a secret or proven: whoever can send packets with the start of the cluster's id can
@@ -40,7 +40,7 @@ pub use api::Liveness as LivenessState;
 
 /// What this node knows of a member's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct MemberLiveness {
     /// Whether it answers.
     pub state: LivenessState,
     /// Since when, by this node's [`Now::mono`].
@@ -49,7 +49,7 @@ pub struct Seen {
     pub epoch: u64,
 }
 
-/// What came out of the calls since the last [`Liveness::drain`].
+/// What came out of the calls since the last [`Liveness::take_output`].
 #[derive(Clone, Debug, Default)]
 pub struct LivenessOutput {
     /// Datagrams to send, in order; any may be lost.
@@ -64,7 +64,7 @@ pub struct LivenessOutput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Identity {
     /// Ids are random: in a fixed form they take two bytes less.
-    #[serde(with = "fixed")]
+    #[serde(with = "fixed_width_id")]
     node: NodeId,
     epoch: u64,
 }
@@ -80,38 +80,38 @@ impl foca::Identity for Identity {
         self.node
     }
 
-    fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        self.epoch > adversary.epoch
+    fn win_addr_conflict(&self, other: &Self) -> bool {
+        self.epoch > other.epoch
     }
 }
 
-enum Due {
-    Probing(Timer<Identity>),
+enum LivenessTimer {
+    Foca(Timer<Identity>),
     Announce,
-    Beat,
+    Beacon,
 }
 
-/// The heartbeats of one node. Mutate once, then [`Liveness::drain`]; call [`Liveness::wake`] at
-/// [`Liveness::next_wake`].
+/// The heartbeats of one node. Mutate once, then [`Liveness::take_output`]; call [`Liveness::poll_timers`] at
+/// [`Liveness::next_deadline`].
 pub struct Liveness {
-    me: NodeId,
+    local_id: NodeId,
     cluster: ClusterId,
     config: LivenessConfig,
-    inner: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
+    foca: Foca<Identity, PostcardCodec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
     /// The other members, as heartbeats have it.
-    members: BTreeMap<NodeId, Seen>,
+    members: BTreeMap<NodeId, MemberLiveness>,
     /// How many of them are down, as heartbeats have it.
-    down: usize,
+    down_count: usize,
     /// What foca held at the last look, in its order: id, epoch, state.
-    looked: Vec<(Identity, State)>,
+    last_foca_states: Vec<(Identity, State)>,
     /// By when they are due, then in the order they were set.
-    timers: BTreeMap<(Duration, u64), Due>,
-    timers_set: u64,
-    idle: idle::Idle,
-    reached: Reached,
+    timers: BTreeMap<(Duration, u64), LivenessTimer>,
+    timer_seq: u64,
+    idle: idle::IdleState,
+    connections: PeerConnections,
     /// Where the next round of announcing starts.
-    announced_upto: NodeId,
+    announce_cursor: NodeId,
     stopped: bool,
     output: LivenessOutput,
 }
@@ -122,28 +122,28 @@ impl Liveness {
     /// `epoch` must rise with each start of the node: the others may still hold its last one for down. The
     /// milliseconds of its clock leave room for the renewals of one run and are short to send; if it does not
     /// rise, the node finds out and catches up at the cost of a second or two.
-    pub fn new(me: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
-        let identity = Identity { node: me, epoch };
+    pub fn new(local_id: NodeId, cluster: ClusterId, epoch: u64, seed: u64, config: LivenessConfig) -> Self {
+        let identity = Identity { node: local_id, epoch };
         let rng = StdRng::seed_from_u64(seed);
         let mut liveness = Self {
-            me,
+            local_id,
             cluster,
-            inner: Foca::new(identity, foca_config(&config), rng, PostcardCodec),
+            foca: Foca::new(identity, foca_config(&config), rng, PostcardCodec),
             config,
             runtime: AccumulatingRuntime::new(),
             members: BTreeMap::new(),
-            down: 0,
-            looked: Vec::new(),
+            down_count: 0,
+            last_foca_states: Vec::new(),
             timers: BTreeMap::new(),
-            timers_set: 0,
-            idle: idle::Idle::default(),
-            reached: Reached::default(),
-            announced_upto: NodeId(0),
+            timer_seq: 0,
+            idle: idle::IdleState::default(),
+            connections: PeerConnections::default(),
+            announce_cursor: NodeId(0),
             stopped: false,
             output: LivenessOutput::default(),
         };
-        liveness.set_timer(Duration::ZERO, Due::Announce);
-        liveness.set_timer(Duration::ZERO, Due::Beat);
+        liveness.set_timer(Duration::ZERO, LivenessTimer::Announce);
+        liveness.set_timer(Duration::ZERO, LivenessTimer::Beacon);
         liveness
     }
 
@@ -151,259 +151,272 @@ impl Liveness {
     /// it answers: at once in a cluster that is not large, in turn in one that is. Known ones and this node itself
     /// change nothing.
     pub fn add_member(&mut self, now: Now, node: NodeId) {
-        if node == self.me || self.members.contains_key(&node) {
+        if node == self.local_id || self.members.contains_key(&node) {
             return;
         }
-        let seen = Seen { state: LivenessState::Down, since: now.mono, epoch: 0 };
-        self.members.insert(node, seen);
-        self.down += 1;
+        let liveness = MemberLiveness { state: LivenessState::Down, since: now.mono, epoch: 0 };
+        self.members.insert(node, liveness);
+        self.down_count += 1;
         if self.state(node) != LivenessState::Down {
             // It has connected before it was heard that it belongs.
             self.output.changes.push((node, self.state(node)));
         }
-        if self.members.len() <= self.config.met_at_once {
-            self.introduce(now, node);
+        if self.members.len() <= self.config.eager_announce_members_max {
+            self.announce_to(now, node);
         }
     }
 
     /// Announces this node to a member at once: something shows that it may have come (back).
-    pub fn introduce(&mut self, now: Now, node: NodeId) {
-        let Some(seen) = self.members.get(&node) else { return };
+    pub fn announce_to(&mut self, now: Now, node: NodeId) {
+        let Some(liveness) = self.members.get(&node) else { return };
         if !self.stopped {
-            let result = self.inner.announce(Identity { node, epoch: seen.epoch }, &mut self.runtime);
-            self.settle(now, result);
+            let result = self.foca.announce(Identity { node, epoch: liveness.epoch }, &mut self.runtime);
+            self.process_foca_output(now, result);
         }
     }
 
     /// No member any more: its packets are refused and it is forgotten. No change is put out for it.
     pub fn remove_member(&mut self, now: Now, node: NodeId) {
-        let Some(seen) = self.members.remove(&node) else { return };
-        self.down -= usize::from(seen.state == LivenessState::Down);
-        self.idle.forget(node);
-        let known = self.inner.iter_membership_state().find(|member| member.id().node == node).cloned();
-        if let Some(identity) = known.map(|member| *member.id()) {
-            let down = std::iter::once(Member::down(identity));
-            let told = self.inner.apply_many(down, false, &mut self.runtime);
-            self.settle(now, told);
-            let forgotten = self.inner.handle_timer(Timer::RemoveDown(identity), &mut self.runtime);
-            self.settle(now, forgotten);
+        let Some(liveness) = self.members.remove(&node) else { return };
+        self.down_count -= usize::from(liveness.state == LivenessState::Down);
+        self.idle.remove_member(node);
+        let foca_member = self.foca.iter_membership_state().find(|member| member.id().node == node).cloned();
+        if let Some(identity) = foca_member.map(|member| *member.id()) {
+            let updates = std::iter::once(Member::down(identity));
+            let result = self.foca.apply_many(updates, false, &mut self.runtime);
+            self.process_foca_output(now, result);
+            let result = self.foca.handle_timer(Timer::RemoveDown(identity), &mut self.runtime);
+            self.process_foca_output(now, result);
         }
-        self.stir(now);
+        self.resume_timers(now);
     }
 
     /// A member is down at once, and the others are told: it said on a connection that it stops, or another node says that it has
     /// its place. If that was old news, or wrong, it hears of it and comes back by itself.
     pub fn declare_down(&mut self, now: Now, node: NodeId) {
-        if let Some(seen) = self.members.get(&node).filter(|seen| seen.state != LivenessState::Down) {
-            let down = std::iter::once(Member::down(Identity { node, epoch: seen.epoch }));
-            let result = self.inner.apply_many(down, true, &mut self.runtime);
-            self.settle(now, result);
+        if let Some(liveness) =
+            self.members.get(&node).filter(|liveness| liveness.state != LivenessState::Down)
+        {
+            let updates = std::iter::once(Member::down(Identity { node, epoch: liveness.epoch }));
+            let result = self.foca.apply_many(updates, true, &mut self.runtime);
+            self.process_foca_output(now, result);
         }
     }
 
     /// Takes in a datagram.
     ///
     /// # Errors
-    /// Why it was refused; count it. Nothing has changed, except for [`PacketRefused::Conflicting`], which
+    /// Why it was refused; count it. Nothing has changed, except for [`PacketError::Conflicting`], which
     /// may have taught something first.
-    pub fn heartbeat(&mut self, now: Now, bytes: &[u8]) -> Result<(), PacketRefused> {
-        let body = open(bytes, self.cluster)?;
+    pub fn handle_packet(&mut self, now: Now, bytes: &[u8]) -> Result<(), PacketError> {
+        let body = decode_packet(bytes, self.cluster)?;
         if self.stopped {
-            return Err(PacketRefused::Stopped);
+            return Err(PacketError::Stopped);
         }
-        if let Some(beat) = beat_from(body) {
-            return self.beat_came(now, beat);
+        if let Some(beacon) = decode_beacon(body) {
+            return self.handle_beacon(now, beacon);
         }
-        let filtered = self.filter(body)?;
-        self.forgive_pause(now);
-        if filtered.epoch_shown > self.inner.identity().epoch {
-            self.go_past(now, filtered.epoch_shown);
+        let filtered = self.filter_packet(body)?;
+        self.compensate_for_pause(now);
+        if filtered.max_local_epoch > self.foca.identity().epoch {
+            self.advance_epoch_past(now, filtered.max_local_epoch);
         }
-        let result = self.inner.handle_data(&filtered.bytes, &mut self.runtime);
+        let result = self.foca.handle_data(&filtered.bytes, &mut self.runtime);
         let refused = result.is_err();
-        self.settle(now, result);
-        let Identity { node: from, epoch } = filtered.header.src;
-        let is_heard = |seen: &Seen| seen.epoch == epoch && seen.state != LivenessState::Down;
-        if !filtered.rest.is_empty() && self.members.get(&from).is_some_and(is_heard) {
-            let told = self.inner.apply_many(filtered.rest.into_iter(), true, &mut self.runtime);
-            self.settle(now, told);
+        self.process_foca_output(now, result);
+        let Identity { node: sender, epoch } = filtered.header.src;
+        let is_current =
+            |liveness: &MemberLiveness| liveness.epoch == epoch && liveness.state != LivenessState::Down;
+        if !filtered.overflow_updates.is_empty() && self.members.get(&sender).is_some_and(is_current) {
+            let result = self.foca.apply_many(filtered.overflow_updates.into_iter(), true, &mut self.runtime);
+            self.process_foca_output(now, result);
         }
-        if filtered.says_goodbye && self.state(from) == LivenessState::Down {
-            self.output.goodbyes.push(from);
+        if filtered.is_goodbye && self.state(sender) == LivenessState::Down {
+            self.output.goodbyes.push(sender);
         }
-        self.packet_came(now, &filtered.header);
-        if refused { Err(PacketRefused::Conflicting) } else { Ok(()) }
+        self.record_packet(now, &filtered.header);
+        if refused { Err(PacketError::Conflicting) } else { Ok(()) }
     }
 
-    /// Does what is due. When it comes late by more than [`LivenessConfig::pause`], this process (or the
+    /// Does what is due. When it comes late by more than [`LivenessConfig::pause_threshold`], this process (or the
     /// whole machine) has not been running, and the answers of the others wait unread: all timers are then
     /// put off by as much, so that nobody is taken for down because of it.
-    pub fn wake(&mut self, now: Now) {
-        self.forgive_pause(now);
-        self.stir(now);
+    pub fn poll_timers(&mut self, now: Now) {
+        self.compensate_for_pause(now);
+        self.resume_timers(now);
         while let Some(entry) = self.timers.first_entry().filter(|entry| entry.key().0 <= now.mono) {
-            let due = entry.remove();
-            match self.unless_resting(now, due) {
+            let timer = entry.remove();
+            match self.suspend_if_idle(now, timer) {
                 None => {}
-                Some(Due::Announce) => self.announce_to_down(now),
-                Some(Due::Beat) => self.beat(now),
-                Some(Due::Probing(timer)) => {
-                    let result = self.inner.handle_timer(timer, &mut self.runtime);
-                    self.settle(now, result);
+                Some(LivenessTimer::Announce) => self.announce_to_down(now),
+                Some(LivenessTimer::Beacon) => self.send_beacons(now),
+                Some(LivenessTimer::Foca(timer)) => {
+                    let result = self.foca.handle_timer(timer, &mut self.runtime);
+                    self.process_foca_output(now, result);
                 }
             }
         }
     }
 
     /// Tells the others that this node stops, so that it is down there at once. From now on it only
-    /// refuses; the packets in the last [`Liveness::drain`] should still be sent, and may be lost.
-    pub fn goodbye(&mut self, now: Now) {
+    /// refuses; the packets in the last [`Liveness::take_output`] should still be sent, and may be lost.
+    pub fn send_goodbye(&mut self, now: Now) {
         if self.stopped {
             return;
         }
-        let active = self.inner.num_members();
-        let result = self.inner.leave_cluster(&mut self.runtime);
-        self.settle(now, result);
+        let active = self.foca.num_members();
+        let result = self.foca.leave_cluster(&mut self.runtime);
+        self.process_foca_output(now, result);
         // Each round reaches a few, at random; after these nearly all have heard it from this node itself.
         let rounds = (2 * active / self.config.indirect_probes.max(1) + 1).min(12);
         for _ in 0..rounds {
-            let result = self.inner.gossip(&mut self.runtime);
-            self.settle(now, result);
+            let result = self.foca.gossip(&mut self.runtime);
+            self.process_foca_output(now, result);
         }
         self.stopped = true;
         self.timers.clear();
-        self.idle.end();
+        self.idle.clear_timers();
     }
 
-    /// When to call [`Liveness::wake`] next, by [`Now::mono`]; never after a goodbye.
-    pub fn next_wake(&self) -> Option<Duration> {
-        let timer = self.timers.first_key_value().map(|((due, _), _)| *due);
-        timer.into_iter().chain(self.stirs_at()).min()
+    /// When to call [`Liveness::poll_timers`] next, by [`Now::mono`]; never after a goodbye.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let timer = self.timers.first_key_value().map(|((deadline, _), _)| *deadline);
+        timer.into_iter().chain(self.resume_deadline()).min()
     }
 
     /// What is to be sent and what changed since the last call.
-    pub fn drain(&mut self) -> LivenessOutput {
+    pub fn take_output(&mut self) -> LivenessOutput {
         std::mem::take(&mut self.output)
     }
 
     /// Whether the member answers. [`LivenessState::Down`] for an id that is no member.
     pub fn state(&self, node: NodeId) -> LivenessState {
-        self.members.get(&node).map_or(LivenessState::Down, |seen| self.reached.shown(node, seen.state))
+        self.members
+            .get(&node)
+            .map_or(LivenessState::Down, |liveness| self.connections.effective_state(node, liveness.state))
     }
 
     /// All other members and what is known of them, ascending by id.
-    pub fn members(&self) -> impl Iterator<Item = (NodeId, Seen)> {
-        let shown = |(node, seen): (&NodeId, &Seen)| {
-            (*node, Seen { state: self.reached.shown(*node, seen.state), ..*seen })
+    pub fn members(&self) -> impl Iterator<Item = (NodeId, MemberLiveness)> {
+        let with_effective_state = |(node, liveness): (&NodeId, &MemberLiveness)| {
+            (
+                *node,
+                MemberLiveness {
+                    state: self.connections.effective_state(*node, liveness.state),
+                    ..*liveness
+                },
+            )
         };
-        self.members.iter().map(shown)
+        self.members.iter().map(with_effective_state)
     }
 
     /// The epoch this node is known by now.
     pub fn epoch(&self) -> u64 {
-        self.inner.identity().epoch
+        self.foca.identity().epoch
     }
 
     fn announce_to_down(&mut self, now: Now) {
-        if self.announced_upto == NodeId(0) && self.members.len() > self.config.met_at_once {
+        if self.announce_cursor == NodeId(0) && self.members.len() > self.config.eager_announce_members_max {
             // Ids are random: so not everyone begins with the same members.
-            self.announced_upto = self.me;
+            self.announce_cursor = self.local_id;
         }
-        let is_down = |entry: &(&NodeId, &Seen)| entry.1.state == LivenessState::Down;
-        let after =
-            self.members.range(self.announced_upto..).skip_while(|(node, _)| **node == self.announced_upto);
-        let upto = self.members.range(..=self.announced_upto);
-        let chosen: Vec<NodeId> = after
-            .chain(upto)
+        let is_down = |entry: &(&NodeId, &MemberLiveness)| entry.1.state == LivenessState::Down;
+        let after_cursor =
+            self.members.range(self.announce_cursor..).skip_while(|(node, _)| **node == self.announce_cursor);
+        let up_to_cursor = self.members.range(..=self.announce_cursor);
+        let targets: Vec<NodeId> = after_cursor
+            .chain(up_to_cursor)
             .filter(is_down)
             .map(|(node, _)| *node)
             .take(self.config.announce_members_max)
             .collect();
-        self.announced_upto = chosen.last().copied().unwrap_or(self.announced_upto);
-        for node in chosen {
-            self.introduce(now, node);
+        self.announce_cursor = targets.last().copied().unwrap_or(self.announce_cursor);
+        for node in targets {
+            self.announce_to(now, node);
         }
-        self.set_timer(now.mono.saturating_add(self.config.announce_period), Due::Announce);
+        self.set_timer(now.mono.saturating_add(self.config.announce_period), LivenessTimer::Announce);
     }
 
     /// This node was known by a later epoch than it has: it goes past it, or nobody would listen to it.
-    fn go_past(&mut self, now: Now, epoch: u64) {
+    fn advance_epoch_past(&mut self, now: Now, epoch: u64) {
         if let Some(epoch) = epoch.checked_add(1) {
-            let identity = Identity { node: self.me, epoch };
-            let result = self.inner.change_identity(identity, &mut self.runtime);
-            self.settle(now, result);
+            let identity = Identity { node: self.local_id, epoch };
+            let result = self.foca.change_identity(identity, &mut self.runtime);
+            self.process_foca_output(now, result);
         }
     }
 
-    fn forgive_pause(&mut self, now: Now) {
-        let Some(due) = self.next_wake() else { return };
-        let late = now.mono.saturating_sub(due);
-        if late > self.config.pause {
+    fn compensate_for_pause(&mut self, now: Now) {
+        let Some(deadline) = self.next_deadline() else { return };
+        let lateness = now.mono.saturating_sub(deadline);
+        if lateness > self.config.pause_threshold {
             let timers = std::mem::take(&mut self.timers);
-            let put_off =
-                |((due, number), timer): ((Duration, u64), Due)| ((due.saturating_add(late), number), timer);
-            self.timers = timers.into_iter().map(put_off).collect();
-            self.idle.put_off(late);
+            let postpone = |((deadline, seq), timer): ((Duration, u64), LivenessTimer)| {
+                ((deadline.saturating_add(lateness), seq), timer)
+            };
+            self.timers = timers.into_iter().map(postpone).collect();
+            self.idle.postpone(lateness);
         }
     }
 
-    fn set_timer(&mut self, due: Duration, timer: Due) {
-        self.timers_set += 1;
-        self.timers.insert((due, self.timers_set), timer);
+    fn set_timer(&mut self, deadline: Duration, timer: LivenessTimer) {
+        self.timer_seq += 1;
+        self.timers.insert((deadline, self.timer_seq), timer);
     }
 
     /// After every call into foca: collects what it wants and looks at what changed.
-    fn settle(&mut self, now: Now, result: Result<(), foca::Error>) {
+    fn process_foca_output(&mut self, now: Now, result: Result<(), foca::Error>) {
         if let Err(error) = result {
             tracing::debug!(%error, "heartbeat");
         }
         // A renewed identity leaves foca idle until something arrives; nobody may be left to send it.
-        let reconnected = self.inner.apply_many(std::iter::empty(), false, &mut self.runtime);
+        let reconnected = self.foca.apply_many(std::iter::empty(), false, &mut self.runtime);
         debug_assert!(reconnected.is_ok(), "nothing was applied");
         while let Some((to, body)) = self.runtime.to_send() {
             if let Ok(header) = PostcardCodec.decode_header(&mut &body[..]) {
-                self.idle.sent(to.node, &header.message);
+                self.idle.record_sent(to.node, &header.message);
             }
-            self.output.packets.push((to.node, seal(self.cluster, &body)));
+            self.output.packets.push((to.node, encode_packet(self.cluster, &body)));
         }
-        self.note_changes(now);
-        while let Some((after, timer)) = self.runtime.to_schedule() {
-            self.set_timer(now.mono.saturating_add(after), Due::Probing(timer));
+        self.record_state_changes(now);
+        while let Some((delay, timer)) = self.runtime.to_schedule() {
+            self.set_timer(now.mono.saturating_add(delay), LivenessTimer::Foca(timer));
         }
         while let Some(notification) = self.runtime.to_notify() {
             tracing::trace!(?notification, "heartbeat");
         }
-        self.stir(now);
+        self.resume_timers(now);
     }
 
-    fn note_changes(&mut self, now: Now) {
-        let known = self.inner.iter_membership_state();
-        self.looked.truncate(known.len());
-        for (place, member) in known.enumerate() {
+    fn record_state_changes(&mut self, now: Now) {
+        let foca_members = self.foca.iter_membership_state();
+        self.last_foca_states.truncate(foca_members.len());
+        for (index, member) in foca_members.enumerate() {
             // Nearly always nothing is new, and in a large cluster this is all that is done for a packet.
-            let now_shown = (*member.id(), member.state());
-            match self.looked.get_mut(place) {
-                Some(shown) if *shown == now_shown => continue,
-                Some(shown) => *shown = now_shown,
-                None => self.looked.push(now_shown),
+            let current = (*member.id(), member.state());
+            match self.last_foca_states.get_mut(index) {
+                Some(previous) if *previous == current => continue,
+                Some(previous) => *previous = current,
+                None => self.last_foca_states.push(current),
             }
-            let Some(seen) = self.members.get_mut(&member.id().node) else { continue };
+            let Some(liveness) = self.members.get_mut(&member.id().node) else { continue };
             let state = match member.state() {
                 State::Alive => LivenessState::Alive,
                 State::Suspect => LivenessState::Suspect,
                 State::Down => LivenessState::Down,
             };
-            seen.epoch = member.id().epoch;
-            if seen.state != state {
-                self.down -= usize::from(seen.state == LivenessState::Down);
-                self.down += usize::from(state == LivenessState::Down);
-                let (node, before) = (member.id().node, self.reached.shown(member.id().node, seen.state));
-                seen.state = state;
+            liveness.epoch = member.id().epoch;
+            if liveness.state != state {
+                self.down_count -= usize::from(liveness.state == LivenessState::Down);
+                self.down_count += usize::from(state == LivenessState::Down);
+                let (node, before) =
+                    (member.id().node, self.connections.effective_state(member.id().node, liveness.state));
+                liveness.state = state;
                 if state == LivenessState::Down {
-                    self.reached.doubt(node);
+                    self.connections.invalidate(node);
                 }
-                if before != self.reached.shown(node, state) {
-                    seen.since = now.mono;
+                if before != self.connections.effective_state(node, state) {
+                    liveness.since = now.mono;
                     self.output.changes.push((node, state));
                 }
             }
@@ -449,12 +462,12 @@ pub struct LivenessConfig {
     pub probe_period: Duration,
     /// How often each node says to each other member of a small cluster that it is there. While everyone is heard of
     /// nobody is probed: what an idle cluster sends is these beats.
-    pub beat_period: Duration,
-    /// A member of a small cluster that has not been heard of for this long is probed. Little more than `beat_period`:
+    pub beacon_period: Duration,
+    /// A member of a small cluster that has not been heard of for this long is probed. Little more than `beacon_period`:
     /// it is a part of how long detection takes, and a beat that comes late costs only probes.
-    pub silence: Duration,
+    pub silence_timeout: Duration,
     /// A cluster of no more members than this, the node itself counted in, is small.
-    pub small_cluster: usize,
+    pub small_cluster_max: usize,
     /// How long a direct answer may take before others are asked to probe in this node's place. Above the
     /// round trip and the usual stalls of a busy machine; a low figure only costs packets. Not zero.
     pub probe_rtt: Duration,
@@ -476,18 +489,18 @@ pub struct LivenessConfig {
     pub announce_members_max: usize,
     /// With more other members than this a node announces itself to them in turn, not to all of them at its start: a
     /// cluster that starts as one would send the square of its number.
-    pub met_at_once: usize,
-    /// A wake-up later than this shows that the process did not run; see [`Liveness::wake`].
-    pub pause: Duration,
+    pub eager_announce_members_max: usize,
+    /// A wake-up later than this shows that the process did not run; see [`Liveness::poll_timers`].
+    pub pause_threshold: Duration,
 }
 
 impl Default for LivenessConfig {
     fn default() -> Self {
         Self {
             probe_period: Duration::from_millis(300),
-            beat_period: Duration::from_millis(800),
-            silence: Duration::from_millis(900),
-            small_cluster: 3,
+            beacon_period: Duration::from_millis(800),
+            silence_timeout: Duration::from_millis(900),
+            small_cluster_max: 3,
             probe_rtt: Duration::from_millis(120),
             indirect_probes: 3,
             suspect_to_down_after: Duration::from_millis(2_000),
@@ -496,8 +509,8 @@ impl Default for LivenessConfig {
             transmissions: 20,
             announce_period: Duration::from_millis(1_000),
             announce_members_max: 16,
-            met_at_once: 64,
-            pause: Duration::from_millis(500),
+            eager_announce_members_max: 64,
+            pause_threshold: Duration::from_millis(500),
         }
     }
 }
@@ -512,17 +525,17 @@ pub const PACKET_BYTES_MAX: usize = 1_400;
 
 /// The longest datagram made, bytes. With 72 for its seal, 8 for UDP and 40 for IPv6 it has the 1,280 that pass every link in one
 /// piece.
-pub const PACKET_BYTES_MADE_MAX: usize = 1_160;
+pub const SENT_PACKET_BYTES_MAX: usize = 1_160;
 
 /// How much of the cluster's id a heartbeat carries: enough to tell clusters apart, not to prove anything.
-const CLUSTER_BYTES: usize = 8;
+const CLUSTER_PREFIX_BYTES: usize = 8;
 
 /// What foca makes, and takes.
-const BODY_BYTES_MAX: usize = PACKET_BYTES_MADE_MAX - 1 - CLUSTER_BYTES;
+const BODY_BYTES_MAX: usize = SENT_PACKET_BYTES_MAX - 1 - CLUSTER_PREFIX_BYTES;
 
 /// Why a datagram was refused.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum PacketRefused {
+pub enum PacketError {
     /// Over [`PACKET_BYTES_MAX`], or too short to be one.
     #[error("a datagram of {0} bytes is no heartbeat")]
     Size(usize),
@@ -540,10 +553,10 @@ pub enum PacketRefused {
     NotAMember(NodeId),
     /// The sender uses this node's id: its own packet came back, or its data directory was copied.
     #[error("a heartbeat of another process under this node's own id")]
-    OurOwnId,
+    DuplicateNodeId,
     /// Addressed to another node: a stale address.
     #[error("a heartbeat for node {0}")]
-    NotForUs(NodeId),
+    WrongRecipient(NodeId),
     /// Well formed, but makes no sense here.
     #[error("a heartbeat that contradicts itself")]
     Conflicting,
@@ -553,38 +566,39 @@ pub enum PacketRefused {
 }
 
 /// The datagram of a heartbeat.
-fn seal(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(1 + CLUSTER_BYTES + body.len());
+fn encode_packet(cluster: ClusterId, body: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(1 + CLUSTER_PREFIX_BYTES + body.len());
     bytes.push(HEARTBEAT_VERSION);
-    bytes.extend(cluster.0.iter().take(CLUSTER_BYTES));
+    bytes.extend(cluster.0.iter().take(CLUSTER_PREFIX_BYTES));
     bytes.extend_from_slice(body);
     bytes
 }
 
 /// A datagram that says nothing but who sent it, and under which epoch.
-fn beat(cluster: ClusterId, from: NodeId, epoch: u64) -> Vec<u8> {
-    let body = (u128::from(from.0) << 64) | u128::from(epoch);
-    seal(cluster, &body.to_be_bytes())
+fn encode_beacon(cluster: ClusterId, sender: NodeId, epoch: u64) -> Vec<u8> {
+    let body = (u128::from(sender.0) << 64) | u128::from(epoch);
+    encode_packet(cluster, &body.to_be_bytes())
 }
 
 /// Who sent the beat that this body is, if it is one, and its epoch: every other body is longer.
-fn beat_from(body: &[u8]) -> Option<(NodeId, u64)> {
+fn decode_beacon(body: &[u8]) -> Option<(NodeId, u64)> {
     let body = u128::from_be_bytes(body.try_into().ok()?);
     Some((NodeId((body >> 64) as u64), body as u64))
 }
 
 /// The heartbeat in a datagram.
-fn open(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketRefused> {
+fn decode_packet(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketError> {
     if bytes.len() > PACKET_BYTES_MAX {
-        return Err(PacketRefused::Size(bytes.len()));
+        return Err(PacketError::Size(bytes.len()));
     }
-    let (version, rest) = bytes.split_first().ok_or(PacketRefused::Size(0))?;
+    let (version, rest) = bytes.split_first().ok_or(PacketError::Size(0))?;
     if *version != HEARTBEAT_VERSION {
-        return Err(PacketRefused::Version(*version));
+        return Err(PacketError::Version(*version));
     }
-    let (start, body) = rest.split_at_checked(CLUSTER_BYTES).ok_or(PacketRefused::Size(bytes.len()))?;
-    if !cluster.0.starts_with(start) {
-        return Err(PacketRefused::Cluster);
+    let (cluster_prefix, body) =
+        rest.split_at_checked(CLUSTER_PREFIX_BYTES).ok_or(PacketError::Size(bytes.len()))?;
+    if !cluster.0.starts_with(cluster_prefix) {
+        return Err(PacketError::Cluster);
     }
     Ok(body)
 }
@@ -601,39 +615,44 @@ fn open(bytes: &[u8], cluster: ClusterId) -> Result<&[u8], PacketRefused> {
 
 /// Which connections stand. Those of ids that are no members yet are among them: who comes may dial first.
 #[derive(Default)]
-pub(crate) struct Reached {
-    ways: BTreeMap<NodeId, Ways>,
+pub(crate) struct PeerConnections {
+    by_peer: BTreeMap<NodeId, ConnectionState>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Ways {
+struct ConnectionState {
     /// This node's own connection, on which its frames leave.
-    dialed: bool,
+    outbound: bool,
     /// The other one's, on which its frames come.
-    accepted: bool,
+    inbound: bool,
     /// Whether a long repair moves over them.
-    transfer: bool,
+    transferring: bool,
 }
 
-impl Reached {
+impl PeerConnections {
     /// What is true of a member of which heartbeats say this.
-    fn shown(&self, node: NodeId, heartbeats: LivenessState) -> LivenessState {
-        let both = || self.ways.get(&node).is_some_and(|ways| ways.dialed && ways.accepted);
-        if heartbeats == LivenessState::Down && both() { LivenessState::Alive } else { heartbeats }
-    }
-
-    /// The connections that stand now prove nothing any more, unless a repair moves over them.
-    fn doubt(&mut self, node: NodeId) {
-        if self.ways.get(&node).is_some_and(|ways| !ways.transfer) {
-            self.ways.remove(&node);
+    fn effective_state(&self, node: NodeId, heartbeat_state: LivenessState) -> LivenessState {
+        let is_bidirectional =
+            || self.by_peer.get(&node).is_some_and(|connection| connection.outbound && connection.inbound);
+        if heartbeat_state == LivenessState::Down && is_bidirectional() {
+            LivenessState::Alive
+        } else {
+            heartbeat_state
         }
     }
 
-    fn set(&mut self, node: NodeId, dialed: bool, stands: bool) {
-        let ways = self.ways.entry(node).or_default();
-        *(if dialed { &mut ways.dialed } else { &mut ways.accepted }) = stands;
-        if !ways.dialed && !ways.accepted {
-            self.ways.remove(&node);
+    /// The connections that stand now prove nothing any more, unless a repair moves over them.
+    fn invalidate(&mut self, node: NodeId) {
+        if self.by_peer.get(&node).is_some_and(|connection| !connection.transferring) {
+            self.by_peer.remove(&node);
+        }
+    }
+
+    fn set(&mut self, node: NodeId, outbound: bool, is_open: bool) {
+        let connection = self.by_peer.entry(node).or_default();
+        *(if outbound { &mut connection.outbound } else { &mut connection.inbound }) = is_open;
+        if !connection.outbound && !connection.inbound {
+            self.by_peer.remove(&node);
         }
     }
 }
@@ -641,52 +660,52 @@ impl Reached {
 impl Liveness {
     /// A connection stands: the one that this node has dialed, or the other one's. Where no heartbeat has come from there this
     /// node announces itself.
-    pub fn connected(&mut self, now: Now, node: NodeId, dialed: bool) {
-        self.link(now, node, dialed, true);
-        if self.members.get(&node).is_some_and(|seen| seen.state == LivenessState::Down) {
-            self.introduce(now, node);
+    pub fn handle_connected(&mut self, now: Now, node: NodeId, outbound: bool) {
+        self.update_connection(now, node, outbound, true);
+        if self.members.get(&node).is_some_and(|liveness| liveness.state == LivenessState::Down) {
+            self.announce_to(now, node);
         }
     }
 
     /// That connection has ended. Where a process has ended its connections tell first: so the member is probed at once, unless
     /// it is heard of.
-    pub fn disconnected(&mut self, now: Now, node: NodeId, dialed: bool) {
-        self.link(now, node, dialed, false);
-        self.doubt(now, node);
+    pub fn handle_disconnected(&mut self, now: Now, node: NodeId, outbound: bool) {
+        self.update_connection(now, node, outbound, false);
+        self.probe_soon(now, node);
     }
 
-    /// Part of a long repair has arrived from the member, which takes connections both ways. Until [`Liveness::end_transfer`] the
+    /// Part of a long repair has arrived from the member, which takes connections both ways. Until [`Liveness::finish_transfer`] the
     /// member counts as alive even if its heartbeats fail.
-    pub fn note_transfer(&mut self, now: Now, node: NodeId) {
-        self.link(now, node, true, true);
-        self.link(now, node, false, true);
-        self.reached.ways.entry(node).or_default().transfer = true;
+    pub fn record_transfer(&mut self, now: Now, node: NodeId) {
+        self.update_connection(now, node, true, true);
+        self.update_connection(now, node, false, true);
+        self.connections.by_peer.entry(node).or_default().transferring = true;
     }
 
     /// The repair with the member has ended.
-    pub fn end_transfer(&mut self, node: NodeId) {
-        if let Some(ways) = self.reached.ways.get_mut(&node) {
-            ways.transfer = false;
+    pub fn finish_transfer(&mut self, node: NodeId) {
+        if let Some(connection) = self.connections.by_peer.get_mut(&node) {
+            connection.transferring = false;
         }
     }
 
     /// Whether a connection with it stands, either way.
     pub fn is_connected(&self, node: NodeId) -> bool {
-        self.reached.ways.contains_key(&node)
+        self.connections.by_peer.contains_key(&node)
     }
 
     /// Since when a member answers by its connections alone; none where heartbeats get through, or nothing does.
-    pub fn unheard_since(&self, node: NodeId) -> Option<Duration> {
-        let seen = self.members.get(&node).filter(|seen| seen.state == LivenessState::Down)?;
-        (self.state(node) != LivenessState::Down).then_some(seen.since)
+    pub fn connection_only_since(&self, node: NodeId) -> Option<Duration> {
+        let liveness = self.members.get(&node).filter(|liveness| liveness.state == LivenessState::Down)?;
+        (self.state(node) != LivenessState::Down).then_some(liveness.since)
     }
 
-    fn link(&mut self, now: Now, node: NodeId, dialed: bool, stands: bool) {
+    fn update_connection(&mut self, now: Now, node: NodeId, outbound: bool, is_open: bool) {
         let before = self.state(node);
-        self.reached.set(node, dialed, stands);
+        self.connections.set(node, outbound, is_open);
         let after = self.state(node);
-        if let Some(seen) = self.members.get_mut(&node).filter(|_| before != after) {
-            seen.since = now.mono;
+        if let Some(liveness) = self.members.get_mut(&node).filter(|_| before != after) {
+            liveness.since = now.mono;
             self.output.changes.push((node, after));
         }
     }
@@ -697,84 +716,95 @@ impl Liveness {
 impl Liveness {
     /// Decodes a packet: refuses those that are not between members, and takes out news
     /// about ids that are no members and about earlier epochs of this node.
-    fn filter(&self, mut body: &[u8]) -> Result<Filtered, PacketRefused> {
-        let malformed = |_| PacketRefused::Malformed;
+    fn filter_packet(&self, mut body: &[u8]) -> Result<FilteredPacket, PacketError> {
+        let malformed = |_| PacketError::Malformed;
         let mut codec = PostcardCodec;
         let header: Header<Identity> = codec.decode_header(&mut body).map_err(malformed)?;
         self.check_header(&header)?;
-        let mut epoch_shown = header.dst.epoch;
-        let mut kept: Vec<Member<Identity>> = Vec::new();
+        let mut max_local_epoch = header.dst.epoch;
+        let mut accepted_updates: Vec<Member<Identity>> = Vec::new();
         if let Some((count, mut updates)) = body.split_first_chunk::<2>() {
             for _ in 0..u16::from_be_bytes(*count) {
                 let member: Member<Identity> = codec.decode_member(&mut updates).map_err(malformed)?;
                 let id = *member.id();
-                if id.node == self.me {
-                    epoch_shown = epoch_shown.max(id.epoch);
+                if id.node == self.local_id {
+                    max_local_epoch = max_local_epoch.max(id.epoch);
                 }
-                if id == *self.inner.identity() || self.members.contains_key(&id.node) {
-                    kept.push(member);
+                if id == *self.foca.identity() || self.members.contains_key(&id.node) {
+                    accepted_updates.push(member);
                 }
             }
             body = updates;
         }
         if !body.is_empty() || header.message == Message::Broadcast {
-            return Err(PacketRefused::Malformed);
+            return Err(PacketError::Malformed);
         }
-        let says_goodbye =
-            kept.iter().any(|member| *member.id() == header.src && member.state() == State::Down);
+        let is_goodbye =
+            accepted_updates.iter().any(|member| *member.id() == header.src && member.state() == State::Down);
         let mut bytes = Vec::with_capacity(BODY_BYTES_MAX);
         codec.encode_header(&header, &mut bytes).map_err(malformed)?;
-        let (room, mut news, mut fit) = (BODY_BYTES_MAX.saturating_sub(bytes.len() + 2), Vec::new(), 0_u16);
-        for member in &kept {
-            let end = news.len();
-            codec.encode_member(member, &mut news).map_err(malformed)?;
-            if news.len() > room {
-                news.truncate(end);
+        let (capacity, mut encoded_updates, mut encoded_count) =
+            (BODY_BYTES_MAX.saturating_sub(bytes.len() + 2), Vec::new(), 0_u16);
+        for member in &accepted_updates {
+            let previous_len = encoded_updates.len();
+            codec.encode_member(member, &mut encoded_updates).map_err(malformed)?;
+            if encoded_updates.len() > capacity {
+                encoded_updates.truncate(previous_len);
                 break;
             }
-            fit += 1;
+            encoded_count += 1;
         }
-        if fit > 0 {
-            bytes.extend_from_slice(&fit.to_be_bytes());
-            bytes.extend_from_slice(&news);
+        if encoded_count > 0 {
+            bytes.extend_from_slice(&encoded_count.to_be_bytes());
+            bytes.extend_from_slice(&encoded_updates);
         }
-        Ok(Filtered { bytes, rest: kept.split_off(fit.into()), header, epoch_shown, says_goodbye })
+        Ok(FilteredPacket {
+            bytes,
+            overflow_updates: accepted_updates.split_off(encoded_count.into()),
+            header,
+            max_local_epoch,
+            is_goodbye,
+        })
     }
 
-    fn check_header(&self, header: &Header<Identity>) -> Result<(), PacketRefused> {
-        if header.src.node == self.me {
-            return Err(PacketRefused::OurOwnId);
+    fn check_header(&self, header: &Header<Identity>) -> Result<(), PacketError> {
+        if header.src.node == self.local_id {
+            return Err(PacketError::DuplicateNodeId);
         }
-        if header.dst.node != self.me {
-            return Err(PacketRefused::NotForUs(header.dst.node));
+        if header.dst.node != self.local_id {
+            return Err(PacketError::WrongRecipient(header.dst.node));
         }
-        let third = match header.message {
+        let third_party = match header.message {
             Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target.node),
             Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => Some(origin.node),
             _ => None,
         };
         // A third party is only ever another member: else this node could be made to send to anybody.
-        match [Some(header.src.node), third].into_iter().flatten().find(|id| !self.members.contains_key(id)) {
-            Some(stranger) => Err(PacketRefused::NotAMember(stranger)),
+        match [Some(header.src.node), third_party]
+            .into_iter()
+            .flatten()
+            .find(|id| !self.members.contains_key(id))
+        {
+            Some(non_member) => Err(PacketError::NotAMember(non_member)),
             None => Ok(()),
         }
     }
 }
 
 /// What may be seen of a packet.
-pub(crate) struct Filtered {
+pub(crate) struct FilteredPacket {
     bytes: Vec<u8>,
     /// News for which there is no room in `bytes`: foca takes nothing longer than it makes, and earlier versions made more.
-    rest: Vec<Member<Identity>>,
+    overflow_updates: Vec<Member<Identity>>,
     header: Header<Identity>,
     /// The greatest epoch by which the packet shows that this node is known.
-    epoch_shown: u64,
+    max_local_epoch: u64,
     /// The sender says of itself that it is down.
-    says_goodbye: bool,
+    is_goodbye: bool,
 }
 
 /// An id as eight bytes, whatever its value.
-pub(super) mod fixed {
+pub(super) mod fixed_width_id {
     use model::NodeId;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

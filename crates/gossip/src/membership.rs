@@ -2,13 +2,13 @@
 //!
 //! A membership is a join: [`Membership::merge`] is commutative, associative and idempotent, so members may
 //! exchange memberships in any order and end equal. A removed id never returns; its add and its removal are
-//! kept until one time can stand for them ([`Membership::forget`]). Whether two members mean the same membership is told by
+//! kept until one time can stand for them ([`Membership::collect_removed`]). Whether two members mean the same membership is told by
 //! [`Membership::version`], a hash of the whole set and not a number, since two introducers may each add somebody at one time (H12).
 //!
 //! Names are unique as far as one member can see. Two introducers cut off from each other can add different
 //! ids under one name; both stay members, because dropping one could drop acknowledged writes. The elder
 //! add (by time, then id) owns the name in [`Membership::by_name`], and both are shown with the start of their
-//! id behind it ([`Membership::shown_name`]), until an operator removes one.
+//! id behind it ([`Membership::display_name`]), until an operator removes one.
 //!
 //! Belonging is not liveness: a member that is down is a member. So is one that is leaving: a mark says so, which
 //! every member learns with the membership, and which counts in its version: no two members exchange data before
@@ -51,7 +51,7 @@ pub enum MembershipError {
 
 /// How a node became a member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Add {
+pub struct Addition {
     /// The introducer's clock at the add, on the introducer's disk before the joiner learned of it. All times of
     /// the new member lie above it (H11).
     pub at: Hlc,
@@ -67,7 +67,7 @@ pub struct Removal {
     /// The remover's clock.
     pub at: Hlc,
     /// The member that removed it: itself when it left.
-    pub by: NodeId,
+    pub removed_by: NodeId,
 }
 
 /// Where a member is reached. Only the member itself changes its contact, and stamps it with its own
@@ -84,7 +84,7 @@ pub struct Contact {
 
 impl Contact {
     /// Whether it names the same addresses, whenever that was stamped.
-    pub fn is_same_place(&self, other: &Self) -> bool {
+    pub fn has_same_addresses(&self, other: &Self) -> bool {
         (&self.gossip, &self.http) == (&other.gossip, &other.http)
     }
 }
@@ -128,11 +128,11 @@ impl MembershipChange {
     }
 }
 
-/// The replicated set of members. Always within its bounds, decoded ones too: see [`Membership::check`].
+/// The replicated set of members. Always within its bounds, decoded ones too: see [`Membership::validate`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "MembershipForm")]
+#[serde(try_from = "MembershipRepr")]
 pub struct Membership {
-    adds: BTreeMap<NodeId, Add>,
+    adds: BTreeMap<NodeId, Addition>,
     removes: BTreeMap<NodeId, Removal>,
     contacts: BTreeMap<NodeId, Contact>,
     /// Members that are leaving, each since a time of its own clock.
@@ -144,9 +144,9 @@ impl Membership {
     ///
     /// # Errors
     /// Those of [`Membership::add`] and [`Membership::set_contact`].
-    pub fn found(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
+    pub fn with_founder(id: NodeId, name: &str, contact: Contact) -> Result<Self, MembershipError> {
         let mut membership = Self::default();
-        membership.add(id, Add { at: contact.stamp, introducer: id, name: name.to_owned() })?;
+        membership.add(id, Addition { at: contact.stamp, introducer: id, name: name.to_owned() })?;
         membership.set_contact(id, contact)?;
         Ok(membership)
     }
@@ -155,15 +155,15 @@ impl Membership {
     ///
     /// # Errors
     /// A bad name, a removed id, a membership that holds [`IDS_MAX`] ids; the membership is unchanged.
-    pub fn add(&mut self, id: NodeId, add: Add) -> Result<MembershipChange, MembershipError> {
-        check_name(&add.name)?;
-        if self.removes.contains_key(&id) || id == FORGOTTEN {
+    pub fn add(&mut self, id: NodeId, addition: Addition) -> Result<MembershipChange, MembershipError> {
+        check_name(&addition.name)?;
+        if self.removes.contains_key(&id) || id == GC_SENTINEL {
             return Err(MembershipError::Removed(id));
         }
         if self.adds.len() >= IDS_MAX && !self.adds.contains_key(&id) {
             return Err(MembershipError::Full(IDS_MAX));
         }
-        Ok(MembershipChange { members: join_add(&mut self.adds, id, &add), contacts: false })
+        Ok(MembershipChange { members: join_addition(&mut self.adds, id, &addition), contacts: false })
     }
 
     /// Removes a member for ever, and forgets its contact. Removing it again keeps the earlier removal.
@@ -184,7 +184,7 @@ impl Membership {
     ///
     /// # Errors
     /// [`MembershipError::Unknown`] for an id that is no member; the membership is unchanged.
-    pub fn leave(&mut self, id: NodeId, since: Hlc) -> Result<MembershipChange, MembershipError> {
+    pub fn mark_leaving(&mut self, id: NodeId, since: Hlc) -> Result<MembershipChange, MembershipError> {
         if !self.contains(id) {
             return Err(MembershipError::Unknown(id));
         }
@@ -210,37 +210,37 @@ impl Membership {
     /// [`MembershipError::Full`] when both together hold more than [`IDS_HARD_MAX`] ids; this membership is
     /// unchanged.
     pub fn merge(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        self.merge_at(FORGOTTEN, other)
+        self.merge_as(GC_SENTINEL, other)
     }
 
     /// The same at node `me`, which goes on knowing that it was removed, when that is forgotten elsewhere.
     ///
     /// # Errors
     /// Those of [`Membership::merge`].
-    pub fn merge_at(&mut self, me: NodeId, other: &Self) -> Result<MembershipChange, MembershipError> {
-        if self.forgotten().max(other.forgotten()) == Hlc::ZERO {
+    pub fn merge_as(&mut self, local_id: NodeId, other: &Self) -> Result<MembershipChange, MembershipError> {
+        if self.gc_cutoff().max(other.gc_cutoff()) == Hlc::ZERO {
             return self.join(other);
         }
-        let theirs = self.not_forgotten_of(other);
+        let remote = self.without_collected(other);
         let mut merged = self.clone();
-        let heard = merged.hear_forgotten(other);
-        let joined = merged.join(&theirs)?;
-        merged.shed(me);
+        let gc_change = merged.apply_remote_gc(other);
+        let join_change = merged.join(&remote)?;
+        merged.prune_collected(local_id);
         *self = merged;
         Ok(MembershipChange {
-            members: heard.members || joined.members,
-            contacts: heard.contacts || joined.contacts,
+            members: gc_change.members || join_change.members,
+            contacts: gc_change.contacts || join_change.contacts,
         })
     }
 
     fn join(&mut self, other: &Self) -> Result<MembershipChange, MembershipError> {
-        let new = other.adds.keys().filter(|id| !self.adds.contains_key(id)).count();
-        if self.adds.len() + new > IDS_HARD_MAX {
+        let new_id_count = other.adds.keys().filter(|id| !self.adds.contains_key(id)).count();
+        if self.adds.len() + new_id_count > IDS_HARD_MAX {
             return Err(MembershipError::Full(IDS_HARD_MAX));
         }
         let mut change = MembershipChange::default();
-        for (id, add) in &other.adds {
-            change.members |= join_add(&mut self.adds, *id, add);
+        for (id, addition) in &other.adds {
+            change.members |= join_addition(&mut self.adds, *id, addition);
         }
         for (id, removal) in &other.removes {
             change.members |= join_removal(&mut self.removes, *id, *removal);
@@ -262,13 +262,13 @@ impl Membership {
 
     /// The members, ascending by id: added and not removed.
     pub fn members(&self) -> impl Iterator<Item = NodeId> {
-        self.member_adds().map(|(id, _)| id)
+        self.member_additions().map(|(id, _)| id)
     }
 
     /// The members, ascending by id, and how each was added.
-    pub fn member_adds(&self) -> impl Iterator<Item = (NodeId, &Add)> {
+    pub fn member_additions(&self) -> impl Iterator<Item = (NodeId, &Addition)> {
         let adds = self.adds.iter().filter(|(id, _)| !self.removes.contains_key(id));
-        adds.map(|(id, add)| (*id, add))
+        adds.map(|(id, addition)| (*id, addition))
     }
 
     /// How many members there are.
@@ -277,7 +277,7 @@ impl Membership {
     }
 
     /// How many ids there are, removed ones included.
-    pub fn ids(&self) -> usize {
+    pub fn id_count(&self) -> usize {
         self.adds.len()
     }
 
@@ -302,18 +302,18 @@ impl Membership {
     }
 
     /// How the id was added, removed since or not.
-    pub fn added(&self, id: NodeId) -> Option<&Add> {
+    pub fn addition(&self, id: NodeId) -> Option<&Addition> {
         self.adds.get(&id)
     }
 
     /// Every id that was removed and is not forgotten, ascending.
     pub fn removed(&self) -> impl Iterator<Item = (NodeId, Removal)> {
-        self.removes.iter().filter(|(id, _)| **id != FORGOTTEN).map(|(id, removal)| (*id, *removal))
+        self.removes.iter().filter(|(id, _)| **id != GC_SENTINEL).map(|(id, removal)| (*id, *removal))
     }
 
     /// Whether the id may be one that was removed: it is no member's, and is known as removed, or some are forgotten.
     pub fn may_be_removed(&self, id: NodeId) -> bool {
-        self.removes.contains_key(&id) || (!self.adds.contains_key(&id) && self.forgotten() > Hlc::ZERO)
+        self.removes.contains_key(&id) || (!self.adds.contains_key(&id) && self.gc_cutoff() > Hlc::ZERO)
     }
 
     /// Where the member is reached, when known.
@@ -323,7 +323,7 @@ impl Membership {
 
     /// The name the id was added under, removed since or not.
     pub fn name(&self, id: NodeId) -> Option<&str> {
-        self.adds.get(&id).map(|add| add.name.as_str())
+        self.adds.get(&id).map(|addition| addition.name.as_str())
     }
 
     /// The member of this name; of several (see the module's words on names) the one of the elder add.
@@ -333,35 +333,35 @@ impl Membership {
 
     /// All members of this name, the elder add first.
     pub fn all_by_name(&self, name: &str) -> Vec<NodeId> {
-        let mut found: Vec<(Hlc, NodeId)> = self
+        let mut matches: Vec<(Hlc, NodeId)> = self
             .adds
             .iter()
-            .filter(|(id, add)| add.name == name && !self.removes.contains_key(id))
-            .map(|(id, add)| (add.at, *id))
+            .filter(|(id, addition)| addition.name == name && !self.removes.contains_key(id))
+            .map(|(id, addition)| (addition.at, *id))
             .collect();
-        found.sort_unstable();
-        found.into_iter().map(|(_, id)| id).collect()
+        matches.sort_unstable();
+        matches.into_iter().map(|(_, id)| id).collect()
     }
 
     /// What people see: the name, and where several members have it, `name#` and the first eight digits of
     /// the id. An id that was never added is shown as its digits.
-    pub fn shown_name(&self, id: NodeId) -> String {
+    pub fn display_name(&self, id: NodeId) -> String {
         let Some(name) = self.name(id) else { return id.to_string() };
         let mut others = self.members().filter(|other| *other != id);
-        let shared = self.contains(id) && others.any(|other| self.name(other) == Some(name));
-        if shared { with_digits(name, id) } else { name.to_owned() }
+        let is_ambiguous = self.contains(id) && others.any(|other| self.name(other) == Some(name));
+        if is_ambiguous { disambiguate_name(name, id) } else { name.to_owned() }
     }
 
     /// All members and what people see of each, ascending by id.
-    pub fn shown_names(&self) -> Vec<(NodeId, String)> {
+    pub fn display_names(&self) -> Vec<(NodeId, String)> {
         let named = || self.members().filter_map(|id| Some((id, self.name(id)?)));
-        let mut times: BTreeMap<&str, usize> = BTreeMap::new();
-        named().for_each(|(_, name)| *times.entry(name).or_default() += 1);
-        let shown = |(id, name): (NodeId, &str)| {
-            let shared = times.get(name).is_some_and(|times| *times > 1);
-            (id, if shared { with_digits(name, id) } else { name.to_owned() })
+        let mut name_counts: BTreeMap<&str, usize> = BTreeMap::new();
+        named().for_each(|(_, name)| *name_counts.entry(name).or_default() += 1);
+        let display = |(id, name): (NodeId, &str)| {
+            let is_ambiguous = name_counts.get(name).is_some_and(|count| *count > 1);
+            (id, if is_ambiguous { disambiguate_name(name, id) } else { name.to_owned() })
         };
-        named().map(shown).collect()
+        named().map(display).collect()
     }
 
     /// The version: a hash of all adds and removes, and of who is leaving.
@@ -382,18 +382,18 @@ impl Membership {
 }
 
 /// A name that several members have.
-fn with_digits(name: &str, id: NodeId) -> String {
+fn disambiguate_name(name: &str, id: NodeId) -> String {
     let digits = id.to_string();
     format!("{name}#{}", digits.get(..8).unwrap_or(&digits))
 }
 
 /// The earlier add stands. A joiner that asked two introducers has all its times above the later of the two
 /// it was told, so the earlier is the safe one to count from.
-fn join_add(adds: &mut BTreeMap<NodeId, Add>, id: NodeId, add: &Add) -> bool {
+fn join_addition(adds: &mut BTreeMap<NodeId, Addition>, id: NodeId, addition: &Addition) -> bool {
     match adds.get(&id) {
-        Some(known) if known <= add => false,
+        Some(existing) if existing <= addition => false,
         _ => {
-            adds.insert(id, add.clone());
+            adds.insert(id, addition.clone());
             true
         }
     }
@@ -402,7 +402,7 @@ fn join_add(adds: &mut BTreeMap<NodeId, Add>, id: NodeId, add: &Add) -> bool {
 /// The earlier removal stands.
 fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Removal) -> bool {
     match removes.get(&id) {
-        Some(known) if *known <= removal => false,
+        Some(existing) if *existing <= removal => false,
         _ => {
             removes.insert(id, removal);
             true
@@ -413,7 +413,7 @@ fn join_removal(removes: &mut BTreeMap<NodeId, Removal>, id: NodeId, removal: Re
 /// The earlier time stands.
 fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> bool {
     match leaving.get(&id) {
-        Some(known) if *known <= since => false,
+        Some(existing) if *existing <= since => false,
         _ => {
             leaving.insert(id, since);
             true
@@ -424,7 +424,7 @@ fn join_leaving(leaving: &mut BTreeMap<NodeId, Hlc>, id: NodeId, since: Hlc) -> 
 /// The later contact stands; of two with one stamp, which a member never makes, the greater.
 fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &Contact) -> bool {
     match contacts.get(&id) {
-        Some(known) if known >= contact => false,
+        Some(existing) if existing >= contact => false,
         _ => {
             contacts.insert(id, contact.clone());
             true
@@ -442,103 +442,114 @@ fn join_contact(contacts: &mut BTreeMap<NodeId, Contact>, id: NodeId, contact: &
 // So only a whole membership may say it: a part names few ids, and would remove all others.
 
 /// The id that stands for all that are forgotten. No node has it.
-pub const FORGOTTEN: NodeId = NodeId(u64::MAX);
+pub const GC_SENTINEL: NodeId = NodeId(u64::MAX);
 
 /// What people see of whoever removed them.
-const BY: &str = "others";
+const GC_SENTINEL_NAME: &str = "others";
 
 impl Membership {
     /// Up to when additions are forgotten whose members were removed; [`Hlc::ZERO`] where none are.
-    pub fn forgotten(&self) -> Hlc {
-        self.adds.get(&FORGOTTEN).map_or(Hlc::ZERO, |add| add.at)
+    pub fn gc_cutoff(&self) -> Hlc {
+        self.adds.get(&GC_SENTINEL).map_or(Hlc::ZERO, |addition| addition.at)
     }
 
     /// Whether an addition is of an id that this membership has forgotten.
-    pub fn has_forgotten(&self, id: NodeId, add: &Add) -> bool {
-        let upto = self.forgotten();
-        upto > Hlc::ZERO && add.at <= upto && self.adds.get(&id).is_none_or(|own| own.at > upto)
+    pub fn has_collected(&self, id: NodeId, addition: &Addition) -> bool {
+        let cutoff = self.gc_cutoff();
+        cutoff > Hlc::ZERO
+            && addition.at <= cutoff
+            && self.adds.get(&id).is_none_or(|existing| existing.at > cutoff)
     }
 
     /// How many ids could be forgotten by this time, added and removed by then; and the least time that stands for all of them.
-    pub fn forgettable(&self, upto: Hlc) -> (usize, Hlc) {
-        let past = self.removed().filter(|(id, removal)| self.is_past(*id, *removal, upto));
-        past.fold((0, Hlc::ZERO), |(count, last), (id, removal)| {
-            let added = self.adds.get(&id).map_or(Hlc::ZERO, |add| add.at);
-            (count + 1, last.max(removal.at).max(added))
+    pub fn collectable(&self, cutoff: Hlc) -> (usize, Hlc) {
+        let collectable = self.removed().filter(|(id, removal)| self.is_collectable(*id, *removal, cutoff));
+        collectable.fold((0, Hlc::ZERO), |(count, latest), (id, removal)| {
+            let added_at = self.adds.get(&id).map_or(Hlc::ZERO, |addition| addition.at);
+            (count + 1, latest.max(removal.at).max(added_at))
         })
     }
 
     /// What to tell a node that may have been removed and told `theirs`: this membership, which names it even if it has forgotten it.
     /// So that one ends with the same membership as it is told, and a program that knows nothing of forgetting hears of its removal.
-    pub fn told_to(&self, id: NodeId, theirs: &Self) -> Self {
-        let mut told = self.clone();
-        if let Some(add) = theirs.adds.get(&id).filter(|add| self.has_forgotten(id, add)) {
-            let gone = Removal { at: self.forgotten(), by: FORGOTTEN };
-            told.adds.insert(id, add.clone());
-            told.removes.insert(id, theirs.removal(id).unwrap_or(gone));
+    pub fn for_removed_node(&self, id: NodeId, remote: &Self) -> Self {
+        let mut membership = self.clone();
+        if let Some(addition) = remote.adds.get(&id).filter(|addition| self.has_collected(id, addition)) {
+            let removal = Removal { at: self.gc_cutoff(), removed_by: GC_SENTINEL };
+            membership.adds.insert(id, addition.clone());
+            membership.removes.insert(id, remote.removal(id).unwrap_or(removal));
         }
-        told
+        membership
     }
 
     /// Forgets who was added and removed by this time, but for `me`. Every member must know all additions up to then.
-    pub fn forget(&mut self, upto: Hlc, me: NodeId) {
-        self.forgets(upto);
-        self.shed(me);
+    pub fn collect_removed(&mut self, cutoff: Hlc, local_id: NodeId) {
+        self.raise_gc_cutoff(cutoff);
+        self.prune_collected(local_id);
     }
 
-    fn forgets(&mut self, upto: Hlc) {
-        if upto > self.forgotten() {
-            self.adds.insert(FORGOTTEN, Add { at: upto, introducer: FORGOTTEN, name: BY.to_owned() });
-            self.removes.insert(FORGOTTEN, Removal { at: upto, by: FORGOTTEN });
+    fn raise_gc_cutoff(&mut self, cutoff: Hlc) {
+        if cutoff > self.gc_cutoff() {
+            self.adds.insert(
+                GC_SENTINEL,
+                Addition { at: cutoff, introducer: GC_SENTINEL, name: GC_SENTINEL_NAME.to_owned() },
+            );
+            self.removes.insert(GC_SENTINEL, Removal { at: cutoff, removed_by: GC_SENTINEL });
         }
     }
 
-    fn is_past(&self, id: NodeId, removal: Removal, upto: Hlc) -> bool {
-        removal.at <= upto && self.adds.get(&id).is_some_and(|add| add.at <= upto)
+    fn is_collectable(&self, id: NodeId, removal: Removal, cutoff: Hlc) -> bool {
+        removal.at <= cutoff && self.adds.get(&id).is_some_and(|addition| addition.at <= cutoff)
     }
 
     /// Takes out what is forgotten. A node that was removed itself goes on knowing that.
-    fn shed(&mut self, me: NodeId) {
-        let upto = self.forgotten();
-        if upto == Hlc::ZERO {
+    fn prune_collected(&mut self, local_id: NodeId) {
+        let cutoff = self.gc_cutoff();
+        if cutoff == Hlc::ZERO {
             return;
         }
-        let past = |(id, removal): &(NodeId, Removal)| *id != me && self.is_past(*id, *removal, upto);
-        let gone: Vec<NodeId> = self.removed().filter(past).map(|(id, _)| id).collect();
-        for id in gone {
+        let is_collectable =
+            |(id, removal): &(NodeId, Removal)| *id != local_id && self.is_collectable(*id, *removal, cutoff);
+        let collected: Vec<NodeId> = self.removed().filter(is_collectable).map(|(id, _)| id).collect();
+        for id in collected {
             self.adds.remove(&id);
             self.removes.remove(&id);
         }
     }
 
     /// Removes whom another membership has forgotten.
-    fn hear_forgotten(&mut self, other: &Self) -> MembershipChange {
-        let at = other.forgotten();
-        let rises = at > self.forgotten();
-        let gone: Vec<NodeId> =
-            self.adds.iter().filter(|(id, add)| other.has_forgotten(**id, add)).map(|(id, _)| *id).collect();
-        let mut change = MembershipChange { members: rises, contacts: false };
-        for id in gone {
-            let removed = self.remove(id, Removal { at, by: FORGOTTEN }).unwrap_or_default();
-            change.members |= removed.members;
-            change.contacts |= removed.contacts;
+    fn apply_remote_gc(&mut self, other: &Self) -> MembershipChange {
+        let cutoff = other.gc_cutoff();
+        let cutoff_rises = cutoff > self.gc_cutoff();
+        let collected: Vec<NodeId> = self
+            .adds
+            .iter()
+            .filter(|(id, addition)| other.has_collected(**id, addition))
+            .map(|(id, _)| *id)
+            .collect();
+        let mut change = MembershipChange { members: cutoff_rises, contacts: false };
+        for id in collected {
+            let removal_change =
+                self.remove(id, Removal { at: cutoff, removed_by: GC_SENTINEL }).unwrap_or_default();
+            change.members |= removal_change.members;
+            change.contacts |= removal_change.contacts;
         }
-        self.forgets(at);
+        self.raise_gc_cutoff(cutoff);
         change
     }
 
     /// What another membership says of ids that this one has not forgotten.
-    fn not_forgotten_of(&self, other: &Self) -> Self {
-        let mut theirs = other.clone();
-        for (id, add) in &other.adds {
-            if *id == FORGOTTEN || self.has_forgotten(*id, add) {
-                theirs.adds.remove(id);
-                theirs.removes.remove(id);
-                theirs.contacts.remove(id);
-                theirs.leaving.remove(id);
+    fn without_collected(&self, other: &Self) -> Self {
+        let mut remote = other.clone();
+        for (id, addition) in &other.adds {
+            if *id == GC_SENTINEL || self.has_collected(*id, addition) {
+                remote.adds.remove(id);
+                remote.removes.remove(id);
+                remote.contacts.remove(id);
+                remote.leaving.remove(id);
             }
         }
-        theirs
+        remote
     }
 }
 
@@ -552,20 +563,20 @@ pub const ADDRESS_BYTES_MAX: usize = 255;
 
 /// A membership as it was decoded, not looked at yet.
 #[derive(Deserialize)]
-pub(crate) struct MembershipForm {
-    adds: BTreeMap<NodeId, Add>,
+pub(crate) struct MembershipRepr {
+    adds: BTreeMap<NodeId, Addition>,
     removes: BTreeMap<NodeId, Removal>,
     contacts: BTreeMap<NodeId, Contact>,
     leaving: BTreeMap<NodeId, Hlc>,
 }
 
-impl TryFrom<MembershipForm> for Membership {
+impl TryFrom<MembershipRepr> for Membership {
     type Error = MembershipError;
 
-    fn try_from(form: MembershipForm) -> Result<Self, MembershipError> {
-        let MembershipForm { adds, removes, contacts, leaving } = form;
+    fn try_from(repr: MembershipRepr) -> Result<Self, MembershipError> {
+        let MembershipRepr { adds, removes, contacts, leaving } = repr;
         let membership = Self { adds, removes, contacts, leaving };
-        membership.check()?;
+        membership.validate()?;
         Ok(membership)
     }
 }
@@ -577,16 +588,16 @@ impl Membership {
     ///
     /// # Errors
     /// The first rule that is broken.
-    pub fn check(&self) -> Result<(), MembershipError> {
+    pub fn validate(&self) -> Result<(), MembershipError> {
         if self.adds.len() > IDS_HARD_MAX {
             return Err(MembershipError::Full(IDS_HARD_MAX));
         }
-        self.adds.values().try_for_each(|add| check_name(&add.name))?;
+        self.adds.values().try_for_each(|addition| check_name(&addition.name))?;
         if let Some(id) = self.removes.keys().find(|id| !self.adds.contains_key(id)) {
             return Err(MembershipError::Unknown(*id));
         }
-        if self.contains(FORGOTTEN) {
-            return Err(MembershipError::Removed(FORGOTTEN));
+        if self.contains(GC_SENTINEL) {
+            return Err(MembershipError::Removed(GC_SENTINEL));
         }
         for (id, contact) in &self.contacts {
             check_address(&contact.gossip)?;
@@ -611,7 +622,7 @@ pub fn check_name(name: &str) -> Result<(), MembershipError> {
     if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed) {
         return Ok(());
     }
-    Err(MembershipError::Name(start_of(name)))
+    Err(MembershipError::Name(truncate_for_error(name)))
 }
 
 /// Checks an address: `host:port`, at most [`ADDRESS_BYTES_MAX`] bytes of printable ASCII, a host without
@@ -620,9 +631,9 @@ pub fn check_name(name: &str) -> Result<(), MembershipError> {
 /// # Errors
 /// [`MembershipError::Address`], with at most its first 64 characters.
 pub fn check_address(address: &str) -> Result<(), MembershipError> {
-    let good = address.len() <= ADDRESS_BYTES_MAX
+    let is_valid = address.len() <= ADDRESS_BYTES_MAX
         && address.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
-    if good { Ok(()) } else { Err(MembershipError::Address(start_of(address))) }
+    if is_valid { Ok(()) } else { Err(MembershipError::Address(truncate_for_error(address))) }
 }
 
 /// Checks where clients reach a node: an address, behind `https://` where it serves that.
@@ -653,35 +664,35 @@ fn is_port(port: &str) -> bool {
 }
 
 /// Enough of a bad text to recognise it by, and no more: it comes from outside.
-fn start_of(text: &str) -> String {
+fn truncate_for_error(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
 fn members_version(
-    adds: &BTreeMap<NodeId, Add>,
+    adds: &BTreeMap<NodeId, Addition>,
     removes: &BTreeMap<NodeId, Removal>,
     leaving: &BTreeMap<NodeId, Hlc>,
 ) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster members 2");
-    count(&mut hasher, adds.len());
-    for (id, add) in adds {
-        number(&mut hasher, id.0);
-        time(&mut hasher, add.at);
-        number(&mut hasher, add.introducer.0);
-        text(&mut hasher, &add.name);
+    hash_len(&mut hasher, adds.len());
+    for (id, addition) in adds {
+        hash_u64(&mut hasher, id.0);
+        hash_time(&mut hasher, addition.at);
+        hash_u64(&mut hasher, addition.introducer.0);
+        hash_str(&mut hasher, &addition.name);
     }
-    count(&mut hasher, removes.len());
+    hash_len(&mut hasher, removes.len());
     for (id, removal) in removes {
-        number(&mut hasher, id.0);
-        time(&mut hasher, removal.at);
-        number(&mut hasher, removal.by.0);
+        hash_u64(&mut hasher, id.0);
+        hash_time(&mut hasher, removal.at);
+        hash_u64(&mut hasher, removal.removed_by.0);
     }
-    count(&mut hasher, leaving.len());
+    hash_len(&mut hasher, leaving.len());
     for (id, since) in leaving {
-        number(&mut hasher, id.0);
-        time(&mut hasher, *since);
+        hash_u64(&mut hasher, id.0);
+        hash_time(&mut hasher, *since);
     }
-    finish(&hasher)
+    finish_version(&hasher)
 }
 
 fn incarnations_version(
@@ -691,44 +702,44 @@ fn incarnations_version(
     let mut hasher = Hasher::new_derive_key("mangrove roster lives 1");
     hasher.update(&members.0);
     for (id, contact) in contacts {
-        number(&mut hasher, id.0);
-        time(&mut hasher, contact.stamp);
+        hash_u64(&mut hasher, id.0);
+        hash_time(&mut hasher, contact.stamp);
     }
-    finish(&hasher)
+    finish_version(&hasher)
 }
 
 fn contacts_version(contacts: &BTreeMap<NodeId, Contact>) -> MembershipVersion {
     let mut hasher = Hasher::new_derive_key("mangrove roster contacts 1");
-    count(&mut hasher, contacts.len());
+    hash_len(&mut hasher, contacts.len());
     for (id, contact) in contacts {
-        number(&mut hasher, id.0);
-        time(&mut hasher, contact.stamp);
-        text(&mut hasher, &contact.gossip);
-        text(&mut hasher, &contact.http);
+        hash_u64(&mut hasher, id.0);
+        hash_time(&mut hasher, contact.stamp);
+        hash_str(&mut hasher, &contact.gossip);
+        hash_str(&mut hasher, &contact.http);
     }
-    finish(&hasher)
+    finish_version(&hasher)
 }
 
-fn finish(hasher: &Hasher) -> MembershipVersion {
+fn finish_version(hasher: &Hasher) -> MembershipVersion {
     let mut version = [0; 16];
     hasher.finalize_xof().fill(&mut version);
     MembershipVersion(version)
 }
 
-fn number(hasher: &mut Hasher, n: u64) {
+fn hash_u64(hasher: &mut Hasher, n: u64) {
     hasher.update(&n.to_le_bytes());
 }
 
-fn time(hasher: &mut Hasher, at: Hlc) {
-    number(hasher, at.as_u64());
+fn hash_time(hasher: &mut Hasher, at: Hlc) {
+    hash_u64(hasher, at.as_u64());
 }
 
-fn count(hasher: &mut Hasher, n: usize) {
-    number(hasher, n as u64);
+fn hash_len(hasher: &mut Hasher, n: usize) {
+    hash_u64(hasher, n as u64);
 }
 
-fn text(hasher: &mut Hasher, text: &str) {
-    count(hasher, text.len());
+fn hash_str(hasher: &mut Hasher, text: &str) {
+    hash_len(hasher, text.len());
     hasher.update(text.as_bytes());
 }
 
@@ -736,54 +747,60 @@ fn text(hasher: &mut Hasher, text: &str) {
 
 impl Membership {
     /// All that is known of these ids. What is forgotten is for whole memberships to say.
-    pub fn of(&self, ids: &BTreeSet<NodeId>) -> Self {
-        fn part<T: Clone>(all: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
-            let ids = ids.iter().filter(|id| **id != FORGOTTEN);
-            ids.filter_map(|id| Some((*id, all.get(id)?.clone()))).collect()
+    pub fn subset(&self, ids: &BTreeSet<NodeId>) -> Self {
+        fn select<T: Clone>(map: &BTreeMap<NodeId, T>, ids: &BTreeSet<NodeId>) -> BTreeMap<NodeId, T> {
+            let ids = ids.iter().filter(|id| **id != GC_SENTINEL);
+            ids.filter_map(|id| Some((*id, map.get(id)?.clone()))).collect()
         }
         Self {
-            adds: part(&self.adds, ids),
-            removes: part(&self.removes, ids),
-            contacts: part(&self.contacts, ids),
-            leaving: part(&self.leaving, ids),
+            adds: select(&self.adds, ids),
+            removes: select(&self.removes, ids),
+            contacts: select(&self.contacts, ids),
+            leaving: select(&self.leaving, ids),
         }
     }
 
     /// The ids of which something else is known than in a membership that this one came from by merges and changes.
-    pub fn differing(&self, before: &Self) -> BTreeSet<NodeId> {
-        let mut ids = others(&self.adds, &before.adds);
-        ids.append(&mut others(&self.removes, &before.removes));
-        ids.append(&mut others(&self.contacts, &before.contacts));
-        ids.append(&mut others(&self.leaving, &before.leaving));
+    pub fn changed_ids(&self, before: &Self) -> BTreeSet<NodeId> {
+        let mut ids = changed_keys(&self.adds, &before.adds);
+        ids.append(&mut changed_keys(&self.removes, &before.removes));
+        ids.append(&mut changed_keys(&self.contacts, &before.contacts));
+        ids.append(&mut changed_keys(&self.leaving, &before.leaving));
         ids
     }
 
     /// What a merge of this other one would change.
-    pub fn lacks_of(&self, other: &Self) -> MembershipChange {
-        if self.forgotten().max(other.forgotten()) > Hlc::ZERO {
+    pub fn preview_merge(&self, other: &Self) -> MembershipChange {
+        if self.gc_cutoff().max(other.gc_cutoff()) > Hlc::ZERO {
             // One that cannot be merged says why when that is tried.
             return self.clone().merge(other).unwrap_or(MembershipChange { members: true, contacts: false });
         }
-        let stays = |id: &NodeId| !self.removes.contains_key(id);
-        let earlier = |known: Option<bool>| known.unwrap_or(true);
-        let adds = other.adds.iter().any(|(id, add)| earlier(self.adds.get(id).map(|known| known > add)));
-        let removes =
-            other.removes.iter().any(|(id, gone)| earlier(self.removes.get(id).map(|known| known > gone)));
-        let leaving = other
-            .leaving
+        let is_not_removed = |id: &NodeId| !self.removes.contains_key(id);
+        let would_change = |is_better: Option<bool>| is_better.unwrap_or(true);
+        let adds = other
+            .adds
             .iter()
-            .any(|(id, since)| stays(id) && earlier(self.leaving.get(id).map(|known| known > since)));
-        let contacts = other
-            .contacts
+            .any(|(id, addition)| would_change(self.adds.get(id).map(|existing| existing > addition)));
+        let removes = other
+            .removes
             .iter()
-            .any(|(id, contact)| stays(id) && earlier(self.contacts.get(id).map(|known| known < contact)));
+            .any(|(id, removal)| would_change(self.removes.get(id).map(|existing| existing > removal)));
+        let leaving = other.leaving.iter().any(|(id, since)| {
+            is_not_removed(id) && would_change(self.leaving.get(id).map(|existing| existing > since))
+        });
+        let contacts = other.contacts.iter().any(|(id, contact)| {
+            is_not_removed(id) && would_change(self.contacts.get(id).map(|existing| existing < contact))
+        });
         MembershipChange { members: adds || removes || leaving, contacts }
     }
 }
 
 /// The ids in `now` that are not the same in `before`.
-fn others<T: PartialEq>(now: &BTreeMap<NodeId, T>, before: &BTreeMap<NodeId, T>) -> BTreeSet<NodeId> {
-    now.iter().filter(|(id, of)| before.get(id) != Some(of)).map(|(id, _)| *id).collect()
+fn changed_keys<T: PartialEq>(
+    current: &BTreeMap<NodeId, T>,
+    before: &BTreeMap<NodeId, T>,
+) -> BTreeSet<NodeId> {
+    current.iter().filter(|(id, value)| before.get(id) != Some(value)).map(|(id, _)| *id).collect()
 }
 
 #[cfg(test)]
@@ -796,28 +813,31 @@ mod tests {
         Hlc::new(millis, 0)
     }
 
-    fn add(name: &str, introducer: u64, millis: u64) -> Add {
-        Add { at: at(millis), introducer: NodeId(introducer), name: name.to_owned() }
+    fn addition(name: &str, introducer: u64, millis: u64) -> Addition {
+        Addition { at: at(millis), introducer: NodeId(introducer), name: name.to_owned() }
     }
 
     fn contact(host: &str, millis: u64) -> Contact {
         Contact { stamp: at(millis), gossip: format!("{host}:7711"), http: format!("{host}:7710") }
     }
 
-    fn founded() -> Membership {
-        Membership::found(NodeId(1), "one", contact("a", 10)).unwrap()
+    fn single_member() -> Membership {
+        Membership::with_founder(NodeId(1), "one", contact("a", 10)).unwrap()
     }
 
     #[test]
-    fn a_removed_id_never_returns() {
-        let mut membership = founded();
-        membership.add(NodeId(2), add("two", 1, 20)).unwrap();
+    fn removed_id_cannot_rejoin() {
+        let mut membership = single_member();
+        membership.add(NodeId(2), addition("two", 1, 20)).unwrap();
         membership.set_contact(NodeId(2), contact("b", 21)).unwrap();
         let before = membership.clone();
-        membership.remove(NodeId(2), Removal { at: at(30), by: NodeId(1) }).unwrap();
+        membership.remove(NodeId(2), Removal { at: at(30), removed_by: NodeId(1) }).unwrap();
         assert!(!membership.contains(NodeId(2)));
         assert_eq!(membership.contact(NodeId(2)), None);
-        assert_eq!(membership.add(NodeId(2), add("two", 1, 40)), Err(MembershipError::Removed(NodeId(2))));
+        assert_eq!(
+            membership.add(NodeId(2), addition("two", 1, 40)),
+            Err(MembershipError::Removed(NodeId(2)))
+        );
         assert_eq!(
             membership.set_contact(NodeId(2), contact("b", 41)),
             Err(MembershipError::Unknown(NodeId(2)))
@@ -829,45 +849,45 @@ mod tests {
     }
 
     #[test]
-    fn who_is_leaving_counts_in_the_version_until_it_is_gone() {
-        let mut membership = founded();
-        membership.add(NodeId(2), add("two", 1, 20)).unwrap();
+    fn leaving_marker_affects_version_until_removal() {
+        let mut membership = single_member();
+        membership.add(NodeId(2), addition("two", 1, 20)).unwrap();
         let before = membership.clone();
-        assert!(membership.leave(NodeId(2), at(30)).unwrap().members);
+        assert!(membership.mark_leaving(NodeId(2), at(30)).unwrap().members);
         assert!(
             membership.is_leaving(NodeId(2))
                 && membership.contains(NodeId(2))
                 && !membership.is_leaving(NodeId(1))
         );
         assert_ne!(membership.version(), before.version());
-        assert_eq!(membership.leave(NodeId(2), at(31)), Ok(MembershipChange::default()));
-        assert_eq!(membership.leave(NodeId(9), at(31)), Err(MembershipError::Unknown(NodeId(9))));
+        assert_eq!(membership.mark_leaving(NodeId(2), at(31)), Ok(MembershipChange::default()));
+        assert_eq!(membership.mark_leaving(NodeId(9), at(31)), Err(MembershipError::Unknown(NodeId(9))));
         assert!(!membership.merge(&before).unwrap().any(), "a mark stays");
-        membership.remove(NodeId(2), Removal { at: at(40), by: NodeId(2) }).unwrap();
+        membership.remove(NodeId(2), Removal { at: at(40), removed_by: NodeId(2) }).unwrap();
         assert!(!membership.is_leaving(NodeId(2)));
         let mut late = before;
-        late.leave(NodeId(2), at(30)).unwrap();
+        late.mark_leaving(NodeId(2), at(30)).unwrap();
         assert!(!membership.merge(&late).unwrap().any());
         late.merge(&membership).unwrap();
         assert_eq!((late.version(), late.is_leaving(NodeId(2))), (membership.version(), false));
     }
 
     #[test]
-    fn two_adds_at_one_time_make_two_versions() {
-        let (mut a, mut b) = (founded(), founded());
-        a.add(NodeId(4), add("d", 1, 20)).unwrap();
-        b.add(NodeId(5), add("e", 1, 20)).unwrap();
+    fn concurrent_adds_produce_different_versions() {
+        let (mut a, mut b) = (single_member(), single_member());
+        a.add(NodeId(4), addition("d", 1, 20)).unwrap();
+        b.add(NodeId(5), addition("e", 1, 20)).unwrap();
         assert_ne!(a.version(), b.version());
-        let (had_a, had_b) = (a.clone(), b.clone());
-        assert!(a.merge(&had_b).unwrap().members);
-        assert!(b.merge(&had_a).unwrap().members);
+        let (old_a, old_b) = (a.clone(), b.clone());
+        assert!(a.merge(&old_b).unwrap().members);
+        assert!(b.merge(&old_a).unwrap().members);
         assert_eq!(a.version(), b.version());
         assert_eq!(a.len(), 3);
     }
 
     #[test]
-    fn contacts_are_a_version_of_their_own() {
-        let mut membership = founded();
+    fn contacts_have_separate_version() {
+        let mut membership = single_member();
         let version = membership.version();
         let contacts = membership.contacts_version();
         assert!(membership.set_contact(NodeId(1), contact("a", 11)).unwrap().contacts);
@@ -879,35 +899,35 @@ mod tests {
     }
 
     #[test]
-    fn each_incarnation_of_a_member_is_another_version() {
-        let mut membership = founded();
+    fn new_incarnation_changes_incarnations_version() {
+        let mut membership = single_member();
         membership.set_contact(NodeId(1), contact("a", 11)).unwrap();
-        let (members, lives) = (membership.version(), membership.incarnations_version());
+        let (members, incarnations) = (membership.version(), membership.incarnations_version());
         assert!(!membership.set_contact(NodeId(1), contact("elsewhere", 11)).unwrap().members);
         membership.set_contact(NodeId(1), contact("a", 12)).unwrap();
         assert_eq!(membership.version(), members);
-        assert_ne!(membership.incarnations_version(), lives);
+        assert_ne!(membership.incarnations_version(), incarnations);
     }
 
     #[test]
-    fn a_name_clash_keeps_both_and_the_elder_owns_the_name() {
-        let (mut a, mut b) = (founded(), founded());
-        a.add(NodeId(9 << 32), add("web", 1, 30)).unwrap();
-        b.add(NodeId(0xabcd_ef01 << 32), add("web", 1, 20)).unwrap();
+    fn name_conflict_keeps_both_members_and_older_owns_name() {
+        let (mut a, mut b) = (single_member(), single_member());
+        a.add(NodeId(9 << 32), addition("web", 1, 30)).unwrap();
+        b.add(NodeId(0xabcd_ef01 << 32), addition("web", 1, 20)).unwrap();
         a.merge(&b).unwrap();
         assert_eq!(a.len(), 3);
         assert_eq!(a.by_name("web"), Some(NodeId(0xabcd_ef01 << 32)));
-        assert_eq!(a.shown_name(NodeId(0xabcd_ef01 << 32)), "web#abcdef01");
-        assert_eq!(a.shown_name(NodeId(9 << 32)), "web#00000009");
-        assert_eq!(a.shown_name(NodeId(1)), "one");
-        a.remove(NodeId(9 << 32), Removal { at: at(40), by: NodeId(1) }).unwrap();
-        assert_eq!(a.shown_name(NodeId(0xabcd_ef01 << 32)), "web");
-        assert_eq!(a.shown_name(NodeId(77)), "000000000000004d");
+        assert_eq!(a.display_name(NodeId(0xabcd_ef01 << 32)), "web#abcdef01");
+        assert_eq!(a.display_name(NodeId(9 << 32)), "web#00000009");
+        assert_eq!(a.display_name(NodeId(1)), "one");
+        a.remove(NodeId(9 << 32), Removal { at: at(40), removed_by: NodeId(1) }).unwrap();
+        assert_eq!(a.display_name(NodeId(0xabcd_ef01 << 32)), "web");
+        assert_eq!(a.display_name(NodeId(77)), "000000000000004d");
         assert_eq!(a.by_name("nobody"), None);
     }
 
     #[test]
-    fn names_and_addresses_are_checked() {
+    fn validates_names_and_addresses() {
         for good in ["a", "node-1", "A_b.c", &"x".repeat(63)] {
             assert_eq!(check_name(good), Ok(()), "{good}");
         }
@@ -929,17 +949,17 @@ mod tests {
     }
 
     #[test]
-    fn an_introducer_stops_at_the_bound_and_a_merge_above_it() {
+    fn add_enforces_soft_limit_and_merge_hard_limit() {
         let fill = |from: u64| {
-            let mut membership = founded();
+            let mut membership = single_member();
             for id in from..from + IDS_MAX as u64 - 1 {
-                membership.add(NodeId(id), add("x", 1, id)).unwrap();
+                membership.add(NodeId(id), addition("x", 1, id)).unwrap();
             }
             membership
         };
         let mut membership = fill(1_000);
-        assert_eq!(membership.add(NodeId(2), add("x", 1, 1)), Err(MembershipError::Full(IDS_MAX)));
-        assert!(membership.add(NodeId(1_000), add("x", 1, 1)).unwrap().members);
+        assert_eq!(membership.add(NodeId(2), addition("x", 1, 1)), Err(MembershipError::Full(IDS_MAX)));
+        assert!(membership.add(NodeId(1_000), addition("x", 1, 1)).unwrap().members);
         for part in 2..=4 {
             membership.merge(&fill(part * 10_000)).unwrap();
         }
@@ -960,19 +980,21 @@ mod tests {
     }
 
     #[test]
-    fn what_breaks_a_rule_is_refused_when_decoded() {
-        let mut good = founded();
+    fn decode_rejects_invalid_membership() {
+        let mut good = single_member();
         good.set_contact(NodeId(1), contact("a", 11)).unwrap();
         assert_eq!(decode(&encode(&good)), Ok(good.clone()));
-        let bad_name = Membership { adds: [(NodeId(1), add("a b", 1, 1))].into(), ..Membership::default() };
-        let ghost = Membership {
-            removes: [(NodeId(3), Removal { at: at(1), by: NodeId(1) })].into(),
+        let bad_name =
+            Membership { adds: [(NodeId(1), addition("a b", 1, 1))].into(), ..Membership::default() };
+        let removal_without_add = Membership {
+            removes: [(NodeId(3), Removal { at: at(1), removed_by: NodeId(1) })].into(),
             ..good.clone()
         };
-        let stray = Membership { contacts: [(NodeId(3), contact("a", 1))].into(), ..good.clone() };
-        let mut address = good.clone();
-        address.contacts.get_mut(&NodeId(1)).unwrap().http = "nowhere".to_owned();
-        for bad in [bad_name, ghost, stray, address] {
+        let contact_without_add =
+            Membership { contacts: [(NodeId(3), contact("a", 1))].into(), ..good.clone() };
+        let mut bad_address = good.clone();
+        bad_address.contacts.get_mut(&NodeId(1)).unwrap().http = "nowhere".to_owned();
+        for bad in [bad_name, removal_without_add, contact_without_add, bad_address] {
             assert!(decode(&encode(&bad)).is_err(), "{bad:?}");
         }
     }
@@ -999,12 +1021,12 @@ mod tests {
                 // A change that the membership refuses is part of the test too.
                 let _ = match change {
                     Change::Add(id, name, t) => {
-                        membership.add(NodeId(id), add(&format!("n{name}"), t % 3, t))
+                        membership.add(NodeId(id), addition(&format!("n{name}"), t % 3, t))
                     }
                     Change::Remove(id, t) => {
-                        membership.remove(NodeId(id), Removal { at: at(t), by: NodeId(t % 4) })
+                        membership.remove(NodeId(id), Removal { at: at(t), removed_by: NodeId(t % 4) })
                     }
-                    Change::Leave(id, t) => membership.leave(NodeId(id), at(t)),
+                    Change::Leave(id, t) => membership.mark_leaving(NodeId(id), at(t)),
                     Change::Contact(id, t, host) => {
                         membership.set_contact(NodeId(id), contact(&format!("h{host}"), t))
                     }
@@ -1014,25 +1036,25 @@ mod tests {
         })
     }
 
-    fn joined(a: &Membership, b: &Membership) -> Membership {
-        let mut both = a.clone();
-        both.merge(b).unwrap();
-        both
+    fn merged(a: &Membership, b: &Membership) -> Membership {
+        let mut combined = a.clone();
+        combined.merge(b).unwrap();
+        combined
     }
 
     #[test]
-    fn one_time_stands_for_all_that_were_removed() {
-        let mut membership = founded();
+    fn gc_cutoff_replaces_removed_ids() {
+        let mut membership = single_member();
         for id in 2..=5 {
-            membership.add(NodeId(id), add(&format!("n{id}"), 1, 10 * id)).unwrap();
+            membership.add(NodeId(id), addition(&format!("n{id}"), 1, 10 * id)).unwrap();
         }
         let before = membership.clone();
         for id in [2, 3, 5] {
-            membership.remove(NodeId(id), Removal { at: at(60), by: NodeId(1) }).unwrap();
+            membership.remove(NodeId(id), Removal { at: at(60), removed_by: NodeId(1) }).unwrap();
         }
-        assert_eq!(membership.forgettable(at(59)), (0, at(0)));
-        assert_eq!(membership.forgettable(at(70)), (3, at(60)));
-        membership.forget(at(60), NodeId(1));
+        assert_eq!(membership.collectable(at(59)), (0, at(0)));
+        assert_eq!(membership.collectable(at(70)), (3, at(60)));
+        membership.collect_removed(at(60), NodeId(1));
         assert_eq!(
             (membership.members().collect::<Vec<_>>(), membership.removed().count()),
             (vec![NodeId(1), NodeId(4)], 0)
@@ -1041,44 +1063,54 @@ mod tests {
         // An old disk brings nobody back, and learns who is gone; it goes on knowing that it is one of them.
         assert_eq!(membership.merge(&before), Ok(MembershipChange::default()));
         let mut old = before.clone();
-        assert!(old.merge_at(NodeId(3), &membership).unwrap().members);
+        assert!(old.merge_as(NodeId(3), &membership).unwrap().members);
         assert_eq!((old.len(), old.removed().map(|(id, _)| id).collect::<Vec<_>>()), (2, vec![NodeId(3)]));
-        assert_eq!(old.merge_at(NodeId(3), &membership), Ok(MembershipChange::default()));
-        assert_eq!(old.shown_name(old.removal(NodeId(3)).unwrap().by), "others");
-        assert_eq!(membership.told_to(NodeId(3), &old), old, "or the two would tell each other for ever");
-        assert!(membership.told_to(NodeId(3), &before).removal(NodeId(3)).is_some());
-        assert_eq!(membership.told_to(NodeId(4), &before), membership);
+        assert_eq!(old.merge_as(NodeId(3), &membership), Ok(MembershipChange::default()));
+        assert_eq!(old.display_name(old.removal(NodeId(3)).unwrap().removed_by), "others");
+        assert_eq!(
+            membership.for_removed_node(NodeId(3), &old),
+            old,
+            "or the two would tell each other for ever"
+        );
+        assert!(membership.for_removed_node(NodeId(3), &before).removal(NodeId(3)).is_some());
+        assert_eq!(membership.for_removed_node(NodeId(4), &before), membership);
         // Who is added later is a member, and its removal is remembered for a while.
-        membership.add(NodeId(6), add("n6", 1, 70)).unwrap();
-        let with = membership.clone();
-        membership.remove(NodeId(6), Removal { at: at(80), by: NodeId(1) }).unwrap();
-        assert!(!membership.merge(&with).unwrap().any() && membership.removal(NodeId(6)).is_some());
+        membership.add(NodeId(6), addition("n6", 1, 70)).unwrap();
+        let with_new_member = membership.clone();
+        membership.remove(NodeId(6), Removal { at: at(80), removed_by: NodeId(1) }).unwrap();
+        assert!(
+            !membership.merge(&with_new_member).unwrap().any() && membership.removal(NodeId(6)).is_some()
+        );
         // A part of it removes nobody, and no node has the id that stands for the others.
-        let part = with.of(&with.differing(&before));
-        assert_eq!(before.clone().merge(&part).map(|_| part.forgotten()), Ok(Hlc::ZERO));
-        assert_eq!(founded().add(FORGOTTEN, add("x", 1, 1)), Err(MembershipError::Removed(FORGOTTEN)));
+        let subset = with_new_member.subset(&with_new_member.changed_ids(&before));
+        assert_eq!(before.clone().merge(&subset).map(|_| subset.gc_cutoff()), Ok(Hlc::ZERO));
+        assert_eq!(
+            single_member().add(GC_SENTINEL, addition("x", 1, 1)),
+            Err(MembershipError::Removed(GC_SENTINEL))
+        );
     }
 
     /// What three members may know of one history, in which each id was added at a time of its own, and some were removed. Whoever
     /// forgets knows all additions up to then.
-    fn forgetful() -> impl Strategy<Value = [Membership; 3]> {
+    fn memberships_with_gc() -> impl Strategy<Value = [Membership; 3]> {
         const IDS: usize = 10;
         let removals = prop::collection::vec(prop::option::of(1..30_u64), IDS);
-        let knows = || (0..=IDS as u64 + 3, prop::collection::vec(any::<(bool, bool)>(), IDS));
-        (removals, [knows(), knows(), knows()]).prop_map(|(removals, all)| {
-            all.map(|(upto, knows)| {
+        let knowledge = || (0..=IDS as u64 + 3, prop::collection::vec(any::<(bool, bool)>(), IDS));
+        (removals, [knowledge(), knowledge(), knowledge()]).prop_map(|(removals, members)| {
+            members.map(|(cutoff, flags)| {
                 let mut membership = Membership::default();
-                for (id, (removal, (is_known, hears))) in (1..).zip(removals.iter().zip(knows)) {
-                    if id <= upto || is_known {
-                        membership.add(NodeId(id), add(&format!("n{id}"), 1, id)).unwrap();
-                        if let Some(after) = removal.filter(|_| hears) {
+                for (id, (removal, (knows_addition, knows_removal))) in (1..).zip(removals.iter().zip(flags))
+                {
+                    if id <= cutoff || knows_addition {
+                        membership.add(NodeId(id), addition(&format!("n{id}"), 1, id)).unwrap();
+                        if let Some(delay) = removal.filter(|_| knows_removal) {
                             membership
-                                .remove(NodeId(id), Removal { at: at(id + after), by: NodeId(1) })
+                                .remove(NodeId(id), Removal { at: at(id + delay), removed_by: NodeId(1) })
                                 .unwrap();
                         }
                     }
                 }
-                membership.forget(at(upto), FORGOTTEN);
+                membership.collect_removed(at(cutoff), GC_SENTINEL);
                 membership
             })
         })
@@ -1086,56 +1118,56 @@ mod tests {
 
     proptest! {
         #[test]
-        fn merge_is_a_join_where_some_have_forgotten([a, b, c] in forgetful()) {
-            prop_assert_eq!(joined(&a, &a), a.clone());
-            prop_assert_eq!(joined(&a, &b), joined(&b, &a));
-            prop_assert_eq!(joined(&joined(&a, &b), &c), joined(&a, &joined(&b, &c)));
-            prop_assert_eq!(joined(&a, &b).check(), Ok(()));
-            let (mut both, lacks) = (a.clone(), a.lacks_of(&b));
-            let change = both.merge(&b).unwrap();
-            prop_assert_eq!((change.members, lacks.members), (both.version() != a.version(), change.members));
+        fn merge_is_a_join_after_gc([a, b, c] in memberships_with_gc()) {
+            prop_assert_eq!(merged(&a, &a), a.clone());
+            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
+            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+            prop_assert_eq!(merged(&a, &b).validate(), Ok(()));
+            let (mut combined, preview) = (a.clone(), a.preview_merge(&b));
+            let change = combined.merge(&b).unwrap();
+            prop_assert_eq!((change.members, preview.members), (combined.version() != a.version(), change.members));
             for (id, _) in a.removed().chain(b.removed()) {
-                prop_assert!(!both.contains(id));
+                prop_assert!(!combined.contains(id));
             }
         }
 
         #[test]
         fn merge_is_a_join(a in memberships(), b in memberships(), c in memberships()) {
-            prop_assert_eq!(joined(&a, &a), a.clone());
-            prop_assert_eq!(joined(&a, &b), joined(&b, &a));
-            prop_assert_eq!(joined(&joined(&a, &b), &c), joined(&a, &joined(&b, &c)));
-            prop_assert_eq!(joined(&a, &b).check(), Ok(()));
+            prop_assert_eq!(merged(&a, &a), a.clone());
+            prop_assert_eq!(merged(&a, &b), merged(&b, &a));
+            prop_assert_eq!(merged(&merged(&a, &b), &c), merged(&a, &merged(&b, &c)));
+            prop_assert_eq!(merged(&a, &b).validate(), Ok(()));
         }
 
         #[test]
-        fn a_merge_says_what_it_changed(a in memberships(), b in memberships()) {
-            let mut both = a.clone();
-            let change = both.merge(&b).unwrap();
-            prop_assert_eq!(change.members, both.version() != a.version());
-            prop_assert_eq!(change.contacts, both.contacts_version() != a.contacts_version());
-            prop_assert_eq!(both.merge(&b), Ok(MembershipChange::default()));
+        fn merge_reports_what_changed(a in memberships(), b in memberships()) {
+            let mut combined = a.clone();
+            let change = combined.merge(&b).unwrap();
+            prop_assert_eq!(change.members, combined.version() != a.version());
+            prop_assert_eq!(change.contacts, combined.contacts_version() != a.contacts_version());
+            prop_assert_eq!(combined.merge(&b), Ok(MembershipChange::default()));
         }
 
         #[test]
-        fn what_a_merge_would_change_is_known_without_it(a in memberships(), b in memberships()) {
-            let (lacks, change) = (a.lacks_of(&b), a.clone().merge(&b).unwrap());
-            prop_assert_eq!((lacks.members, lacks.any()), (change.members, change.any()));
+        fn preview_merge_matches_merge(a in memberships(), b in memberships()) {
+            let (preview, change) = (a.preview_merge(&b), a.clone().merge(&b).unwrap());
+            prop_assert_eq!((preview.members, preview.any()), (change.members, change.any()));
         }
 
         #[test]
-        fn what_is_new_is_a_membership_that_brings_one_up_to_date(a in memberships(), b in memberships()) {
-            let after = joined(&a, &b);
-            let news = after.of(&after.differing(&a));
-            prop_assert_eq!(news.check(), Ok(()));
-            prop_assert_eq!(joined(&a, &news), after.clone());
-            prop_assert_eq!(after.of(&after.differing(&after)), Membership::default());
+        fn subset_of_changed_ids_is_a_valid_delta(a in memberships(), b in memberships()) {
+            let after = merged(&a, &b);
+            let delta = after.subset(&after.changed_ids(&a));
+            prop_assert_eq!(delta.validate(), Ok(()));
+            prop_assert_eq!(merged(&a, &delta), after.clone());
+            prop_assert_eq!(after.subset(&after.changed_ids(&after)), Membership::default());
         }
 
         #[test]
-        fn no_removed_id_is_a_member_after_any_merge(a in memberships(), b in memberships()) {
-            let both = joined(&a, &b);
+        fn removed_id_stays_removed_after_merge(a in memberships(), b in memberships()) {
+            let combined = merged(&a, &b);
             for (id, _) in a.removed().chain(b.removed()) {
-                prop_assert!(!both.contains(id));
+                prop_assert!(!combined.contains(id));
             }
         }
 

@@ -40,7 +40,7 @@ use crate::membership::{Membership, MembershipVersion};
 
 /// What an evictor asks every other member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ask {
+pub struct PromiseRequest {
     /// The member that wants to remove.
     pub evictor: NodeId,
     /// The member to be removed.
@@ -51,44 +51,44 @@ pub struct Ask {
     pub membership: MembershipVersion,
 }
 
-/// The answer to an [`Ask`].
+/// The answer to an [`PromiseRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct PromiseResponse {
     /// What was asked.
-    pub ask: Ask,
+    pub request: PromiseRequest,
     /// Whether it is promised.
-    pub verdict: Verdict,
+    pub decision: PromiseDecision,
 }
 
 /// Whether a promise is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Verdict {
+pub enum PromiseDecision {
     /// It is, and is on the promiser's disk.
     Promised,
     /// It is not. Nothing was changed by the ask.
-    Refused(Refusal),
+    Rejected(PromiseRejection),
 }
 
 /// Why a promise is refused. The refuser's state is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
+pub enum PromiseRejection {
     /// Memberships are to be merged first, then asked again.
     #[error("it sees another roster")]
-    MembershipDiffers,
+    MembershipMismatch,
     /// Evictor or target do not belong, or are one and the same.
     #[error("evictor and target are not two members")]
-    NotTwoMembers,
+    InvalidMembers,
     /// Nobody promises its own removal, and nobody removes what answers.
     #[error("the member to be removed is not down as it sees it")]
-    TargetAnswers,
+    TargetNotDown,
     /// It helps to remove the evictor.
     #[error("it has promised to remove the evictor")]
-    EvictorLeaves,
+    EvictorBeingEvicted,
     /// It helps the target to remove somebody; an attempt with a later stamp than this may succeed.
-    #[error("it has promised the target's own eviction, at {than}, and needs a later stamp")]
-    Earlier {
+    #[error("it has promised the target's own eviction, at {must_exceed}, and needs a later stamp")]
+    StampTooOld {
         /// The stamp to be above.
-        than: Hlc,
+        must_exceed: Hlc,
     },
 }
 
@@ -96,133 +96,140 @@ pub enum Refusal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promises {
     /// Target, evictor, and the greatest stamp promised.
-    given: BTreeMap<NodeId, BTreeMap<NodeId, Hlc>>,
+    by_target: BTreeMap<NodeId, BTreeMap<NodeId, Hlc>>,
 }
 
 impl Promises {
     /// What member `me` answers, and its promises as they must be **on disk before the answer leaves**
     /// (none when they do not change). `target_down` is whether `me` sees the target as down.
-    pub fn answer(
+    pub fn handle_request(
         &self,
-        me: NodeId,
+        local_id: NodeId,
         membership: &Membership,
-        ask: &Ask,
+        request: &PromiseRequest,
         target_down: bool,
-    ) -> (Answer, Option<Self>) {
-        match self.consider(me, membership, ask, target_down) {
-            Err(refusal) => (Answer { ask: *ask, verdict: Verdict::Refused(refusal) }, None),
-            Ok(promises) => {
-                (Answer { ask: *ask, verdict: Verdict::Promised }, (promises != *self).then_some(promises))
+    ) -> (PromiseResponse, Option<Self>) {
+        match self.try_promise(local_id, membership, request, target_down) {
+            Err(rejection) => {
+                (PromiseResponse { request: *request, decision: PromiseDecision::Rejected(rejection) }, None)
             }
+            Ok(promises) => (
+                PromiseResponse { request: *request, decision: PromiseDecision::Promised },
+                (promises != *self).then_some(promises),
+            ),
         }
     }
 
     /// The promises with one for `ask` among them.
-    fn consider(
+    fn try_promise(
         &self,
-        me: NodeId,
+        local_id: NodeId,
         membership: &Membership,
-        ask: &Ask,
+        request: &PromiseRequest,
         target_down: bool,
-    ) -> Result<Self, Refusal> {
-        if !membership.contains(ask.evictor) || !membership.contains(ask.target) || ask.evictor == ask.target
+    ) -> Result<Self, PromiseRejection> {
+        if !membership.contains(request.evictor)
+            || !membership.contains(request.target)
+            || request.evictor == request.target
         {
-            return Err(Refusal::NotTwoMembers);
+            return Err(PromiseRejection::InvalidMembers);
         }
-        if membership.version() != ask.membership {
-            return Err(Refusal::MembershipDiffers);
+        if membership.version() != request.membership {
+            return Err(PromiseRejection::MembershipMismatch);
         }
-        if !target_down || ask.target == me {
-            return Err(Refusal::TargetAnswers);
+        if !target_down || request.target == local_id {
+            return Err(PromiseRejection::TargetNotDown);
         }
-        if self.has_promised_to_remove(ask.evictor) {
-            return Err(Refusal::EvictorLeaves);
+        if self.has_promised_to_remove(request.evictor) {
+            return Err(PromiseRejection::EvictorBeingEvicted);
         }
-        if let Some(than) = self.latest_for(ask.target).filter(|than| ask.stamp <= *than) {
-            return Err(Refusal::Earlier { than });
+        if let Some(must_exceed) =
+            self.latest_stamp_for(request.target).filter(|must_exceed| request.stamp <= *must_exceed)
+        {
+            return Err(PromiseRejection::StampTooOld { must_exceed });
         }
         let mut promises = self.clone();
-        let stamp = promises.given.entry(ask.target).or_default().entry(ask.evictor).or_default();
-        *stamp = ask.stamp.max(*stamp);
+        let stamp = promises.by_target.entry(request.target).or_default().entry(request.evictor).or_default();
+        *stamp = request.stamp.max(*stamp);
         Ok(promises)
     }
 
     /// Whether anyone was promised that this member goes.
     pub fn has_promised_to_remove(&self, member: NodeId) -> bool {
-        self.given.contains_key(&member)
+        self.by_target.contains_key(&member)
     }
 
     /// The latest stamp of what this evictor was promised.
-    pub(crate) fn latest_for(&self, evictor: NodeId) -> Option<Hlc> {
-        self.given.values().filter_map(|evictors| evictors.get(&evictor)).max().copied()
+    pub(crate) fn latest_stamp_for(&self, evictor: NodeId) -> Option<Hlc> {
+        self.by_target.values().filter_map(|evictors| evictors.get(&evictor)).max().copied()
     }
 
     /// Drops the promises that a removal has settled: those about a target, or to an evictor, that is no
     /// member any more. True when some were dropped; forgetting to write that to disk is harmless.
     pub fn release(&mut self, membership: &Membership) -> bool {
-        let before = self.len();
-        self.given.retain(|target, evictors| {
+        let len_before = self.len();
+        self.by_target.retain(|target, evictors| {
             evictors.retain(|evictor, _| membership.contains(*evictor));
             membership.contains(*target) && !evictors.is_empty()
         });
-        self.len() != before
+        self.len() != len_before
     }
 
     /// Drops what an evictor has promised itself, but for the targets whose eviction it is still about. It counts on no attempt
     /// that it has given up, and asks for the next one again; meanwhile it must not refuse a target that came back. True when
     /// some were dropped; forgetting to write that to disk is harmless.
-    pub fn give_up(&mut self, evictor: NodeId, about: impl Fn(NodeId) -> bool) -> bool {
-        let before = self.len();
-        self.given.retain(|target, evictors| {
-            if !about(*target) {
+    pub fn release_abandoned(&mut self, evictor: NodeId, is_pending: impl Fn(NodeId) -> bool) -> bool {
+        let len_before = self.len();
+        self.by_target.retain(|target, evictors| {
+            if !is_pending(*target) {
                 evictors.remove(&evictor);
             }
             !evictors.is_empty()
         });
-        self.len() != before
+        self.len() != len_before
     }
 
     /// All promises: target, evictor, stamp.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, NodeId, Hlc)> {
-        self.given.iter().flat_map(|(target, evictors)| {
+        self.by_target.iter().flat_map(|(target, evictors)| {
             evictors.iter().map(|(evictor, stamp)| (*target, *evictor, *stamp))
         })
     }
 
     /// How many promises there are.
     pub fn len(&self) -> usize {
-        self.given.values().map(BTreeMap::len).sum()
+        self.by_target.values().map(BTreeMap::len).sum()
     }
 
     /// Whether there is none.
     pub fn is_empty(&self) -> bool {
-        self.given.is_empty()
+        self.by_target.is_empty()
     }
 }
 
 /// How far an eviction has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Tally {
+pub struct PromiseCounts {
     /// Members that promised, the evictor among them.
     pub promised: usize,
     /// Promises needed of the whole membership.
     pub needed: usize,
     /// Promises of members whose add every member knows.
-    pub elders_promised: usize,
+    pub established_promised: usize,
     /// Promises needed of those; 0 when there are none.
-    pub elders_needed: usize,
+    pub established_needed: usize,
 }
 
-impl Tally {
+impl PromiseCounts {
     /// Whether the eviction may be carried out.
-    pub fn enough(self) -> bool {
-        self.promised >= self.needed && self.elders_promised >= self.elders_needed
+    pub fn is_sufficient(self) -> bool {
+        self.promised >= self.needed && self.established_promised >= self.established_needed
     }
 
     /// Promises given and needed: of those members whose add everybody knows, where it is for want of them.
-    pub fn deciding(self) -> (usize, usize) {
-        if self.promised >= self.needed && !self.enough() {
-            return (self.elders_promised, self.elders_needed);
+    pub fn limiting_counts(self) -> (usize, usize) {
+        if self.promised >= self.needed && !self.is_sufficient() {
+            return (self.established_promised, self.established_needed);
         }
         (self.promised, self.needed)
     }
@@ -231,116 +238,118 @@ impl Tally {
 /// An evictor's side: collects the answers to one ask. In memory only; a new attempt asks again.
 #[derive(Clone, Debug)]
 pub struct Eviction {
-    ask: Ask,
+    request: PromiseRequest,
     members: BTreeSet<NodeId>,
-    elders: BTreeSet<NodeId>,
+    established: BTreeSet<NodeId>,
     promised: BTreeSet<NodeId>,
-    refused: BTreeMap<NodeId, Refusal>,
+    rejections: BTreeMap<NodeId, PromiseRejection>,
 }
 
 impl Eviction {
     /// Begins: the evictor `me` gives its own promise first. The returned promises must be **on disk
-    /// before the ask leaves**. `stamp` is from the evictor's clock, above [`Eviction::stamp_above`] of an
+    /// before the ask leaves**. `stamp` is from the evictor's clock, above [`Eviction::stamp_floor`] of an
     /// attempt before; `watermark` splits off the elders.
     ///
     /// # Errors
-    /// The evictor's own [`Refusal`]; nothing has begun.
-    pub fn begin(
-        me: NodeId,
+    /// The evictor's own [`PromiseRejection`]; nothing has begun.
+    pub fn start(
+        local_id: NodeId,
         target: NodeId,
         stamp: Hlc,
         membership: &Membership,
         watermark: Hlc,
-        own: &Promises,
+        own_promises: &Promises,
         target_down: bool,
-    ) -> Result<(Self, Promises), Refusal> {
-        let ask = Ask { evictor: me, target, stamp, membership: membership.version() };
-        let promises = own.consider(me, membership, &ask, target_down)?;
+    ) -> Result<(Self, Promises), PromiseRejection> {
+        let request = PromiseRequest { evictor: local_id, target, stamp, membership: membership.version() };
+        let promises = own_promises.try_promise(local_id, membership, &request, target_down)?;
         let members = membership.members().collect();
-        let elders = BTreeSet::new();
-        let mut eviction = Self { ask, members, elders, promised: [me].into(), refused: BTreeMap::new() };
-        eviction.watermark_rose(membership, watermark);
+        let established = BTreeSet::new();
+        let mut eviction =
+            Self { request, members, established, promised: [local_id].into(), rejections: BTreeMap::new() };
+        eviction.update_watermark(membership, watermark);
         Ok((eviction, promises))
     }
 
     /// Whose additions lie at or under this watermark counts among the elders. To be said whenever the watermark rises: by
     /// another one the promises that were enough may be those of one side of a cut alone.
-    pub fn watermark_rose(&mut self, membership: &Membership, watermark: Hlc) {
-        let is_elder = |id: &NodeId| membership.added(*id).is_some_and(|add| add.at <= watermark);
-        self.elders.extend(self.members.iter().copied().filter(is_elder));
+    pub fn update_watermark(&mut self, membership: &Membership, watermark: Hlc) {
+        let is_established = |id: &NodeId| membership.addition(*id).is_some_and(|add| add.at <= watermark);
+        self.established.extend(self.members.iter().copied().filter(is_established));
     }
 
     /// These count among the elders, too: every member was known to know their additions.
-    pub fn are_known(&mut self, known: &[NodeId]) {
-        self.elders.extend(known.iter().copied().filter(|id| self.members.contains(id)));
+    pub fn add_established(&mut self, members: &[NodeId]) {
+        self.established.extend(members.iter().copied().filter(|id| self.members.contains(id)));
     }
 
-    /// What to ask every member of [`Eviction::to_ask`].
-    pub fn ask(&self) -> &Ask {
-        &self.ask
+    /// What to ask every member of [`Eviction::pending_members`].
+    pub fn request(&self) -> &PromiseRequest {
+        &self.request
     }
 
     /// Who has not promised yet and may: ask these, again after a while too. Asking twice is harmless.
-    pub fn to_ask(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().copied().filter(|id| *id != self.ask.target && !self.promised.contains(id))
+    pub fn pending_members(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().copied().filter(|id| *id != self.request.target && !self.promised.contains(id))
     }
 
     /// Takes in an answer; `from` is who sent it, by its connection and not by what it says. Answers to
     /// other asks, and of nobody who counts, change nothing.
-    pub fn heard(&mut self, from: NodeId, answer: &Answer) {
-        if answer.ask != self.ask || from == self.ask.target || !self.members.contains(&from) {
+    pub fn handle_response(&mut self, from: NodeId, response: &PromiseResponse) {
+        if response.request != self.request || from == self.request.target || !self.members.contains(&from) {
             return;
         }
-        match answer.verdict {
-            Verdict::Promised => {
-                self.refused.remove(&from);
+        match response.decision {
+            PromiseDecision::Promised => {
+                self.rejections.remove(&from);
                 self.promised.insert(from);
             }
-            Verdict::Refused(refusal) if !self.promised.contains(&from) => {
-                self.refused.insert(from, refusal);
+            PromiseDecision::Rejected(rejection) if !self.promised.contains(&from) => {
+                self.rejections.insert(from, rejection);
             }
-            Verdict::Refused(_) => {}
+            PromiseDecision::Rejected(_) => {}
         }
     }
 
     /// How far it has come.
-    pub fn tally(&self) -> Tally {
-        self.tally_of(|id| self.promised.contains(&id))
+    pub fn counts(&self) -> PromiseCounts {
+        self.count_promises(|id| self.promised.contains(&id))
     }
 
     /// How far it would come if all of these promised it.
-    pub fn tally_if(&self, promise: impl Fn(NodeId) -> bool) -> Tally {
-        self.tally_of(|id| id != self.ask.target && promise(id))
+    pub fn counts_assuming(&self, would_promise: impl Fn(NodeId) -> bool) -> PromiseCounts {
+        self.count_promises(|id| id != self.request.target && would_promise(id))
     }
 
-    fn tally_of(&self, promised: impl Fn(NodeId) -> bool) -> Tally {
-        let elders_needed = if self.elders.is_empty() { 0 } else { majority(self.elders.len()) };
-        Tally {
-            promised: self.members.iter().filter(|id| promised(**id)).count(),
+    fn count_promises(&self, has_promised: impl Fn(NodeId) -> bool) -> PromiseCounts {
+        let established_needed =
+            if self.established.is_empty() { 0 } else { majority(self.established.len()) };
+        PromiseCounts {
+            promised: self.members.iter().filter(|id| has_promised(**id)).count(),
             needed: majority(self.members.len()),
-            elders_promised: self.elders.iter().filter(|id| promised(**id)).count(),
-            elders_needed,
+            established_promised: self.established.iter().filter(|id| has_promised(**id)).count(),
+            established_needed,
         }
     }
 
     /// Whether the target may now be removed: enough promises, and the membership is still the one they were
     /// counted under. A membership that changed meanwhile takes a new attempt.
-    pub fn may_remove(&self, membership: &Membership) -> bool {
-        membership.version() == self.ask.membership && self.tally().enough()
+    pub fn can_remove(&self, membership: &Membership) -> bool {
+        membership.version() == self.request.membership && self.counts().is_sufficient()
     }
 
     /// Who refused, and why.
-    pub fn refusals(&self) -> &BTreeMap<NodeId, Refusal> {
-        &self.refused
+    pub fn rejections(&self) -> &BTreeMap<NodeId, PromiseRejection> {
+        &self.rejections
     }
 
     /// What the stamp of a new attempt must be above: this one's, and those that refusals named.
-    pub fn stamp_above(&self) -> Hlc {
-        let named = self.refused.values().filter_map(|refusal| match refusal {
-            Refusal::Earlier { than } => Some(*than),
+    pub fn stamp_floor(&self) -> Hlc {
+        let rejected_stamps = self.rejections.values().filter_map(|rejection| match rejection {
+            PromiseRejection::StampTooOld { must_exceed } => Some(*must_exceed),
             _ => None,
         });
-        named.fold(self.ask.stamp, Hlc::max)
+        rejected_stamps.fold(self.request.stamp, Hlc::max)
     }
 }
 
@@ -354,21 +363,21 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::membership::{Add, Contact, Removal};
+    use crate::membership::{Addition, Contact, Removal};
 
     fn membership(members: u64) -> Membership {
-        let here = || "a:1".to_owned();
-        let contact = Contact { stamp: Hlc::new(1, 0), gossip: here(), http: here() };
-        let mut membership = Membership::found(NodeId(0), "n0", contact).unwrap();
+        let address = || "a:1".to_owned();
+        let contact = Contact { stamp: Hlc::new(1, 0), gossip: address(), http: address() };
+        let mut membership = Membership::with_founder(NodeId(0), "n0", contact).unwrap();
         for id in 1..members {
-            let add = Add { at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
+            let add = Addition { at: Hlc::new(1 + id, 0), introducer: NodeId(0), name: format!("n{id}") };
             membership.add(NodeId(id), add).unwrap();
         }
         membership
     }
 
-    fn ask(membership: &Membership, evictor: u64, target: u64, stamp: u64) -> Ask {
-        Ask {
+    fn promise_request(membership: &Membership, evictor: u64, target: u64, stamp: u64) -> PromiseRequest {
+        PromiseRequest {
             evictor: NodeId(evictor),
             target: NodeId(target),
             stamp: Hlc::new(stamp, 0),
@@ -376,202 +385,248 @@ mod tests {
         }
     }
 
-    fn begin(membership: &Membership, evictor: u64, target: u64, watermark: Hlc) -> Eviction {
+    fn start(membership: &Membership, evictor: u64, target: u64, watermark: Hlc) -> Eviction {
         let stamp = Hlc::new(50, 0);
-        let own = Promises::default();
-        Eviction::begin(NodeId(evictor), NodeId(target), stamp, membership, watermark, &own, true).unwrap().0
+        let own_promises = Promises::default();
+        Eviction::start(NodeId(evictor), NodeId(target), stamp, membership, watermark, &own_promises, true)
+            .unwrap()
+            .0
     }
 
-    fn verdict(promises: &mut Promises, me: u64, membership: &Membership, ask: &Ask) -> Verdict {
-        let (answer, durable) = promises.answer(NodeId(me), membership, ask, true);
-        if let Some(durable) = durable {
-            *promises = durable;
+    fn decide(
+        promises: &mut Promises,
+        local_id: u64,
+        membership: &Membership,
+        request: &PromiseRequest,
+    ) -> PromiseDecision {
+        let (response, updated) = promises.handle_request(NodeId(local_id), membership, request, true);
+        if let Some(updated) = updated {
+            *promises = updated;
         }
-        answer.verdict
+        response.decision
     }
 
-    fn refused(refusal: Refusal) -> Verdict {
-        Verdict::Refused(refusal)
+    fn rejected(rejection: PromiseRejection) -> PromiseDecision {
+        PromiseDecision::Rejected(rejection)
     }
 
     #[test]
-    fn three_members_replace_one_by_two_promises() {
+    fn two_of_three_promises_evict_a_member() {
         let membership = membership(3);
         let (mut a, mut b) = (Promises::default(), Promises::default());
         let stamp = Hlc::new(9, 0);
-        let (mut eviction, own) =
-            Eviction::begin(NodeId(0), NodeId(2), stamp, &membership, Hlc::ZERO, &a, true).unwrap();
-        a = own;
+        let (mut eviction, own_promises) =
+            Eviction::start(NodeId(0), NodeId(2), stamp, &membership, Hlc::ZERO, &a, true).unwrap();
+        a = own_promises;
         assert!(a.has_promised_to_remove(NodeId(2)));
-        assert_eq!(eviction.to_ask().collect::<Vec<_>>(), [NodeId(1)]);
-        assert!(!eviction.may_remove(&membership));
-        let (answer, durable) = b.answer(NodeId(1), &membership, eviction.ask(), true);
-        b = durable.unwrap();
-        eviction.heard(NodeId(1), &answer);
-        let tally = Tally { promised: 2, needed: 2, elders_promised: 0, elders_needed: 0 };
-        assert_eq!(eviction.tally(), tally);
-        assert!(eviction.may_remove(&membership));
-        let (again, nothing_new) = b.answer(NodeId(1), &membership, eviction.ask(), true);
-        assert_eq!((again.verdict, nothing_new), (Verdict::Promised, None));
+        assert_eq!(eviction.pending_members().collect::<Vec<_>>(), [NodeId(1)]);
+        assert!(!eviction.can_remove(&membership));
+        let (response, updated) = b.handle_request(NodeId(1), &membership, eviction.request(), true);
+        b = updated.unwrap();
+        eviction.handle_response(NodeId(1), &response);
+        let counts = PromiseCounts { promised: 2, needed: 2, established_promised: 0, established_needed: 0 };
+        assert_eq!(eviction.counts(), counts);
+        assert!(eviction.can_remove(&membership));
+        let (repeated, updated_again) = b.handle_request(NodeId(1), &membership, eviction.request(), true);
+        assert_eq!((repeated.decision, updated_again), (PromiseDecision::Promised, None));
 
         let mut after = membership.clone();
-        after.remove(NodeId(2), Removal { at: stamp, by: NodeId(0) }).unwrap();
-        assert!(!eviction.may_remove(&after));
+        after.remove(NodeId(2), Removal { at: stamp, removed_by: NodeId(0) }).unwrap();
+        assert!(!eviction.can_remove(&after));
         assert!(a.release(&after) && a.is_empty());
         assert!(b.release(&after) && b.is_empty());
     }
 
     #[test]
-    fn a_cluster_of_two_cannot_evict() {
-        let eviction = begin(&membership(2), 0, 1, Hlc::ZERO);
-        assert_eq!(eviction.to_ask().count(), 0);
-        assert!(!eviction.tally().enough());
+    fn two_member_cluster_cannot_evict() {
+        let eviction = start(&membership(2), 0, 1, Hlc::ZERO);
+        assert_eq!(eviction.pending_members().count(), 0);
+        assert!(!eviction.counts().is_sufficient());
     }
 
     #[test]
-    fn each_refusal_has_its_reason_and_changes_nothing() {
+    fn rejections_give_reason_and_leave_state_unchanged() {
         let membership = membership(4);
         let mut other = membership.clone();
-        other.remove(NodeId(3), Removal { at: Hlc::new(7, 0), by: NodeId(0) }).unwrap();
+        other.remove(NodeId(3), Removal { at: Hlc::new(7, 0), removed_by: NodeId(0) }).unwrap();
         let fresh = Promises::default();
-        let refusal = |promises: &Promises, membership: &Membership, ask: &Ask, down| {
-            let (answer, durable) = promises.answer(NodeId(1), membership, ask, down);
-            assert_eq!(durable, None);
-            answer.verdict
+        let decision_of = |promises: &Promises, membership: &Membership, request: &PromiseRequest, down| {
+            let (response, updated) = promises.handle_request(NodeId(1), membership, request, down);
+            assert_eq!(updated, None);
+            response.decision
         };
-        let good = ask(&membership, 0, 2, 10);
-        assert_eq!(refusal(&fresh, &other, &good, true), refused(Refusal::MembershipDiffers));
-        assert_eq!(refusal(&fresh, &membership, &good, false), refused(Refusal::TargetAnswers));
+        let valid = promise_request(&membership, 0, 2, 10);
+        assert_eq!(decision_of(&fresh, &other, &valid, true), rejected(PromiseRejection::MembershipMismatch));
         assert_eq!(
-            refusal(&fresh, &membership, &ask(&membership, 0, 1, 10), true),
-            refused(Refusal::TargetAnswers)
+            decision_of(&fresh, &membership, &valid, false),
+            rejected(PromiseRejection::TargetNotDown)
         );
         assert_eq!(
-            refusal(&fresh, &membership, &ask(&membership, 0, 0, 10), true),
-            refused(Refusal::NotTwoMembers)
+            decision_of(&fresh, &membership, &promise_request(&membership, 0, 1, 10), true),
+            rejected(PromiseRejection::TargetNotDown)
         );
         assert_eq!(
-            refusal(&fresh, &membership, &ask(&membership, 0, 9, 10), true),
-            refused(Refusal::NotTwoMembers)
+            decision_of(&fresh, &membership, &promise_request(&membership, 0, 0, 10), true),
+            rejected(PromiseRejection::InvalidMembers)
         );
-        assert_eq!(refusal(&fresh, &other, &ask(&other, 3, 2, 10), true), refused(Refusal::NotTwoMembers));
+        assert_eq!(
+            decision_of(&fresh, &membership, &promise_request(&membership, 0, 9, 10), true),
+            rejected(PromiseRejection::InvalidMembers)
+        );
+        assert_eq!(
+            decision_of(&fresh, &other, &promise_request(&other, 3, 2, 10), true),
+            rejected(PromiseRejection::InvalidMembers)
+        );
         let mut promised = Promises::default();
-        assert_eq!(verdict(&mut promised, 1, &membership, &good), Verdict::Promised);
+        assert_eq!(decide(&mut promised, 1, &membership, &valid), PromiseDecision::Promised);
         assert_eq!(
-            refusal(&promised, &membership, &ask(&membership, 2, 3, 99), true),
-            refused(Refusal::EvictorLeaves)
+            decision_of(&promised, &membership, &promise_request(&membership, 2, 3, 99), true),
+            rejected(PromiseRejection::EvictorBeingEvicted)
         );
-        let than = good.stamp;
+        let must_exceed = valid.stamp;
         assert_eq!(
-            refusal(&promised, &membership, &ask(&membership, 3, 0, 10), true),
-            refused(Refusal::Earlier { than })
+            decision_of(&promised, &membership, &promise_request(&membership, 3, 0, 10), true),
+            rejected(PromiseRejection::StampTooOld { must_exceed })
         );
-        assert_eq!(verdict(&mut promised, 1, &membership, &ask(&membership, 3, 0, 11)), Verdict::Promised);
+        assert_eq!(
+            decide(&mut promised, 1, &membership, &promise_request(&membership, 3, 0, 11)),
+            PromiseDecision::Promised
+        );
         assert_eq!(promised.iter().count(), promised.len());
     }
 
     #[test]
-    fn an_evictor_that_dies_for_good_does_not_stand_in_the_way() {
+    fn dead_evictor_does_not_block_later_evictions() {
         // 0 collected promises to remove 4 and died. The others remove 0 with a later stamp, then 4.
         let membership = membership(5);
-        let mut disks: BTreeMap<u64, Promises> = (1..4).map(|me| (me, Promises::default())).collect();
-        for (me, disk) in &mut disks {
-            assert_eq!(verdict(disk, *me, &membership, &ask(&membership, 0, 4, 10)), Verdict::Promised);
+        let mut disks: BTreeMap<u64, Promises> =
+            (1..4).map(|local_id| (local_id, Promises::default())).collect();
+        for (local_id, disk) in &mut disks {
+            assert_eq!(
+                decide(disk, *local_id, &membership, &promise_request(&membership, 0, 4, 10)),
+                PromiseDecision::Promised
+            );
         }
-        let early =
-            Eviction::begin(NodeId(1), NodeId(0), Hlc::new(10, 0), &membership, Hlc::ZERO, &disks[&1], true);
-        assert!(matches!(early, Err(Refusal::Earlier { .. })));
-        let mut eviction = begin(&membership, 1, 0, Hlc::ZERO);
-        for me in [2, 3] {
-            let (answer, _) = disks[&me].answer(NodeId(me), &membership, eviction.ask(), true);
-            eviction.heard(NodeId(me), &answer);
+        let too_early =
+            Eviction::start(NodeId(1), NodeId(0), Hlc::new(10, 0), &membership, Hlc::ZERO, &disks[&1], true);
+        assert!(matches!(too_early, Err(PromiseRejection::StampTooOld { .. })));
+        let mut eviction = start(&membership, 1, 0, Hlc::ZERO);
+        for local_id in [2, 3] {
+            let (response, _) =
+                disks[&local_id].handle_request(NodeId(local_id), &membership, eviction.request(), true);
+            eviction.handle_response(NodeId(local_id), &response);
         }
-        assert!(eviction.may_remove(&membership));
+        assert!(eviction.can_remove(&membership));
     }
 
     #[test]
-    fn an_attempt_that_was_given_up_does_not_stand_in_the_targets_way() {
+    fn abandoned_attempt_does_not_block_its_target() {
         let membership = membership(3);
-        let (mut own, other) = (Promises::default(), Promises::default());
-        assert_eq!(verdict(&mut own, 1, &membership, &ask(&membership, 1, 2, 10)), Verdict::Promised);
+        let (mut own_promises, other) = (Promises::default(), Promises::default());
         assert_eq!(
-            verdict(&mut own, 1, &membership, &ask(&membership, 2, 0, 11)),
-            refused(Refusal::EvictorLeaves)
+            decide(&mut own_promises, 1, &membership, &promise_request(&membership, 1, 2, 10)),
+            PromiseDecision::Promised
         );
-        assert!(!own.give_up(NodeId(1), |target| target == NodeId(2)), "it is still about that one");
-        assert!(own.give_up(NodeId(1), |_| false) && own == other);
-        assert_eq!(verdict(&mut own, 1, &membership, &ask(&membership, 2, 0, 11)), Verdict::Promised);
-        assert!(!own.give_up(NodeId(1), |_| false), "what another was promised stays");
+        assert_eq!(
+            decide(&mut own_promises, 1, &membership, &promise_request(&membership, 2, 0, 11)),
+            rejected(PromiseRejection::EvictorBeingEvicted)
+        );
+        assert!(
+            !own_promises.release_abandoned(NodeId(1), |target| target == NodeId(2)),
+            "it is still about that one"
+        );
+        assert!(own_promises.release_abandoned(NodeId(1), |_| false) && own_promises == other);
+        assert_eq!(
+            decide(&mut own_promises, 1, &membership, &promise_request(&membership, 2, 0, 11)),
+            PromiseDecision::Promised
+        );
+        assert!(!own_promises.release_abandoned(NodeId(1), |_| false), "what another was promised stays");
     }
 
     #[test]
-    fn a_new_attempt_goes_above_what_refusals_named() {
+    fn retry_stamp_exceeds_rejected_stamps() {
         let membership = membership(3);
-        let mut eviction = begin(&membership, 0, 2, Hlc::ZERO);
-        let than = Hlc::new(70, 3);
-        let answer = Answer { ask: *eviction.ask(), verdict: refused(Refusal::Earlier { than }) };
-        eviction.heard(NodeId(1), &answer);
-        assert_eq!(eviction.stamp_above(), than);
-        assert_eq!(eviction.refusals().len(), 1);
+        let mut eviction = start(&membership, 0, 2, Hlc::ZERO);
+        let must_exceed = Hlc::new(70, 3);
+        let response = PromiseResponse {
+            request: *eviction.request(),
+            decision: rejected(PromiseRejection::StampTooOld { must_exceed }),
+        };
+        eviction.handle_response(NodeId(1), &response);
+        assert_eq!(eviction.stamp_floor(), must_exceed);
+        assert_eq!(eviction.rejections().len(), 1);
     }
 
     #[test]
-    fn answers_of_others_or_to_others_do_not_count() {
+    fn ignores_foreign_stale_and_duplicate_responses() {
         let membership = membership(5);
-        let mut eviction = begin(&membership, 0, 4, Hlc::ZERO);
-        let good = Answer { ask: *eviction.ask(), verdict: Verdict::Promised };
-        let stale = Answer { ask: Ask { stamp: Hlc::new(1, 0), ..good.ask }, ..good };
-        eviction.heard(NodeId(4), &good);
-        eviction.heard(NodeId(77), &good);
-        eviction.heard(NodeId(1), &stale);
+        let mut eviction = start(&membership, 0, 4, Hlc::ZERO);
+        let valid = PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised };
+        let stale =
+            PromiseResponse { request: PromiseRequest { stamp: Hlc::new(1, 0), ..valid.request }, ..valid };
+        eviction.handle_response(NodeId(4), &valid);
+        eviction.handle_response(NodeId(77), &valid);
+        eviction.handle_response(NodeId(1), &stale);
         for _ in 0..3 {
-            eviction.heard(NodeId(2), &good);
+            eviction.handle_response(NodeId(2), &valid);
         }
-        assert_eq!(eviction.tally().promised, 2);
+        assert_eq!(eviction.counts().promised, 2);
     }
 
     #[test]
-    fn members_added_above_the_watermark_cannot_outvote_the_elders() {
+    fn new_members_cannot_outvote_established_members() {
         // H33: 0 was cut off from 1 and 2 and added 3 and 4; adds of 0, 1, 2 lie at 1, 2, 3.
         let membership = membership(5);
-        let mut eviction = begin(&membership, 0, 1, Hlc::new(3, 0));
+        let mut eviction = start(&membership, 0, 1, Hlc::new(3, 0));
         for id in [3, 4] {
-            eviction.heard(NodeId(id), &Answer { ask: *eviction.ask(), verdict: Verdict::Promised });
+            eviction.handle_response(
+                NodeId(id),
+                &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
+            );
         }
-        let tally = Tally { promised: 3, needed: 3, elders_promised: 1, elders_needed: 2 };
-        assert_eq!(eviction.tally(), tally);
-        assert!(!eviction.may_remove(&membership));
-        eviction.heard(NodeId(2), &Answer { ask: *eviction.ask(), verdict: Verdict::Promised });
-        assert!(eviction.may_remove(&membership));
+        let counts = PromiseCounts { promised: 3, needed: 3, established_promised: 1, established_needed: 2 };
+        assert_eq!(eviction.counts(), counts);
+        assert!(!eviction.can_remove(&membership));
+        eviction.handle_response(
+            NodeId(2),
+            &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
+        );
+        assert!(eviction.can_remove(&membership));
         // The same where the watermark was learned of after they had been asked.
-        let mut eviction = begin(&membership, 0, 1, Hlc::ZERO);
+        let mut eviction = start(&membership, 0, 1, Hlc::ZERO);
         for id in [3, 4] {
-            eviction.heard(NodeId(id), &Answer { ask: *eviction.ask(), verdict: Verdict::Promised });
+            eviction.handle_response(
+                NodeId(id),
+                &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
+            );
         }
-        assert!(eviction.may_remove(&membership));
-        eviction.watermark_rose(&membership, Hlc::new(3, 0));
-        assert_eq!(eviction.tally(), tally);
-        assert!(!eviction.may_remove(&membership));
+        assert!(eviction.can_remove(&membership));
+        eviction.update_watermark(&membership, Hlc::new(3, 0));
+        assert_eq!(eviction.counts(), counts);
+        assert!(!eviction.can_remove(&membership));
     }
 
     /// The second disk that is lost soon after the first: 0 is new, 1 is lost, and the watermark waits for it.
     #[test]
-    fn a_newcomer_that_everybody_knows_counts_although_the_watermark_waits() {
+    fn member_known_to_all_is_established_before_watermark() {
         let membership = membership(3);
-        let mut eviction = begin(&membership, 2, 1, Hlc::ZERO);
-        eviction.are_known(&[NodeId(1), NodeId(2)]);
-        eviction.heard(NodeId(0), &Answer { ask: *eviction.ask(), verdict: Verdict::Promised });
-        assert_eq!((eviction.tally().deciding(), eviction.may_remove(&membership)), ((1, 2), false));
-        eviction.are_known(&[NodeId(0), NodeId(1), NodeId(2), NodeId(77)]);
-        assert_eq!((eviction.tally().deciding(), eviction.may_remove(&membership)), ((2, 2), true));
+        let mut eviction = start(&membership, 2, 1, Hlc::ZERO);
+        eviction.add_established(&[NodeId(1), NodeId(2)]);
+        eviction.handle_response(
+            NodeId(0),
+            &PromiseResponse { request: *eviction.request(), decision: PromiseDecision::Promised },
+        );
+        assert_eq!((eviction.counts().limiting_counts(), eviction.can_remove(&membership)), ((1, 2), false));
+        eviction.add_established(&[NodeId(0), NodeId(1), NodeId(2), NodeId(77)]);
+        assert_eq!((eviction.counts().limiting_counts(), eviction.can_remove(&membership)), ((2, 2), true));
     }
 
     /// Every ordered selection of `items`, the empty one too.
-    fn orders(items: &[usize]) -> Vec<Vec<usize>> {
+    fn orderings(items: &[usize]) -> Vec<Vec<usize>> {
         let mut all = vec![vec![]];
         for item in items {
             let rest: Vec<usize> = items.iter().copied().filter(|other| other != item).collect();
-            all.extend(orders(&rest).into_iter().map(|mut order| {
+            all.extend(orderings(&rest).into_iter().map(|mut order| {
                 order.insert(0, *item);
                 order
             }));
@@ -581,15 +636,20 @@ mod tests {
 
     /// For every way in which the members can receive (or never receive) the asks: which evictions succeed.
     /// An evictor's own promise is made in its own order too; without it nobody was asked.
-    fn outcomes(members: u64, asks: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
+    fn for_each_outcome(members: u64, requests: &[(u64, u64, u64)], check: impl Fn(&[bool])) {
         let membership = membership(members);
-        let asks: Vec<Ask> = asks.iter().map(|(e, t, s)| ask(&membership, *e, *t, *s)).collect();
-        let orders = orders(&(0..asks.len()).collect::<Vec<_>>());
+        let requests: Vec<PromiseRequest> = requests
+            .iter()
+            .map(|(evictor, target, stamp)| promise_request(&membership, *evictor, *target, *stamp))
+            .collect();
+        let orderings = orderings(&(0..requests.len()).collect::<Vec<_>>());
         // What each member promises depends on its own order alone.
         let promised: Vec<Vec<u32>> = (0..members)
-            .map(|me| {
-                let mut masks: Vec<u32> =
-                    orders.iter().map(|order| promises_of(me, &membership, &asks, order)).collect();
+            .map(|local_id| {
+                let mut masks: Vec<u32> = orderings
+                    .iter()
+                    .map(|order| promise_mask(local_id, &membership, &requests, order))
+                    .collect();
                 masks.sort_unstable();
                 masks.dedup();
                 masks
@@ -598,48 +658,60 @@ mod tests {
         let mut choice = vec![0; promised.len()];
         loop {
             let masks: Vec<u32> = choice.iter().zip(&promised).map(|(i, masks)| masks[*i]).collect();
-            let won = |(i, ask): (usize, &Ask)| {
-                let of = |id: usize| masks[id] >> i & 1 == 1;
-                let count = (0..masks.len()).filter(|id| of(*id)).count();
-                of(ask.evictor.0 as usize) && count >= majority(masks.len())
+            let succeeded = |(i, request): (usize, &PromiseRequest)| {
+                let has_promised = |id: usize| masks[id] >> i & 1 == 1;
+                let count = (0..masks.len()).filter(|id| has_promised(*id)).count();
+                has_promised(request.evictor.0 as usize) && count >= majority(masks.len())
             };
-            check(&asks.iter().enumerate().map(won).collect::<Vec<_>>());
+            check(&requests.iter().enumerate().map(succeeded).collect::<Vec<_>>());
             let Some(next) = (0..choice.len()).find(|i| choice[*i] + 1 < promised[*i].len()) else { return };
             choice[next] += 1;
             choice[..next].fill(0);
         }
     }
 
-    fn promises_of(me: u64, membership: &Membership, asks: &[Ask], order: &[usize]) -> u32 {
+    fn promise_mask(
+        local_id: u64,
+        membership: &Membership,
+        requests: &[PromiseRequest],
+        order: &[usize],
+    ) -> u32 {
         let mut promises = Promises::default();
-        let given =
-            order.iter().filter(|i| verdict(&mut promises, me, membership, &asks[**i]) == Verdict::Promised);
-        given.fold(0, |mask, i| mask | 1 << i)
+        let granted = order.iter().filter(|i| {
+            decide(&mut promises, local_id, membership, &requests[**i]) == PromiseDecision::Promised
+        });
+        granted.fold(0, |mask, i| mask | 1 << i)
     }
 
     #[test]
     fn two_members_never_evict_each_other_in_any_order() {
         for members in 2..=6 {
             for (first, second) in [(10, 20), (20, 10), (10, 10)] {
-                outcomes(members, &[(0, 1, first), (1, 0, second)], |won| assert!(!(won[0] && won[1])));
+                for_each_outcome(members, &[(0, 1, first), (1, 0, second)], |succeeded| {
+                    assert!(!(succeeded[0] && succeeded[1]))
+                });
             }
         }
     }
 
     #[test]
-    fn two_members_never_evict_each_other_with_attempts_repeated() {
-        let asks = [(0, 1, 10), (1, 0, 11), (0, 1, 12), (1, 0, 13)];
+    fn two_members_never_evict_each_other_with_retries() {
+        let requests = [(0, 1, 10), (1, 0, 11), (0, 1, 12), (1, 0, 13)];
         for members in 2..=5 {
-            outcomes(members, &asks, |won| assert!(!((won[0] || won[2]) && (won[1] || won[3]))));
+            for_each_outcome(members, &requests, |succeeded| {
+                assert!(!((succeeded[0] || succeeded[2]) && (succeeded[1] || succeeded[3])))
+            });
         }
     }
 
     #[test]
-    fn no_circle_of_three_evicts_itself_in_any_order() {
+    fn three_member_eviction_cycle_never_completes() {
         for members in 3..=5 {
             for stamps in [[10, 20, 30], [30, 20, 10], [20, 10, 30], [10, 10, 10]] {
                 let [a, b, c] = stamps;
-                outcomes(members, &[(0, 1, a), (1, 2, b), (2, 0, c)], |won| assert!(won.contains(&false)));
+                for_each_outcome(members, &[(0, 1, a), (1, 2, b), (2, 0, c)], |succeeded| {
+                    assert!(succeeded.contains(&false))
+                });
             }
         }
     }
@@ -657,23 +729,23 @@ mod tests {
         /// forget all but the disk, asks and answers that are repeated. Nobody is ever evicted by a member
         /// that it evicted, and somebody is left.
         #[test]
-        fn evictions_never_cross_over_long_runs(
+        fn evictions_are_never_mutual_in_long_runs(
             count in 2..=6_usize,
             steps in prop::collection::vec((0..5_u8, 0..6_usize, 0..6_usize), 1..400),
         ) {
-            let start = membership(count as u64);
-            let fresh = Member { membership: start, promises: Promises::default(), eviction: None };
+            let initial = membership(count as u64);
+            let fresh = Member { membership: initial, promises: Promises::default(), eviction: None };
             let mut members = vec![fresh; count];
             let mut evicted: BTreeSet<(usize, usize)> = BTreeSet::new();
             for (now, (kind, a, b)) in steps.into_iter().enumerate() {
                 let (a, b) = (a % count, b % count);
                 match kind {
-                    0 => begin_one(&mut members[a], a, b, now),
-                    1 | 2 => ask_one(&mut members, a, b),
-                    3 => carry_out(&mut members[a], a, now, &mut evicted),
+                    0 => start_eviction(&mut members[a], a, b, now),
+                    1 | 2 => request_promise(&mut members, a, b),
+                    3 => complete_eviction(&mut members[a], a, now, &mut evicted),
                     _ if now % 7 == 0 => {
                         members[a].eviction = None;
-                        members[a].promises.give_up(NodeId(a as u64), |_| false);
+                        members[a].promises.release_abandoned(NodeId(a as u64), |_| false);
                     }
                     _ => {
                         let other = members[b].membership.clone();
@@ -692,40 +764,50 @@ mod tests {
         }
     }
 
-    fn begin_one(member: &mut Member, me: usize, target: usize, now: usize) {
-        let above = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::stamp_above);
-        let stamp = Hlc::new(now as u64, 0).max(above.next().unwrap());
-        let (me, target) = (NodeId(me as u64), NodeId(target as u64));
-        let begun = Eviction::begin(me, target, stamp, &member.membership, Hlc::ZERO, &member.promises, true);
-        if let Ok((eviction, promises)) = begun {
+    fn start_eviction(member: &mut Member, local_id: usize, target: usize, now: usize) {
+        let stamp_floor = member.eviction.as_ref().map_or(Hlc::ZERO, Eviction::stamp_floor);
+        let stamp = Hlc::new(now as u64, 0).max(stamp_floor.next().unwrap());
+        let (local_id, target) = (NodeId(local_id as u64), NodeId(target as u64));
+        let started =
+            Eviction::start(local_id, target, stamp, &member.membership, Hlc::ZERO, &member.promises, true);
+        if let Ok((eviction, promises)) = started {
             member.promises = promises;
             member.eviction = Some(eviction);
         }
     }
 
-    fn ask_one(members: &mut [Member], evictor: usize, of: usize) {
+    fn request_promise(members: &mut [Member], evictor: usize, voter: usize) {
         let Some(mut eviction) = members[evictor].eviction.clone() else { return };
-        let asked = &mut members[of];
-        let (answer, durable) =
-            asked.promises.answer(NodeId(of as u64), &asked.membership, eviction.ask(), true);
-        if let Some(durable) = durable {
-            asked.promises = durable;
+        let member = &mut members[voter];
+        let (response, updated) = member.promises.handle_request(
+            NodeId(voter as u64),
+            &member.membership,
+            eviction.request(),
+            true,
+        );
+        if let Some(updated) = updated {
+            member.promises = updated;
         }
-        eviction.heard(NodeId(of as u64), &answer);
+        eviction.handle_response(NodeId(voter as u64), &response);
         members[evictor].eviction = Some(eviction);
     }
 
-    fn carry_out(member: &mut Member, me: usize, now: usize, evicted: &mut BTreeSet<(usize, usize)>) {
+    fn complete_eviction(
+        member: &mut Member,
+        local_id: usize,
+        now: usize,
+        evicted: &mut BTreeSet<(usize, usize)>,
+    ) {
         let Some(eviction) =
-            member.eviction.clone().filter(|eviction| eviction.may_remove(&member.membership))
+            member.eviction.clone().filter(|eviction| eviction.can_remove(&member.membership))
         else {
             return;
         };
-        let target = eviction.ask().target;
-        let removal = Removal { at: Hlc::new(now as u64, 0), by: NodeId(me as u64) };
+        let target = eviction.request().target;
+        let removal = Removal { at: Hlc::new(now as u64, 0), removed_by: NodeId(local_id as u64) };
         member.membership.remove(target, removal).unwrap();
         member.promises.release(&member.membership);
         member.eviction = None;
-        evicted.insert((me, target.0 as usize));
+        evicted.insert((local_id, target.0 as usize));
     }
 }

@@ -142,24 +142,24 @@ rules! {
 /// Which rules hold: all, but for those taken away.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    off: u64,
+    disabled: u64,
 }
 
 impl Rules {
     /// All but this one.
     #[must_use]
     pub fn without(self, rule: Rule) -> Self {
-        Self { off: self.off | bit(rule) }
+        Self { disabled: self.disabled | bit(rule) }
     }
 
     /// Whether this one holds.
-    pub fn hold(self, rule: Rule) -> bool {
-        self.off & bit(rule) == 0
+    pub fn is_enabled(self, rule: Rule) -> bool {
+        self.disabled & bit(rule) == 0
     }
 
     /// Those that do not hold.
-    pub fn off(self) -> impl Iterator<Item = Rule> {
-        Rule::ALL.iter().copied().filter(move |rule| !self.hold(*rule))
+    pub fn disabled(self) -> impl Iterator<Item = Rule> {
+        Rule::ALL.iter().copied().filter(move |rule| !self.is_enabled(*rule))
     }
 }
 
@@ -169,19 +169,19 @@ fn bit(rule: Rule) -> u64 {
 
 /// A name that no rule has.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("there is no rule {0:?} to switch off; there are {names}", names = names())]
-pub struct NoSuchRule(pub String);
+#[error("there is no rule {0:?} to switch off; there are {names}", names = rule_names())]
+pub struct UnknownRuleError(pub String);
 
-fn names() -> String {
+fn rule_names() -> String {
     Rule::ALL.iter().map(|rule| rule.name()).collect::<Vec<_>>().join(", ")
 }
 
 impl FromStr for Rule {
-    type Err = NoSuchRule;
+    type Err = UnknownRuleError;
 
-    fn from_str(text: &str) -> Result<Self, NoSuchRule> {
-        let found = Self::ALL.iter().find(|rule| rule.name().eq_ignore_ascii_case(text));
-        found.copied().ok_or_else(|| NoSuchRule(text.to_owned()))
+    fn from_str(text: &str) -> Result<Self, UnknownRuleError> {
+        let matching = Self::ALL.iter().find(|rule| rule.name().eq_ignore_ascii_case(text));
+        matching.copied().ok_or_else(|| UnknownRuleError(text.to_owned()))
     }
 }
 
@@ -196,11 +196,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_hold_until_one_is_taken_away() {
-        assert!(Rule::ALL.iter().all(|rule| Rules::default().hold(*rule)));
+    fn rules_are_enabled_until_disabled() {
+        assert!(Rule::ALL.iter().all(|rule| Rules::default().is_enabled(*rule)));
         for rule in Rule::ALL {
             let rules = Rules::default().without(*rule);
-            assert_eq!(rules.off().collect::<Vec<_>>(), [*rule]);
+            assert_eq!(rules.disabled().collect::<Vec<_>>(), [*rule]);
             assert_eq!(rule.name().parse(), Ok(*rule));
         }
         assert_eq!("h31".parse(), Ok(Rule::H31));

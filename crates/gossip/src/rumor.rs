@@ -17,63 +17,63 @@ pub const FANOUT: u8 = 3;
 /// How many keys may be pending, or hot, as Demers et al. say; the rest are left to anti-entropy.
 pub const PENDING_KEYS_MAX: usize = 65_536;
 /// How many answers may be awaited at a time.
-pub const AWAITED_MAX: usize = 256;
+pub const AWAITED_RESPONSES_MAX: usize = 256;
 /// A rumor dies when this many members knew it already: the counter k of Demers et al.
-pub const DUDS_MAX: u8 = 2;
+pub const DUPLICATES_MAX: u8 = 2;
 /// Keys in one rumor at most.
-pub const KEYS_A_RUMOR_MAX: usize = 1_024;
+pub const KEYS_PER_RUMOR_MAX: usize = 1_024;
 /// The least time between two rounds: writes within it share a rumor.
-const GAP: Duration = Duration::from_millis(2);
+const ROUND_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// The time between two rounds for keys that not everyone has been told.
-pub const AGAIN: Duration = Duration::from_millis(100);
+pub const RESEND_INTERVAL: Duration = Duration::from_millis(100);
 /// Where so many times fewer have been told than there are, whom to tell is drawn among all, and again where that was
 /// somebody who has been: in a large cluster a round does not look at every member.
-const FEW: usize = 4;
+const REJECTION_SAMPLING_RATIO: usize = 4;
 
 #[derive(Clone, Debug, Default)]
-struct Pending {
-    told: BTreeSet<NodeId>,
-    duds: u8,
+struct PendingRumor {
+    informed: BTreeSet<NodeId>,
+    duplicates: u8,
 }
 
 /// What to push to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Push {
+pub struct RumorPush {
     /// To whom.
     pub to: NodeId,
     /// The number an answer will name.
     pub batch: u64,
     /// Whether an answer is of use.
-    pub answer: bool,
+    pub wants_response: bool,
     /// Who will have been told.
-    pub told: Vec<NodeId>,
+    pub informed: Vec<NodeId>,
     /// The keys whose entries to send.
     pub keys: Vec<Key>,
 }
 
 /// The rumors a node is spreading.
 #[derive(Debug)]
-pub struct Rumors {
-    me: NodeId,
+pub struct RumorSpreader {
+    local_id: NodeId,
     fanout: usize,
-    duds_max: u8,
-    pending: BTreeMap<Key, Pending>,
-    awaited: BTreeMap<u64, Vec<Key>>,
-    batch: u64,
+    duplicates_max: u8,
+    pending: BTreeMap<Key, PendingRumor>,
+    awaiting_response: BTreeMap<u64, Vec<Key>>,
+    last_batch: u64,
     last_round: Option<Duration>,
     next_round: Option<Duration>,
 }
 
-impl Rumors {
+impl RumorSpreader {
     /// Spreads to up to `fanout` members a round; 0 switches rumors off.
-    pub fn new(me: NodeId, fanout: usize) -> Self {
+    pub fn new(local_id: NodeId, fanout: usize) -> Self {
         Self {
-            me,
+            local_id,
             fanout,
-            duds_max: DUDS_MAX,
+            duplicates_max: DUPLICATES_MAX,
             pending: BTreeMap::new(),
-            awaited: BTreeMap::new(),
-            batch: 0,
+            awaiting_response: BTreeMap::new(),
+            last_batch: 0,
             last_round: None,
             next_round: None,
         }
@@ -81,90 +81,96 @@ impl Rumors {
 
     /// Lets a rumor die when so many members knew it already, 1 or more: to compare with what others measured.
     #[must_use]
-    pub fn dying_after(self, duds_max: u8) -> Self {
-        Self { duds_max, ..self }
+    pub fn with_duplicates_max(self, duplicates_max: u8) -> Self {
+        Self { duplicates_max, ..self }
     }
 
     /// A key has a new entry here, which those in `told` have heard of.
-    pub fn enqueue(&mut self, now: Duration, key: Key, told: impl IntoIterator<Item = NodeId>) {
+    pub fn enqueue(&mut self, now: Duration, key: Key, informed: impl IntoIterator<Item = NodeId>) {
         if self.fanout == 0 || (self.pending.len() >= PENDING_KEYS_MAX && !self.pending.contains_key(&key)) {
             return;
         }
         // A newer entry: whoever was told of the former has not heard this one.
-        self.pending.insert(key, Pending { told: told.into_iter().collect(), duds: 0 });
-        let earliest = self.last_round.map_or(now, |last| now.max(last + GAP));
-        self.next_round = Some(self.next_round.map_or(earliest, |at| at.min(earliest)));
+        self.pending.insert(key, PendingRumor { informed: informed.into_iter().collect(), duplicates: 0 });
+        let earliest = self.last_round.map_or(now, |last| now.max(last + ROUND_INTERVAL_MIN));
+        self.next_round = Some(self.next_round.map_or(earliest, |deadline| deadline.min(earliest)));
     }
 
     /// When the next round is due.
-    pub fn next_wake(&self) -> Option<Duration> {
+    pub fn next_deadline(&self) -> Option<Duration> {
         self.next_round
     }
 
     /// How many keys are pending.
-    pub fn pending(&self) -> usize {
+    pub fn pending_count(&self) -> usize {
         self.pending.len()
     }
 
     /// How many answers are awaited.
-    pub fn awaited(&self) -> usize {
-        self.awaited.len()
+    pub fn awaited_count(&self) -> usize {
+        self.awaiting_response.len()
     }
 
     /// A round, if one is due: what to push to whom among the live members, which are listed ascending, each once.
-    pub fn round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<Push> {
-        if self.next_round.is_none_or(|at| at > now) {
+    pub fn poll_round(&mut self, now: Duration, live: &[NodeId], rng: &mut impl Rng) -> Vec<RumorPush> {
+        if self.next_round.is_none_or(|deadline| deadline > now) {
             return Vec::new();
         }
         self.last_round = Some(now);
         self.next_round = None;
         let mut groups: BTreeMap<(NodeId, Vec<NodeId>, bool), Vec<Key>> = BTreeMap::new();
-        let (me, fanout) = (self.me, self.fanout);
+        let (local_id, fanout) = (self.local_id, self.fanout);
         self.pending.retain(|key, pending| {
-            pending.told.insert(me);
-            let (chosen, left) = choose(live, &pending.told, fanout, rng);
-            pending.told.extend(chosen.iter().copied());
-            let told: Vec<NodeId> = pending.told.iter().copied().collect();
+            pending.informed.insert(local_id);
+            let (chosen, has_remaining) = choose_targets(live, &pending.informed, fanout, rng);
+            pending.informed.extend(chosen.iter().copied());
+            let informed: Vec<NodeId> = pending.informed.iter().copied().collect();
             for to in chosen {
-                groups.entry((to, told.clone(), left)).or_default().push(key.clone());
+                groups.entry((to, informed.clone(), has_remaining)).or_default().push(key.clone());
             }
-            left
+            has_remaining
         });
         if !self.pending.is_empty() {
-            self.next_round = Some(now + AGAIN);
+            self.next_round = Some(now + RESEND_INTERVAL);
         }
         let mut pushes = Vec::new();
-        for ((to, told, answer), keys) in groups {
-            for keys in keys.chunks(KEYS_A_RUMOR_MAX) {
-                pushes.push(self.push(to, told.clone(), answer, keys));
+        for ((to, informed, wants_response), keys) in groups {
+            for keys in keys.chunks(KEYS_PER_RUMOR_MAX) {
+                pushes.push(self.build_push(to, informed.clone(), wants_response, keys));
             }
         }
         pushes
     }
 
     /// What waits for the next round is due at once.
-    pub fn hurry(&mut self, now: Duration) {
-        self.next_round = self.next_round.map(|at| at.min(now));
+    pub fn expedite(&mut self, now: Duration) {
+        self.next_round = self.next_round.map(|deadline| deadline.min(now));
     }
 
-    fn push(&mut self, to: NodeId, told: Vec<NodeId>, answer: bool, keys: &[Key]) -> Push {
-        self.batch += 1;
-        if answer {
-            self.awaited.insert(self.batch, keys.to_vec());
-            while self.awaited.len() > AWAITED_MAX {
-                self.awaited.pop_first();
+    fn build_push(
+        &mut self,
+        to: NodeId,
+        informed: Vec<NodeId>,
+        wants_response: bool,
+        keys: &[Key],
+    ) -> RumorPush {
+        self.last_batch += 1;
+        if wants_response {
+            self.awaiting_response.insert(self.last_batch, keys.to_vec());
+            while self.awaiting_response.len() > AWAITED_RESPONSES_MAX {
+                self.awaiting_response.pop_first();
             }
         }
-        Push { to, batch: self.batch, answer, told, keys: keys.to_vec() }
+        RumorPush { to, batch: self.last_batch, wants_response, informed, keys: keys.to_vec() }
     }
 
     /// A member's answer: the places within the rumor that were no news to it.
-    pub fn answered(&mut self, batch: u64, known: &[u32]) {
-        let Some(keys) = self.awaited.remove(&batch) else { return };
-        for key in known.iter().filter_map(|place| keys.get(*place as usize)) {
+    pub fn handle_response(&mut self, batch: u64, duplicates: &[u32]) {
+        let Some(keys) = self.awaiting_response.remove(&batch) else { return };
+        for key in duplicates.iter().filter_map(|index| keys.get(*index as usize)) {
             if let Some(pending) = self.pending.get_mut(key) {
-                pending.duds += 1;
-                if pending.duds >= self.duds_max {
+                pending.duplicates += 1;
+                if pending.duplicates >= self.duplicates_max {
                     self.pending.remove(key);
                 }
             }
@@ -173,24 +179,24 @@ impl Rumors {
 }
 
 /// Up to `fanout` of the live members that have not been told, and whether others are left.
-fn choose(
+fn choose_targets(
     live: &[NodeId],
-    told: &BTreeSet<NodeId>,
+    informed: &BTreeSet<NodeId>,
     fanout: usize,
     rng: &mut impl Rng,
 ) -> (Vec<NodeId>, bool) {
     let mut chosen: Vec<NodeId> = Vec::with_capacity(fanout);
-    if live.len() > FEW * (told.len() + fanout) {
+    if live.len() > REJECTION_SAMPLING_RATIO * (informed.len() + fanout) {
         while chosen.len() < fanout {
-            let drawn = live.choose(rng).filter(|id| !told.contains(id) && !chosen.contains(id));
-            chosen.extend(drawn);
+            let candidate = live.choose(rng).filter(|id| !informed.contains(id) && !chosen.contains(id));
+            chosen.extend(candidate);
         }
         return (chosen, true);
     }
-    let untold: Vec<NodeId> = live.iter().copied().filter(|id| !told.contains(id)).collect();
-    chosen.extend(untold.sample(rng, fanout));
-    let left = untold.len() > chosen.len();
-    (chosen, left)
+    let uninformed: Vec<NodeId> = live.iter().copied().filter(|id| !informed.contains(id)).collect();
+    chosen.extend(uninformed.sample(rng, fanout));
+    let has_remaining = uninformed.len() > chosen.len();
+    (chosen, has_remaining)
 }
 
 #[cfg(test)]
@@ -209,96 +215,106 @@ mod tests {
     }
 
     #[test]
-    fn a_small_cluster_is_told_once_each_and_the_rumor_is_done() {
+    fn small_cluster_receives_rumor_once_per_member() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = Rumors::new(NodeId(1), 4);
+        let mut rumors = RumorSpreader::new(NodeId(1), 4);
         rumors.enqueue(Duration::ZERO, key(1), []);
         rumors.enqueue(Duration::ZERO, key(2), []);
-        let pushes = rumors.round(Duration::ZERO, &members(3), &mut rng);
-        let to: Vec<_> = pushes.iter().map(|p| (p.to, p.keys.len(), p.answer)).collect();
-        assert_eq!(to, [(NodeId(2), 2, false), (NodeId(3), 2, false)]);
-        assert_eq!(pushes[0].told, [NodeId(1), NodeId(2), NodeId(3)]);
-        assert_eq!((rumors.pending(), rumors.next_wake()), (0, None));
+        let pushes = rumors.poll_round(Duration::ZERO, &members(3), &mut rng);
+        let summary: Vec<_> =
+            pushes.iter().map(|push| (push.to, push.keys.len(), push.wants_response)).collect();
+        assert_eq!(summary, [(NodeId(2), 2, false), (NodeId(3), 2, false)]);
+        assert_eq!(pushes[0].informed, [NodeId(1), NodeId(2), NodeId(3)]);
+        assert_eq!((rumors.pending_count(), rumors.next_deadline()), (0, None));
         // Who hears it last passes it to nobody.
-        let mut last = Rumors::new(NodeId(3), 4);
-        last.enqueue(Duration::ZERO, key(1), pushes[1].told.clone());
-        assert_eq!(last.round(Duration::ZERO, &members(3), &mut rng), []);
-        assert_eq!(last.pending(), 0);
+        let mut last_receiver = RumorSpreader::new(NodeId(3), 4);
+        last_receiver.enqueue(Duration::ZERO, key(1), pushes[1].informed.clone());
+        assert_eq!(last_receiver.poll_round(Duration::ZERO, &members(3), &mut rng), []);
+        assert_eq!(last_receiver.pending_count(), 0);
     }
 
     #[test]
-    fn writes_soon_after_a_round_share_the_next_one() {
+    fn batches_writes_into_next_round() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = Rumors::new(NodeId(1), 4);
+        let mut rumors = RumorSpreader::new(NodeId(1), 4);
         rumors.enqueue(Duration::ZERO, key(0), []);
-        assert_eq!(rumors.round(Duration::ZERO, &members(2), &mut rng).len(), 1);
+        assert_eq!(rumors.poll_round(Duration::ZERO, &members(2), &mut rng).len(), 1);
         for n in 1..=5 {
             rumors.enqueue(Duration::from_micros(u64::from(n)), key(n), []);
         }
-        assert_eq!(rumors.round(Duration::from_millis(1), &members(2), &mut rng), []);
-        let pushes = rumors.round(Duration::from_millis(2), &members(2), &mut rng);
-        assert_eq!(pushes.iter().map(|p| p.keys.len()).collect::<Vec<_>>(), [5]);
+        assert_eq!(rumors.poll_round(Duration::from_millis(1), &members(2), &mut rng), []);
+        let pushes = rumors.poll_round(Duration::from_millis(2), &members(2), &mut rng);
+        assert_eq!(pushes.iter().map(|push| push.keys.len()).collect::<Vec<_>>(), [5]);
     }
 
     #[test]
-    fn a_rumor_dies_when_two_members_knew_it() {
+    fn stops_after_two_duplicate_responses() {
         let mut rng = StdRng::seed_from_u64(1);
-        let mut rumors = Rumors::new(NodeId(1), 1);
+        let mut rumors = RumorSpreader::new(NodeId(1), 1);
         rumors.enqueue(Duration::ZERO, key(1), []);
         for n in 0..2 {
-            let pushes = rumors.round(AGAIN * n, &members(9), &mut rng);
-            assert!(pushes[0].answer);
-            rumors.answered(pushes[0].batch, &[0]);
-            rumors.answered(pushes[0].batch, &[0]);
+            let pushes = rumors.poll_round(RESEND_INTERVAL * n, &members(9), &mut rng);
+            assert!(pushes[0].wants_response);
+            rumors.handle_response(pushes[0].batch, &[0]);
+            rumors.handle_response(pushes[0].batch, &[0]);
         }
-        assert_eq!(rumors.pending(), 0);
+        assert_eq!(rumors.pending_count(), 0);
     }
 
     #[test]
-    fn in_a_large_cluster_nobody_is_told_twice_nor_the_one_who_tells() {
+    fn never_pushes_twice_to_a_member_or_to_self() {
         let mut rng = StdRng::seed_from_u64(5);
-        let (live, mut rumors) = (members(100), Rumors::new(NodeId(7), 5));
+        let (live, mut rumors) = (members(100), RumorSpreader::new(NodeId(7), 5));
         rumors.enqueue(Duration::ZERO, key(1), [NodeId(1), NodeId(2)]);
-        let mut told = BTreeSet::from([NodeId(1), NodeId(2), NodeId(7)]);
+        let mut informed = BTreeSet::from([NodeId(1), NodeId(2), NodeId(7)]);
         for round in 0..20 {
-            let pushes = rumors.round(AGAIN * round, &live, &mut rng);
-            assert_eq!(pushes.len(), if told.len() < 98 { 5 } else { 100 - told.len() }, "round {round}");
-            assert!(pushes.iter().all(|push| told.insert(push.to)), "round {round}");
+            let pushes = rumors.poll_round(RESEND_INTERVAL * round, &live, &mut rng);
+            assert_eq!(
+                pushes.len(),
+                if informed.len() < 98 { 5 } else { 100 - informed.len() },
+                "round {round}"
+            );
+            assert!(pushes.iter().all(|push| informed.insert(push.to)), "round {round}");
         }
-        assert_eq!((told.len(), rumors.pending()), (100, 0));
+        assert_eq!((informed.len(), rumors.pending_count()), (100, 0));
     }
 
     /// Every member of a cluster of 50 hears a rumor nobody loses, or the few it missed are within what
     /// Demers' analysis of two duds allows.
     #[test]
-    fn a_rumor_reaches_nearly_all_of_a_large_cluster() {
+    fn reaches_nearly_all_members_of_large_cluster() {
         let live = members(50);
         for seed in 0..20 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut nodes: BTreeMap<NodeId, Rumors> =
-                live.iter().map(|id| (*id, Rumors::new(*id, 3))).collect();
-            let mut knows = BTreeSet::from([NodeId(1)]);
+            let mut nodes: BTreeMap<NodeId, RumorSpreader> =
+                live.iter().map(|id| (*id, RumorSpreader::new(*id, 3))).collect();
+            let mut reached = BTreeSet::from([NodeId(1)]);
             nodes.get_mut(&NodeId(1)).unwrap().enqueue(Duration::ZERO, key(1), []);
             let mut messages = 0;
             for step in 0..40u32 {
-                let mut answers = Vec::new();
+                let mut responses = Vec::new();
                 for id in &live {
-                    for push in nodes.get_mut(id).unwrap().round(AGAIN * step, &live, &mut rng) {
+                    for push in nodes.get_mut(id).unwrap().poll_round(RESEND_INTERVAL * step, &live, &mut rng)
+                    {
                         messages += 1;
-                        if knows.insert(push.to) {
-                            nodes.get_mut(&push.to).unwrap().enqueue(AGAIN * step, key(1), push.told);
+                        if reached.insert(push.to) {
+                            nodes.get_mut(&push.to).unwrap().enqueue(
+                                RESEND_INTERVAL * step,
+                                key(1),
+                                push.informed,
+                            );
                         } else {
-                            answers.push((*id, push.batch));
+                            responses.push((*id, push.batch));
                         }
                     }
                 }
-                for (id, batch) in answers {
-                    nodes.get_mut(&id).unwrap().answered(batch, &[0]);
+                for (id, batch) in responses {
+                    nodes.get_mut(&id).unwrap().handle_response(batch, &[0]);
                 }
             }
-            assert!(knows.len() >= 47, "seed {seed}: {} of 50", knows.len());
+            assert!(reached.len() >= 47, "seed {seed}: {} of 50", reached.len());
             assert!(messages <= 500, "seed {seed}: {messages} messages");
-            assert!(nodes.values().all(|n| n.pending() == 0), "every rumor ends");
+            assert!(nodes.values().all(|node| node.pending_count() == 0), "every rumor ends");
         }
     }
 }

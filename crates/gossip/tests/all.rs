@@ -1,17 +1,17 @@
 //! The tests of this crate as one program: one for each file would take minutes to build.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
-mod converge;
+mod backup_restore;
+mod convergence;
 mod cost;
-mod durable;
-mod evidence;
-mod given_back;
-mod hostile;
 mod joining;
 mod leaving;
+mod misbehaving_peer;
 mod quorum;
-mod restored;
+mod regressions;
 mod seeds;
-mod simulated;
+mod session_durability;
+mod space_reclamation;
 mod stability;
 mod support;
+mod sync_evidence;

@@ -2,163 +2,173 @@
 
 use std::time::Duration;
 
-use gossip::bootstrap::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
+use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, WireVersions};
 use gossip::core::{CoreConfig, Event, ReplyId};
 use gossip::wire::WIRE_VERSION;
 
-use crate::support::{Cluster, id};
+use crate::support::{TestCluster, id};
 
 /// The time that a suspect has to answer is no part of this.
-const AT_ONCE: Duration = Duration::from_secs(1);
+const SECOND: Duration = Duration::from_secs(1);
 
 /// So many members that have met.
-fn started(members: u64, seed: u64) -> Cluster {
-    let mut cluster = Cluster::new(members, seed, CoreConfig::default());
-    cluster.run(3 * AT_ONCE);
+fn started_cluster(member_count: u64, seed: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(member_count, seed, CoreConfig::default());
+    cluster.run_for(3 * SECOND);
     cluster
 }
 
-fn ask(cluster: &mut Cluster, at: u64, address: &str) {
-    ask_as(cluster, at, (99, 3), address);
+fn request_join(cluster: &mut TestCluster, seed_node: u64, address: &str) {
+    request_join_as(cluster, seed_node, (99, 3), address);
 }
 
-fn ask_as(cluster: &mut Cluster, at: u64, (node, name): (u64, u64), address: &str) {
-    let wanted = JoinRequest {
+fn request_join_as(cluster: &mut TestCluster, seed_node: u64, (node, name): (u64, u64), address: &str) {
+    let request = JoinRequest {
         node: id(node),
         name: format!("n{name}"),
         gossip: address.into(),
         http: "n3:7710".into(),
-        wire: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-        may_found: false,
+        wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+        can_found: false,
         cluster: None,
     };
-    cluster.event(id(at), Event::JoinAsked { reply: ReplyId(at), request: wanted.encode().into() });
+    cluster.handle_event(
+        id(seed_node),
+        Event::JoinRequest { reply: ReplyId(seed_node), request: request.encode().into() },
+    );
 }
 
 /// Its process ends, and with it its connections.
-fn kill(cluster: &mut Cluster, node: u64) {
+fn kill_and_disconnect(cluster: &mut TestCluster, node: u64) {
     cluster.kill(id(node));
-    for at in cluster.nodes.keys().copied().filter(|at| *at != id(node)).collect::<Vec<_>>() {
+    for peer in cluster.nodes.keys().copied().filter(|peer| *peer != id(node)).collect::<Vec<_>>() {
         for dialed in [true, false] {
-            cluster.event(at, Event::Disconnected { peer: id(node), dialed });
+            cluster.handle_event(peer, Event::Disconnected { peer: id(node), dialed });
         }
     }
 }
 
-fn answers(cluster: &Cluster, at: u64) -> &[JoinAnswer] {
-    &cluster.nodes[&id(at)].joins
+fn join_responses(cluster: &TestCluster, seed_node: u64) -> &[JoinResponse] {
+    &cluster.nodes[&id(seed_node)].join_responses
 }
 
 #[test]
-fn a_wiped_node_is_let_in_at_once_where_it_has_its_name_and_address() {
-    let mut cluster = started(3, 1);
-    kill(&mut cluster, 3);
-    (1..=2).for_each(|at| ask(&mut cluster, at, "n3:7711"));
-    cluster.run(AT_ONCE);
-    for at in 1..=2 {
+fn wiped_node_with_same_name_and_address_is_admitted_immediately() {
+    let mut cluster = started_cluster(3, 1);
+    kill_and_disconnect(&mut cluster, 3);
+    (1..=2).for_each(|seed_node| request_join(&mut cluster, seed_node, "n3:7711"));
+    cluster.run_for(SECOND);
+    for seed_node in 1..=2 {
         assert!(
-            matches!(answers(&cluster, at), [JoinAnswer::Joined { membership, .. }] if membership.len() == 3)
+            matches!(join_responses(&cluster, seed_node), [JoinResponse::Joined { membership, .. }] if membership.len() == 3)
         );
     }
 }
 
 #[test]
-fn who_asks_for_the_name_of_a_suspect_hears_once_that_is_found_down() {
-    let mut cluster = started(3, 2);
-    kill(&mut cluster, 3);
-    cluster.run(AT_ONCE);
-    ask(&mut cluster, 1, "elsewhere:7711");
-    assert!(answers(&cluster, 1).is_empty());
-    cluster.run(2 * AT_ONCE);
-    assert!(matches!(answers(&cluster, 1), [JoinAnswer::Joined { .. }]), "{:?}", answers(&cluster, 1));
+fn join_with_name_of_suspect_waits_until_it_is_down() {
+    let mut cluster = started_cluster(3, 2);
+    kill_and_disconnect(&mut cluster, 3);
+    cluster.run_for(SECOND);
+    request_join(&mut cluster, 1, "elsewhere:7711");
+    assert!(join_responses(&cluster, 1).is_empty());
+    cluster.run_for(2 * SECOND);
+    assert!(
+        matches!(join_responses(&cluster, 1), [JoinResponse::Joined { .. }]),
+        "{:?}",
+        join_responses(&cluster, 1)
+    );
 }
 
 #[test]
-fn who_asks_for_the_name_and_address_of_a_member_that_answers_is_refused() {
-    let mut cluster = started(3, 3);
+fn rejects_join_with_name_and_address_of_live_member() {
+    let mut cluster = started_cluster(3, 3);
     // More than may wait.
-    (0..100).for_each(|_| ask(&mut cluster, 1, "n3:7711"));
-    cluster.run(3 * AT_ONCE);
-    let refused = JoinAnswer::Refused(JoinRefusal::NameInUse { by: id(3) });
-    assert_eq!(answers(&cluster, 1), vec![refused; 100]);
+    (0..100).for_each(|_| request_join(&mut cluster, 1, "n3:7711"));
+    cluster.run_for(3 * SECOND);
+    let rejection = JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) });
+    assert_eq!(join_responses(&cluster, 1), vec![rejection; 100]);
     assert_eq!(cluster.nodes[&id(2)].meta.membership.members().collect::<Vec<_>>(), [id(1), id(2), id(3)]);
 }
 
 /// A twin with its settings waits for its place. Its connections stand while it pauses.
 #[test]
-fn a_member_that_pauses_is_not_replaced_at_once() {
-    let mut cluster = started(3, 5);
-    (1..=2).for_each(|at| cluster.meet(id(at), id(3)));
-    cluster.cut.insert(id(3));
+fn paused_member_is_not_replaced_immediately() {
+    let mut cluster = started_cluster(3, 5);
+    (1..=2).for_each(|peer| cluster.connect(id(peer), id(3)));
+    cluster.partitioned.insert(id(3));
     for _ in 0..3 {
-        (1..=2).for_each(|at| ask(&mut cluster, at, "n3:7711"));
-        cluster.run(AT_ONCE / 2);
+        (1..=2).for_each(|seed_node| request_join(&mut cluster, seed_node, "n3:7711"));
+        cluster.run_for(SECOND / 2);
     }
-    cluster.cut.clear();
-    cluster.run(10 * AT_ONCE);
-    for at in 1..=3 {
+    cluster.partitioned.clear();
+    cluster.run_for(10 * SECOND);
+    for member in 1..=3 {
         assert_eq!(
-            cluster.nodes[&id(at)].meta.membership.members().collect::<Vec<_>>(),
+            cluster.nodes[&id(member)].meta.membership.members().collect::<Vec<_>>(),
             [id(1), id(2), id(3)]
         );
     }
 }
 
 #[test]
-fn a_forgotten_copy_does_not_take_the_place_of_a_member_that_is_restarted() {
-    let mut cluster = started(3, 7);
+fn duplicate_node_does_not_replace_restarting_member() {
+    let mut cluster = started_cluster(3, 7);
     for _ in 0..12 {
-        ask(&mut cluster, 1, "copy:7711");
-        cluster.run(AT_ONCE);
+        request_join(&mut cluster, 1, "copy:7711");
+        cluster.run_for(SECOND);
     }
     cluster.stop(id(3));
-    cluster.run(AT_ONCE);
+    cluster.run_for(SECOND);
     // Longer than anybody is remembered who does not ask.
     for _ in 0..100 {
-        ask(&mut cluster, 1, "copy:7711");
-        cluster.run(AT_ONCE);
+        request_join(&mut cluster, 1, "copy:7711");
+        cluster.run_for(SECOND);
     }
-    let refused = JoinAnswer::Refused(JoinRefusal::NameInUse { by: id(3) });
-    assert_eq!(answers(&cluster, 1), vec![refused; 112]);
+    let rejection = JoinResponse::Rejected(JoinRejection::NameInUse { owner: id(3) });
+    assert_eq!(join_responses(&cluster, 1), vec![rejection; 112]);
     // Whoever has not run beside it is let in.
-    ask_as(&mut cluster, 1, (98, 3), "new:7711");
-    cluster.run(AT_ONCE);
-    assert!(matches!(answers(&cluster, 1).last(), Some(JoinAnswer::Joined { .. })));
+    request_join_as(&mut cluster, 1, (98, 3), "new:7711");
+    cluster.run_for(SECOND);
+    assert!(matches!(join_responses(&cluster, 1).last(), Some(JoinResponse::Joined { .. })));
 }
 
 #[test]
-fn nobody_is_removed_for_an_asker_that_has_gone() {
-    let mut cluster = started(3, 8);
-    kill(&mut cluster, 3);
-    cluster.run(AT_ONCE);
-    ask(&mut cluster, 1, "elsewhere:7711");
-    cluster.event(id(1), Event::NotWanted { reply: ReplyId(1) });
-    cluster.run(10 * AT_ONCE);
-    assert!(answers(&cluster, 1).is_empty() && cluster.nodes[&id(1)].meta.membership.contains(id(3)));
+fn cancelled_join_evicts_no_member() {
+    let mut cluster = started_cluster(3, 8);
+    kill_and_disconnect(&mut cluster, 3);
+    cluster.run_for(SECOND);
+    request_join(&mut cluster, 1, "elsewhere:7711");
+    cluster.handle_event(id(1), Event::Cancel { reply: ReplyId(1) });
+    cluster.run_for(10 * SECOND);
+    assert!(join_responses(&cluster, 1).is_empty() && cluster.nodes[&id(1)].meta.membership.contains(id(3)));
 }
 
 #[test]
-fn two_that_were_wiped_together_do_not_wait_for_each_other() {
-    let mut cluster = started(5, 6);
-    for gone in [3, 4] {
-        kill(&mut cluster, gone);
+fn two_wiped_nodes_rejoin_concurrently() {
+    let mut cluster = started_cluster(5, 6);
+    for wiped in [3, 4] {
+        kill_and_disconnect(&mut cluster, wiped);
     }
-    for gone in [3, 4] {
-        ask_as(&mut cluster, 1, (90 + gone, gone), &format!("n{gone}:7711"));
+    for wiped in [3, 4] {
+        request_join_as(&mut cluster, 1, (90 + wiped, wiped), &format!("n{wiped}:7711"));
     }
-    cluster.run(AT_ONCE);
-    assert!(matches!(answers(&cluster, 1), [JoinAnswer::Joined { .. }, JoinAnswer::Joined { .. }]));
+    cluster.run_for(SECOND);
+    assert!(matches!(
+        join_responses(&cluster, 1),
+        [JoinResponse::Joined { .. }, JoinResponse::Joined { .. }]
+    ));
     let members: Vec<_> = cluster.nodes[&id(5)].meta.membership.members().collect();
     assert_eq!(members, [1, 2, 5, 93, 94].map(id));
 }
 
 #[test]
-fn where_too_few_are_left_to_remove_a_member_it_is_said_at_once() {
-    let mut cluster = started(3, 4);
+fn join_is_rejected_immediately_without_eviction_majority() {
+    let mut cluster = started_cluster(3, 4);
     cluster.kill(id(2));
-    kill(&mut cluster, 3);
-    cluster.run(6 * AT_ONCE);
-    ask(&mut cluster, 1, "n3:7711");
-    let refused = JoinRefusal::NoMajority { old: id(3), promised: 1, needed: 2 };
-    assert_eq!(answers(&cluster, 1), [JoinAnswer::Refused(refused)]);
+    kill_and_disconnect(&mut cluster, 3);
+    cluster.run_for(6 * SECOND);
+    request_join(&mut cluster, 1, "n3:7711");
+    let rejection = JoinRejection::NoMajority { owner: id(3), promised: 1, needed: 2 };
+    assert_eq!(join_responses(&cluster, 1), [JoinResponse::Rejected(rejection)]);
 }

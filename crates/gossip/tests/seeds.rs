@@ -13,152 +13,162 @@ use std::num::{NonZeroU64, NonZeroU128};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use fuzzed::{KINDS, decoders, token};
-use gossip::bootstrap::{JoinAnswer, JoinRefusal, JoinRequest, WireVersions};
-use gossip::core::{CoreConfig, Event, ReadWanted, ReplyId};
-use gossip::quorum::{Alike, Ask, KeyAsk};
-use gossip::ranges::{RangeAsk, RangeWanted};
+use fuzzed::{INPUT_KINDS, decoders, mint_context_token};
+use gossip::bootstrap::{JoinRejection, JoinRequest, JoinResponse, WireVersions};
+use gossip::core::{CoreConfig, Event, QuorumRead, ReplyId};
+use gossip::quorum::{DigestCheck, KeyOperation, KeyRequest};
+use gossip::ranges::{RangeQuery, RangeRequest};
 use gossip::wire::{self, Frame};
 use merkle::TokenPrefix;
 use model::{ClientContext, ClusterId, Entry, ExportHeader, ExportWriter, HowMany, SpanRef, stored};
 
-use crate::support::{Cluster, id, key};
+use crate::support::{TestCluster, id, key};
 
 /// A fuzzer works best with small ones.
 const SEED_BYTES_MAX: usize = 2_000;
 /// Of each kind of frame.
-const FRAMES_MAX: usize = 3;
+const FRAMES_PER_KIND_MAX: usize = 3;
 
-fn folder() -> PathBuf {
+fn corpus_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/seeds/decoders")
 }
 
-fn seed(kind: &str, bytes: &[u8]) -> Vec<u8> {
-    let kind = KINDS.iter().position(|name| *name == kind).unwrap() as u8;
+fn encode_seed(kind: &str, bytes: &[u8]) -> Vec<u8> {
+    let kind = INPUT_KINDS.iter().position(|name| *name == kind).unwrap() as u8;
     [&[kind], bytes].concat()
 }
 
 /// An export of one entry.
-fn export(cluster: ClusterId, entry: &Entry) -> Vec<u8> {
+fn encode_export(cluster: ClusterId, entry: &Entry) -> Vec<u8> {
     let mut export = Vec::new();
-    let head = ExportHeader { cluster, started_ms: 1_700_000_000_000, prefix: b"k".to_vec() };
-    let mut writer = ExportWriter::start(&head, &mut export);
+    let header = ExportHeader { cluster, started_ms: 1_700_000_000_000, prefix: b"k".to_vec() };
+    let mut writer = ExportWriter::start(&header, &mut export);
     writer.write_entry(&key("k"), entry, &[1; 16], &mut export);
     writer.finish(&[2; 16], &[], &mut export);
     export
 }
 
 /// What two members have told a third, and what one of them keeps.
-fn name(frame: &Frame) -> &'static str {
+fn frame_kind(frame: &Frame) -> &'static str {
     match frame {
         Frame::Rumor(_) => "rumor",
-        Frame::RumorAnswer { .. } => "rumor-answer",
+        Frame::RumorResponse { .. } => "rumor-answer",
         Frame::Session { .. } => "session",
-        Frame::KeyAsk(_) => "key-ask",
-        Frame::KeyAnswer { .. } => "key-answer",
-        Frame::RangeAsk(_) => "range-ask",
-        Frame::RangeAnswer { .. } => "range-answer",
+        Frame::KeyRequest(_) => "key-ask",
+        Frame::KeyResponse { .. } => "key-answer",
+        Frame::RangeRequest(_) => "range-ask",
+        Frame::RangeResponse { .. } => "range-answer",
         _ => "other",
     }
 }
 
-fn seeds() -> BTreeMap<String, Vec<u8>> {
-    let mut cluster = Cluster::new(3, 5, CoreConfig::default());
-    cluster.run(Duration::from_secs(3));
-    cluster.hijacked = Some(id(3));
+fn generate_seeds() -> BTreeMap<String, Vec<u8>> {
+    let mut cluster = TestCluster::new(3, 5, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(3));
+    cluster.impersonated = Some(id(3));
     cluster.put(id(1), &key("k"), "value", None);
     cluster.put(id(2), &key("l"), "another", None);
-    let (reply, within) = (ReplyId(1), Duration::from_secs(1));
+    let (reply, timeout) = (ReplyId(1), Duration::from_secs(1));
     let trace = Some(SpanRef { trace: NonZeroU128::MIN, span: NonZeroU64::MIN });
-    let read = ReadWanted { reply, key: key("k"), seen: None, members: HowMany::All, within, trace };
-    cluster.event(id(1), Event::ReadWanted(Box::new(read)));
+    let read =
+        QuorumRead { reply, key: key("k"), client_context: None, quorum: HowMany::All, timeout, trace };
+    cluster.handle_event(id(1), Event::QuorumRead(Box::new(read)));
     // The third, for which the test speaks, asks too.
     let entry = cluster.get(id(1), &key("k")).unwrap();
-    for ask in [Ask::Show { unless: 0 }, Ask::Keep { entry, told: vec![id(3)] }] {
-        let ask = KeyAsk { number: 1, key: key("k"), ask, trace: None };
-        cluster.intercepted.push_back((id(3), Frame::KeyAsk(Box::new(ask.clone()))));
-        cluster.inject(id(3), id(1), Frame::KeyAsk(Box::new(ask)));
+    for operation in
+        [KeyOperation::Read { known_digest: 0 }, KeyOperation::Write { entry, informed: vec![id(3)] }]
+    {
+        let request = KeyRequest { request_id: 1, key: key("k"), operation, trace: None };
+        cluster.intercepted.push_back((id(3), Frame::KeyRequest(Box::new(request.clone()))));
+        cluster.inject_frame(id(3), id(1), Frame::KeyRequest(Box::new(request)));
     }
-    let ask = RangeAsk { number: 1, of: TokenPrefix::containing(0, 0) };
-    cluster.inject(id(3), id(1), Frame::RangeAsk(ask));
-    cluster.event(id(1), Event::RangeWanted(RangeWanted { reply: ReplyId(2), peer: id(3), of: ask.of }));
-    cluster.run(Duration::from_secs(20));
+    let request = RangeRequest { request_id: 1, prefix: TokenPrefix::containing(0, 0) };
+    cluster.inject_frame(id(3), id(1), Frame::RangeRequest(request));
+    cluster.handle_event(
+        id(1),
+        Event::RangeQuery(RangeQuery { reply: ReplyId(2), peer: id(3), prefix: request.prefix }),
+    );
+    cluster.run_for(Duration::from_secs(20));
     let mut seeds = BTreeMap::new();
-    let mut count: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for (_, frame) in &cluster.intercepted {
-        let name = name(frame);
+        let name = frame_kind(frame);
         let bytes = wire::encode(frame).unwrap();
-        let number = count.entry(name).or_default();
-        if *number < FRAMES_MAX && bytes.len() <= SEED_BYTES_MAX {
-            *number += 1;
-            seeds.insert(format!("frame-{name}-{number}"), seed("frame", &bytes));
+        let count = counts.entry(name).or_default();
+        if *count < FRAMES_PER_KIND_MAX && bytes.len() <= SEED_BYTES_MAX {
+            *count += 1;
+            seeds.insert(format!("frame-{name}-{count}"), encode_seed("frame", &bytes));
         }
     }
     let node = &cluster.nodes[&id(1)];
     let membership = Frame::Membership(Box::new(node.meta.membership.clone()));
-    seeds.insert("frame-roster-1".into(), seed("frame", &wire::encode(&membership).unwrap()));
-    seeds.insert("record".into(), seed("record", &node.meta.encode()));
+    seeds.insert("frame-roster-1".into(), encode_seed("frame", &wire::encode(&membership).unwrap()));
+    seeds.insert("record".into(), encode_seed("record", &node.meta.encode()));
     let entry = node.store.get(&key("k")).unwrap().unwrap();
-    seeds.insert("entry".into(), seed("entry", &stored::encode(&entry)));
-    seeds.insert("token".into(), seed("token", token(&ClientContext::from_entry(&entry, 5)).as_bytes()));
-    seeds.insert("export".into(), seed("export", &export(node.meta.cluster, &entry)));
+    seeds.insert("entry".into(), encode_seed("entry", &stored::encode(&entry)));
+    seeds.insert(
+        "token".into(),
+        encode_seed("token", mint_context_token(&ClientContext::from_entry(&entry, 5)).as_bytes()),
+    );
+    seeds.insert("export".into(), encode_seed("export", &encode_export(node.meta.cluster, &entry)));
     for (name, trace) in [("alike", None), ("alike-traced", trace)] {
-        let alike = Alike { key: key("k"), digest: 7, trace };
-        seeds.insert(name.into(), seed("alike", &alike.encode()));
+        let check = DigestCheck { key: key("k"), digest: 7, trace };
+        seeds.insert(name.into(), encode_seed("alike", &check.encode()));
     }
     let request = JoinRequest {
         node: id(9),
         name: "n9".to_owned(),
         gossip: "n9:7711".to_owned(),
         http: "n9:7710".to_owned(),
-        wire: WireVersions { oldest: 1, newest: 3 },
-        may_found: true,
+        wire_versions: WireVersions { oldest: 1, newest: 3 },
+        can_found: true,
         cluster: None,
     };
-    seeds.insert("join-request".into(), seed("join-request", &request.encode()));
+    seeds.insert("join-request".into(), encode_seed("join-request", &request.encode()));
     let meta = &node.meta;
-    let joined = JoinAnswer::Joined {
+    let joined = JoinResponse::Joined {
         cluster: meta.cluster,
         digest_key: meta.digest_key.clone(),
         membership: Box::new(meta.membership.clone()),
     };
-    for (name, answer) in [("joined", joined), ("refused", JoinAnswer::Refused(JoinRefusal::NotReady))] {
-        seeds.insert(format!("join-answer-{name}"), seed("join-answer", &answer.encode()));
+    for (name, response) in [("joined", joined), ("refused", JoinResponse::Rejected(JoinRejection::NotReady))]
+    {
+        seeds.insert(format!("join-answer-{name}"), encode_seed("join-answer", &response.encode()));
     }
     seeds
 }
 
 #[test]
-fn the_seeds_are_what_members_send_and_keep_today() {
-    let seeds = seeds();
-    for kind in KINDS {
+fn seed_corpus_matches_current_encodings() {
+    let seeds = generate_seeds();
+    for kind in INPUT_KINDS {
         assert!(seeds.keys().any(|name| name.starts_with(kind)), "no seed of a {kind}");
     }
     for kind in ["roster", "rumor", "session", "key-ask", "key-answer", "range-ask", "range-answer"] {
         let name = format!("frame-{kind}-1");
         assert!(seeds.contains_key(&name), "no {name}");
     }
-    if std::env::var("SEEDS").is_ok_and(|what| what == "write") {
-        fs::create_dir_all(folder()).unwrap();
-        seeds.iter().for_each(|(name, bytes)| fs::write(folder().join(name), bytes).unwrap());
+    if std::env::var("SEEDS").is_ok_and(|value| value == "write") {
+        fs::create_dir_all(corpus_dir()).unwrap();
+        seeds.iter().for_each(|(name, bytes)| fs::write(corpus_dir().join(name), bytes).unwrap());
     }
     for (name, bytes) in &seeds {
-        let written = fs::read(folder().join(name)).unwrap_or_default();
-        assert!(written == *bytes, "{name} is another: SEEDS=write cargo test -p mangrove-gossip seeds");
+        let on_disk = fs::read(corpus_dir().join(name)).unwrap_or_default();
+        assert!(on_disk == *bytes, "{name} is another: SEEDS=write cargo test -p mangrove-gossip seeds");
     }
 }
 
 #[test]
-fn every_seed_and_what_is_near_it_is_decoded_or_refused() {
-    for file in fs::read_dir(folder()).unwrap() {
+fn seeds_and_their_mutations_decode_or_fail_cleanly() {
+    for file in fs::read_dir(corpus_dir()).unwrap() {
         let bytes = fs::read(file.unwrap().path()).unwrap();
         decoders(&bytes);
-        for at in 1..bytes.len() {
-            let (mut cut, mut other) = (bytes.clone(), bytes.clone());
-            cut.truncate(at);
-            other[at] ^= 1 << (at % 8);
-            decoders(&cut);
-            decoders(&other);
+        for offset in 1..bytes.len() {
+            let (mut truncated, mut flipped) = (bytes.clone(), bytes.clone());
+            truncated.truncate(offset);
+            flipped[offset] ^= 1 << (offset % 8);
+            decoders(&truncated);
+            decoders(&flipped);
         }
     }
 }

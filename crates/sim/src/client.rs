@@ -6,11 +6,12 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::core::{Answered, Event, ReplyId, Serving, Status, StoreWanted};
+use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId, ServingState, Status};
 use gossip::driver::requests::{
-    Change, Intent, Made, Taker, TooFewMembers, Unwritten, members_wanted, serves,
+    AccessKind, TooFewMembers, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, required_members,
+    serving_snapshot,
 };
-use gossip::quorum::Unmet;
+use gossip::quorum::QuorumError;
 use model::{
     ClientContext, ClusterId, Dot, Entry, Expiry, HowMany, Key, Preconditions, Sibling, Tags, context_token,
 };
@@ -167,12 +168,12 @@ impl World {
         let Some(member) = answers.and_then(|h| h.member()) else {
             return Some("no member runs there".into());
         };
-        let intent = if write { Intent::Write } else { Intent::Read };
+        let intent = if write { AccessKind::Write } else { AccessKind::Read };
         match &member.status {
             None => Some("starting".into()),
             // The member would take it, and its store refuse.
-            Some(Status { serving: Serving::Stopped(reason), .. }) if write => Some(reason.clone()),
-            Some(status) if serves(status, intent, self.config.rules).is_some() => None,
+            Some(Status { serving: ServingState::Stopped(reason), .. }) if write => Some(reason.clone()),
+            Some(status) if serving_snapshot(status, intent, self.config.rules).is_some() => None,
             Some(Status { serving, .. }) => Some(format!("{serving:?}")),
         }
     }
@@ -196,7 +197,7 @@ impl World {
 
     /// A write of a value with a client's options.
     pub fn put_on(&mut self, request: Request<'_>, value: Bytes, ttl: Option<Duration>) -> Answer {
-        let change = Change::Put { value: value.clone(), content_type: None, ttl, add: false };
+        let change = WriteOp::Put { value: value.clone(), content_type: None, ttl, add: false };
         let answer = self.write(request, &change);
         if let Answer::Unmet(_) = answer {
             self.note_not_stored(request, value);
@@ -212,12 +213,12 @@ impl World {
     /// A deletion with a client's options.
     pub fn delete_on(&mut self, request: Request<'_>) -> Answer {
         self.check_knows(request.host, request.key);
-        self.write(request, &Change::Delete)
+        self.write(request, &WriteOp::Delete)
     }
 
-    fn write(&mut self, request: Request<'_>, change: &Change) -> Answer {
+    fn write(&mut self, request: Request<'_>, change: &WriteOp) -> Answer {
         let (Request { host, key, options, .. }, conditions) = (request, conditions(request));
-        let is_put = matches!(change, Change::Put { .. });
+        let is_put = matches!(change, WriteOp::Put { .. });
         let token = request.sent_token();
         self.count.requests += 1;
         if let Some(why) = self.refuses(host, true) {
@@ -235,7 +236,7 @@ impl World {
             Err(error) => return Answer::Refused(error.to_string()),
         };
         let made = self.update((host, key), change, seen.as_ref(), &conditions);
-        let (Made { updated, dot, .. }, held_before) = match made {
+        let (WriteOutcome { updated, dot, .. }, held_before) = match made {
             Ok(made) => made,
             Err(refused) => return *refused,
         };
@@ -278,36 +279,44 @@ impl World {
     fn update(
         &mut self,
         (host, key): (HostId, &Key),
-        change: &Change,
+        change: &WriteOp,
         seen: Option<&ClientContext>,
         conditions: &Preconditions,
-    ) -> Result<(Made, BTreeSet<Dot>), Box<Answer>> {
+    ) -> Result<(WriteOutcome, BTreeSet<Dot>), Box<Answer>> {
         let (limits, refused) = (self.limits, |why: String| Err(Box::new(Answer::Refused(why))));
         let Some(h) = self.hosts.get(&host) else { return Err(Box::new(gone())) };
         let Some(member) = h.member() else { return Err(Box::new(gone())) };
         let now = member.now(self.now, &h.wall);
         let status = member.status.as_ref();
-        let Some(basis) = status.and_then(|status| serves(status, Intent::Write, limits.rules)) else {
+        let Some(basis) = status.and_then(|status| serving_snapshot(status, AccessKind::Write, limits.rules))
+        else {
             return Err(Box::new(gone()));
         };
         let (store, time, incarnation) = (&member.store, &member.clock, member.incarnation);
-        let taker = Taker { store, time, now: &|| now, incarnation, limits: &limits, basis };
+        let taker = WriteCoordinator {
+            store,
+            clock: time,
+            now: &|| now,
+            incarnation,
+            limits: &limits,
+            snapshot: basis,
+        };
         let held = store.get(key).ok().flatten().unwrap_or_default();
         let held = held.siblings().iter().map(Sibling::dot).collect();
         loop {
             match taker.write(key, change, seen, conditions) {
                 Ok(made) => return Ok((made, held)),
-                Err(UpdateError::Rejected(Unwritten::Refused(refusal))) => {
+                Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
                     return refused(refusal.to_string());
                 }
-                Err(UpdateError::Rejected(Unwritten::Condition(_))) => {
+                Err(UpdateError::Rejected(WriteRejection::ConditionFailed(_))) => {
                     return Err(Box::new(Answer::Unmet("a condition does not hold".into())));
                 }
                 Err(UpdateError::Store(error)) => {
                     self.disk_failed(host, &error.to_string());
                     return refused(error.to_string());
                 }
-                Err(UpdateError::Rejected(Unwritten::Clock(need))) => {
+                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(need))) => {
                     if !time.reserve(need.at_least, now.wall_ms) {
                         return refused("the clock's reservation cannot be written".into());
                     }
@@ -486,7 +495,7 @@ impl World {
     ) -> Result<usize, TooFewMembers> {
         let how_many = options.map(|options| options.members).unwrap_or_default();
         let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
-        status.map_or(Ok(1), |status| members_wanted(status, how_many))
+        status.map_or(Ok(1), |status| required_members(status, how_many))
     }
 
     /// The number under which a client is answered.
@@ -515,18 +524,18 @@ impl World {
         let kept = dot.and_then(|dot| self.to_be_kept(host, dot, members, losses));
         let reply = self.question(Question::Stored(Box::new(Sent { key: key.clone(), kept, token })));
         let within = until.saturating_sub(self.now);
-        let wanted = StoreWanted { reply, key, entry, members, within, trace: None };
-        self.tell_soon(host, Event::StoreWanted(Box::new(wanted)));
+        let wanted = QuorumWrite { reply, key, entry, quorum: members, timeout: within, trace: None };
+        self.tell_soon(host, Event::QuorumWrite(Box::new(wanted)));
     }
 
     /// A core has answered a client, or an operator, whom nobody waits for here.
-    pub(crate) fn answered(&mut self, host: HostId, reply: ReplyId, answer: Answered) {
+    pub(crate) fn answered(&mut self, host: HostId, reply: ReplyId, answer: CoreResponse) {
         match (self.questions.remove(&reply), answer) {
-            (Some(Question::Stored(sent)), Answered::Stored(stored)) => {
+            (Some(Question::Stored(sent)), CoreResponse::Write(stored)) => {
                 let Sent { key, kept, token } = *sent;
                 match stored {
                     Ok(()) => token.into_iter().for_each(|token| self.keep_token(token)),
-                    Err(Unmet::TooFew(_)) => {}
+                    Err(QuorumError::TooFewResponses(_)) => {}
                     // Nobody may have been told of it yet.
                     Err(_) => self.gather_news(host, key.clone()),
                 }
@@ -534,7 +543,7 @@ impl World {
                     self.check_copies(host, &key, &kept, stored);
                 }
             }
-            (Some(Question::Shown(asked)), Answered::Read(Ok(held))) => {
+            (Some(Question::Shown(asked)), CoreResponse::Read(Ok(held))) => {
                 self.shown_by_members(host, *asked, held.as_ref());
             }
             _ => {}

@@ -4,8 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
-use gossip::core::Time;
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
 
@@ -67,25 +67,25 @@ impl NodeClock {
     /// Puts a reservation on disk; says whether the disk took it.
     pub(crate) fn reserve(&self, at_least: Hlc, wall_ms: u64) -> bool {
         let mut clock = self.clock.borrow_mut();
-        let upto = clock.wants_reservation(wall_ms).unwrap_or(at_least).max(at_least);
+        let upto = clock.next_reservation(wall_ms).unwrap_or(at_least).max(at_least);
         let mut disk = self.disk.borrow_mut();
         if disk.full {
             return false;
         }
         disk.reserved = upto;
-        clock.reserved(upto);
+        clock.confirm_reservation(upto);
         true
     }
 
     /// The timestamp that would come next, without taking it.
     pub(crate) fn next(&self, wall_ms: u64) -> Option<Hlc> {
         let mut clock = self.clock.borrow().clone();
-        clock.reserved(Hlc::MAX);
+        clock.confirm_reservation(Hlc::MAX);
         clock.tick(wall_ms).ok()
     }
 }
 
-impl Time for NodeClock {
+impl TimeSource for NodeClock {
     fn tick(&self, wall_ms: u64) -> Option<Hlc> {
         loop {
             match self.stamp(Hlc::ZERO, wall_ms) {
@@ -95,7 +95,7 @@ impl Time for NodeClock {
         }
     }
 
-    fn stamp(&self, seen: Hlc, wall_ms: u64) -> Result<Hlc, NeedReservation> {
+    fn stamp(&self, seen: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let mut clock = self.clock.borrow_mut();
         clock.observe(seen, wall_ms);
         clock.tick(wall_ms)
@@ -109,7 +109,7 @@ impl Time for NodeClock {
         self.clock.borrow_mut().start_above(at);
     }
 
-    fn expiry(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
-        self.expiry.borrow_mut().at(horizon, now, rules)
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+        self.expiry.borrow_mut().time_at(horizon, now, rules)
     }
 }

@@ -4,12 +4,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::core::{Action, Answered, Env, Event, ReplyId, Status};
-use gossip::driver::merges::event_waits;
-use gossip::driver::news::{NEWS_EVERY, News};
+use gossip::core::{Action, CoreResponse, Env, Event, ReplyId, Status};
+use gossip::driver::merges::event_waits_for_merges;
 use gossip::driver::outgoing::{OutFrame, QueueFull};
 use gossip::driver::runtime::{self, Runtime};
 use gossip::driver::store;
+use gossip::driver::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
 use gossip::meta::Meta;
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
@@ -59,7 +59,7 @@ impl Runtime for OnHost<'_> {
         self.world.quarantine(self.id, op, entries);
     }
 
-    fn step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
+    fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
         self.world.step(self.id, step);
     }
 
@@ -79,11 +79,11 @@ impl Runtime for OnHost<'_> {
         self.world.send(self.id, to, frame, out)
     }
 
-    fn contact(&mut self, peer: NodeId, address: String) {
+    fn set_address(&mut self, peer: NodeId, address: String) {
         let Some(out) = self.member().map(|member| member.outs.entry(peer).or_default()) else { return };
         if out.address != address {
             out.address = address;
-            out.backoff.restart();
+            out.backoff.reset();
             self.world.is_there(self.id, peer);
         }
     }
@@ -95,17 +95,17 @@ impl Runtime for OnHost<'_> {
         }
     }
 
-    fn reply(&mut self, reply: ReplyId, answer: Bytes) {
+    fn respond_to_join(&mut self, reply: ReplyId, answer: Bytes) {
         self.world.reply(self.id, reply, answer);
     }
 
-    fn answer(&mut self, reply: ReplyId, answer: Answered) {
+    fn respond(&mut self, reply: ReplyId, answer: CoreResponse) {
         let Self { world, id } = self;
         world.trace.say(world.now, || format!("{id} answers {answer:?}"));
         world.answered(*id, reply, answer);
     }
 
-    fn publish(&mut self, status: Status) {
+    fn update_status(&mut self, status: Status) {
         if let Some(member) = self.member() {
             member.status = Some(status);
         }
@@ -119,7 +119,7 @@ impl Runtime for OnHost<'_> {
             .push(self.world.now, Due::Tell { host, run, event: Box::new(Event::WritesClosed) });
     }
 
-    fn left(&mut self) {
+    fn notify_left(&mut self) {
         self.world.has_left(self.id);
     }
 }
@@ -127,7 +127,7 @@ impl Runtime for OnHost<'_> {
 impl World {
     /// Hands an event to a host's core, if there is one.
     pub(crate) fn tell(&mut self, id: HostId, event: Event) {
-        if event_waits(&event) {
+        if event_waits_for_merges(&event) {
             self.end_merges(id);
         }
         let now = self.now;
@@ -137,7 +137,7 @@ impl World {
         let kind = kind(&event);
         self.trace.number(now, id, kind, 0);
         self.trace.say(now, || format!("{id} {}", words(&event)));
-        let env = Env { now: member.now(now, &wall), store: &member.store, time: &member.clock };
+        let env = Env { now: member.now(now, &wall), store: &member.store, clock: &member.clock };
         let actions = member.core.handle(event, env);
         self.check_bounded(id);
         self.act(id, actions);
@@ -173,9 +173,11 @@ impl World {
         let (wake, at) = match &mut host.state {
             State::Down => return,
             State::Bootstrap(newcomer) => {
-                (&mut newcomer.wake, newcomer.bootstrap.next_wake().map(|at| newcomer.since + at))
+                (&mut newcomer.wake, newcomer.bootstrap.next_deadline().map(|at| newcomer.since + at))
             }
-            State::Member(member) => (&mut member.wake, member.core.next_wake().map(|at| member.since + at)),
+            State::Member(member) => {
+                (&mut member.wake, member.core.next_deadline().map(|at| member.since + at))
+            }
         };
         let Some(at) = at.map(|at| at.max(now + TURN)) else { return };
         if wake.is_none_or(|set| at < set || set <= now) {
@@ -189,7 +191,7 @@ impl World {
             if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.dies(id) {
                 return;
             }
-            if let Err(why) = runtime::act(&mut OnHost { world: self, id }, action) {
+            if let Err(why) = runtime::execute(&mut OnHost { world: self, id }, action) {
                 return self.crash_of_itself(id, &why);
             }
         }
@@ -293,7 +295,7 @@ impl World {
     fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        let event = store::quarantined(&member.store, op, entries);
+        let event = store::remove_quarantined(&member.store, op, entries);
         self.check_quarantined(id, entries);
         self.event_queue.push(now, Due::Tell { host: id, run, event: Box::new(event) });
         entries.iter().for_each(|(key, _)| self.check_key(id, key));
@@ -345,21 +347,21 @@ impl World {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         if member.news.push(key) {
-            let at = now.max(member.news_last + NEWS_EVERY);
+            let at = now.max(member.news_last + WRITE_BATCH_INTERVAL);
             self.event_queue.push(at, Due::News { host: id, run });
         }
     }
 
     /// The core learns of clients' writes.
-    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut News) -> Vec<Key>) {
+    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut WrittenKeys) -> Vec<Key>) {
         let (now, run) = (self.now, self.run_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.news_last = now;
         let keys = take(&mut member.news);
         if !member.news.is_empty() {
-            self.event_queue.push(now + NEWS_EVERY, Due::News { host: id, run });
+            self.event_queue.push(now + WRITE_BATCH_INTERVAL, Due::News { host: id, run });
         }
-        self.tell(id, Event::Wrote { keys });
+        self.tell(id, Event::LocalWrites { keys });
     }
 
     /// Something must become durable: the flush under way does it, or one is begun.
@@ -425,7 +427,7 @@ impl World {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         drop(member.flusher.waiting.release(None));
         let durable = member.flusher.durable;
-        let stuck = |out: &Out| out.queue.last_after().is_some_and(|after| after > durable);
+        let stuck = |out: &Out| out.queue.max_required_seq().is_some_and(|after| after > durable);
         let peers: Vec<_> = member.outs.iter().filter(|(_, out)| stuck(out)).map(|(peer, _)| *peer).collect();
         self.tell_stopped(id, reason);
         peers.into_iter().for_each(|peer| self.close(id, peer));
@@ -437,25 +439,25 @@ fn kind(event: &Event) -> &'static str {
         Event::Wake => "wake",
         Event::Heartbeat { .. } => "heartbeat",
         Event::Frame { .. } => "frame",
-        Event::Receiving { .. } => "receiving",
+        Event::PartialFrame { .. } => "receiving",
         Event::Connected { .. } => "connected",
         Event::Disconnected { .. } => "disconnected",
-        Event::Wrote { .. } => "wrote",
+        Event::LocalWrites { .. } => "wrote",
         Event::Stored { .. } => "stored",
-        Event::Advanced { .. } => "advanced",
-        Event::Forgot { .. } => "forgot",
+        Event::GcAdvanced { .. } => "advanced",
+        Event::Purged { .. } => "forgot",
         Event::Durable { .. } => "durable",
         Event::StoreStopped { .. } => "store stopped",
-        Event::JoinAsked { .. } => "join asked",
-        Event::MembershipHeard { .. } => "roster heard",
-        Event::Foreground(_) => "foreground",
-        Event::RepairWanted { .. } => "repair wanted",
-        Event::LeaveWanted { .. } => "leave wanted",
-        Event::EvictWanted { .. } => "evict wanted",
-        Event::StoreWanted(_) => "store wanted",
-        Event::ReadWanted(_) => "read wanted",
-        Event::RangeWanted(_) => "range wanted",
-        Event::NotWanted { .. } => "not wanted",
+        Event::JoinRequest { .. } => "join asked",
+        Event::SeedMembership { .. } => "roster heard",
+        Event::ForegroundLoad(_) => "foreground",
+        Event::RepairRequest { .. } => "repair wanted",
+        Event::LeaveRequest { .. } => "leave wanted",
+        Event::EvictRequest { .. } => "evict wanted",
+        Event::QuorumWrite(_) => "store wanted",
+        Event::QuorumRead(_) => "read wanted",
+        Event::RangeQuery(_) => "range wanted",
+        Event::Cancel { .. } => "not wanted",
         Event::WritesClosed => "writes closed",
         Event::Stop => "stop",
     }

@@ -343,9 +343,9 @@ impl World {
         self.tell(
             id,
             if id == target {
-                Event::LeaveWanted { reply, force }
+                Event::LeaveRequest { reply, force }
             } else {
-                Event::EvictWanted { reply, target: other, force }
+                Event::EvictRequest { reply, target: other, force }
             },
         );
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use gossip::bootstrap::{Bootstrap, SeedResult, WireVersions};
 use gossip::clock::Now;
 use gossip::core::{Core, ReplyId, Status};
-use gossip::driver::news::News;
-use gossip::driver::outgoing::{Backoff, Queue};
+use gossip::driver::outgoing::{Backoff, SendQueue};
+use gossip::driver::written_keys::WrittenKeys;
 use gossip::meta::Meta;
 use model::{ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
@@ -117,7 +117,7 @@ pub(crate) struct Member {
     pub(crate) flusher: Flusher,
     pub(crate) outs: BTreeMap<NodeId, Out>,
     pub(crate) accepted: BTreeMap<NodeId, LinkId>,
-    pub(crate) news: News,
+    pub(crate) news: WrittenKeys,
     pub(crate) news_last: Duration,
     /// Merges that run beside the core, each with its number.
     pub(crate) merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
@@ -155,7 +155,7 @@ pub(crate) enum Waiter {
 #[derive(Debug, Default)]
 pub(crate) struct Out {
     pub(crate) address: String,
-    pub(crate) queue: Queue<Duration>,
+    pub(crate) queue: SendQueue<Duration>,
     pub(crate) link: Option<LinkId>,
     /// The link is welcomed.
     pub(crate) open: bool,
@@ -173,14 +173,18 @@ pub(crate) struct Out {
 impl Out {
     /// Drops what waits.
     pub(crate) fn lose(&mut self) {
-        self.queue.lose(self.queue.generation());
+        self.queue.discard_generation(self.queue.generation());
     }
 
     /// Its connection is no more. The next attempt comes after this share of the pause that is due.
     pub(crate) fn disconnected(&mut self, now: Duration, share: f64) {
         self.lose();
-        self.backoff.ended(if self.open { now.saturating_sub(self.since) } else { Duration::ZERO });
-        let pause = self.backoff.pause(share);
+        self.backoff.record_disconnect(if self.open {
+            now.saturating_sub(self.since)
+        } else {
+            Duration::ZERO
+        });
+        let pause = self.backoff.next_delay(share);
         self.not_before = if std::mem::take(&mut self.is_there) { now } else { now + pause };
         (self.link, self.open, self.dialing) = (None, false, false);
     }

@@ -49,7 +49,7 @@ mod trace;
 mod world;
 
 pub use disk::Kept;
-pub use gossip::rules::{NoSuchRule, Rule, Rules};
+pub use gossip::rules::{Rule, Rules, UnknownRuleError};
 pub use host::{HostId, HostSettings};
 pub use network::NetworkConfig;
 pub use thin::ThinLink;

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::bootstrap::{
-    Bootstrap, BootstrapSettings, BootstrapStep, ClusterFacts, JoinAnswer, JoinRequest, SeedResult,
+    Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
 };
 use gossip::clock::Now;
-use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, Time};
-use gossip::driver::news::News;
-use gossip::driver::opening::{first_stamp, note_lost, open_store};
-use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
+use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, TimeSource};
+use gossip::driver::seeds::{
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
+};
+use gossip::driver::startup::{first_timestamp, open_store, persist_data_loss};
+use gossip::driver::written_keys::WrittenKeys;
 use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
@@ -44,7 +46,7 @@ impl World {
         match record.and_then(|record| record.read()) {
             Some(mut meta) => {
                 // Not on the disk.
-                meta.stability.founded_now = formed;
+                meta.stability.just_founded = formed;
                 self.be_member(id, meta, true);
             }
             None => self.begin_bootstrap(id),
@@ -57,7 +59,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         // Noted before the engine's folder is made again.
         if host.disk.engine.is_none()
-            && let Err(why) = note_lost(&mut meta, rules, |record| self.save(id, record))
+            && let Err(why) = persist_data_loss(&mut meta, rules, |record| self.save(id, record))
         {
             return self.crash_of_itself(id, &why);
         }
@@ -68,7 +70,7 @@ impl World {
         let (small, wall, address) = (host.disk.small.clone(), host.wall, host.address.clone());
         let Some(store) = self.open_store(id, &mut meta, engine.clone()) else { return };
         let clock = NodeClock::start(small);
-        let Some(stamp) = first_stamp(&meta, &clock, wall.ms(now), rules) else {
+        let Some(stamp) = first_timestamp(&meta, &clock, wall.ms(now), rules) else {
             return self.crash_of_itself(id, "the clock's reservation cannot be written");
         };
         let incarnation = self.incarnation(id);
@@ -76,11 +78,11 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let seed = host.rng.random();
         let zero = gossip::clock::Now { mono: Duration::ZERO, wall_ms: wall.ms(now) };
-        let env = Env { now: zero, store: &store, time: &clock };
+        let env = Env { now: zero, store: &store, clock: &clock };
         // The only member has nobody to be behind of.
-        let behind = !meta.caught_up && meta.has_others();
+        let behind = !meta.caught_up && meta.has_other_members();
         let facts = (meta.node, meta.cluster, meta.digest_key.clone());
-        let config = CoreConfig { wire: host.speaks, ..self.config.clone() };
+        let config = CoreConfig { wire_versions: host.speaks, ..self.config.clone() };
         let (core, first) = Core::start(config, meta, contact, seed, env);
         let member = Member {
             core,
@@ -121,7 +123,7 @@ impl World {
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let full = self.hosts.get(&id).is_some_and(|host| host.disk.small.borrow().full);
         let (mut damaged, rules) = (0, self.config.rules);
-        let mut lost = |record: &mut Meta| note_lost(record, rules, |record| self.save(id, record));
+        let mut lost = |record: &mut Meta| persist_data_loss(record, rules, |record| self.save(id, record));
         let mut set_aside = |loss: DataLoss<'_>| {
             if let DataLoss::Damaged(records) = loss {
                 damaged += records.len();
@@ -153,7 +155,7 @@ impl World {
         let damaged = self.hosts.iter().filter(|(_, host)| is_damaged(host)).map(|(id, _)| *id);
         for id in damaged.collect::<Vec<_>>() {
             self.trace.say(self.now, || format!("{id} has found a damaged record"));
-            let goes_on = !self.config.rules.hold(Rule::H24);
+            let goes_on = !self.config.rules.is_enabled(Rule::H24);
             let incarnation = self.hosts.get(&id).and_then(Host::member).map(|member| member.incarnation);
             self.process_ends(id, false);
             let Some(host) = self.hosts.get_mut(&id) else { continue };
@@ -183,7 +185,7 @@ impl World {
 
     /// A new writer for each incarnation, unless that rule is switched off.
     fn incarnation(&mut self, id: HostId) -> WriterId {
-        let always_new = self.config.rules.hold(Rule::H2);
+        let always_new = self.config.rules.is_enabled(Rule::H2);
         let Some(host) = self.hosts.get_mut(&id) else { return WriterId(0) };
         if let Some(same) = host.same_incarnation.take() {
             return same;
@@ -200,7 +202,7 @@ impl World {
         }
         self.trace.say(self.now, || format!("{id} stops"));
         self.flush_now(id);
-        self.news(id, News::take_last);
+        self.news(id, WrittenKeys::take_newest);
         self.tell(id, Event::Stop);
         self.flush_now(id);
         self.pump_all(id);
@@ -309,7 +311,7 @@ impl World {
     /// Begins to look for a cluster.
     pub(crate) fn begin_bootstrap(&mut self, id: HostId) {
         let now = self.now;
-        let random_id = self.config.rules.hold(Rule::H16);
+        let random_id = self.config.rules.is_enabled(Rule::H16);
         let Some(request) = self.request(id, None) else { return };
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let mut cluster: [u8; 16] = host.rng.random();
@@ -322,7 +324,7 @@ impl World {
             seeds: host.settings.seeds.clone(),
             cluster: ClusterId(cluster),
             digest_key: DigestKey(host.rng.random()),
-            together: false,
+            require_all_seeds: false,
         };
         let zero = Now { mono: Duration::ZERO, wall_ms: host.wall.ms(now) };
         let bootstrap = Bootstrap::new(zero, settings, host.rng.random());
@@ -339,15 +341,15 @@ impl World {
             name,
             gossip: host.address.clone(),
             http: http_address(&host.address),
-            wire: host.speaks,
-            may_found: host.settings.may_found,
+            wire_versions: host.speaks,
+            can_found: host.settings.may_found,
             cluster,
         })
     }
 
     /// Does what is due of the bootstrap.
     pub(crate) fn look(&mut self, id: HostId) {
-        self.with_bootstrap(id, |bootstrap, now| bootstrap.wake(now));
+        self.with_bootstrap(id, |bootstrap, now| bootstrap.poll(now));
     }
 
     fn with_bootstrap(&mut self, id: HostId, act: impl FnOnce(&mut Bootstrap, Now) -> Vec<BootstrapStep>) {
@@ -388,7 +390,7 @@ impl World {
 
     fn joined(&mut self, id: HostId, mut record: Meta) {
         self.trace.say(self.now, || format!("{id} was let into {}", record.cluster));
-        let handed_over = self.config.rules.hold(Rule::H21);
+        let handed_over = self.config.rules.is_enabled(Rule::H21);
         if let Some(host) = self.hosts.get_mut(&id).filter(|_| !handed_over) {
             record.digest_key = DigestKey(host.rng.random());
         }
@@ -407,7 +409,7 @@ impl World {
         let (ask, now, run) = (self.asks_made, self.now, self.run_of(host));
         let to = self.net.at(seed);
         self.asks.insert(ask, Ask { host, run, to, request, why });
-        self.event_queue.push(now + ASKED_FOR, Due::AskTimeout { ask });
+        self.event_queue.push(now + SEED_REQUEST_TIMEOUT, Due::AskTimeout { ask });
         let Some(to) = to.filter(|to| !self.net.is_cut(host, *to)) else { return };
         let delay = self.net.delay(host, to, 300) + self.net.delay(to, host, 0);
         self.event_queue.push(now + delay, Due::AskArrives { ask, to });
@@ -425,14 +427,16 @@ impl World {
             State::Down => self.event_queue.push(now + REFUSED_AFTER, Due::AskTimeout { ask }),
             State::Bootstrap(newcomer) => {
                 let at = Now { mono: now.saturating_sub(newcomer.since), wall_ms };
-                let answer = JoinAnswer::to(&request, |request| newcomer.bootstrap.asked(at, request));
+                let answer = JoinResponse::for_request(&request, |request| {
+                    newcomer.bootstrap.handle_join_request(at, request)
+                });
                 self.answer(ask, to, answer.encode().into());
             }
             State::Member(member) => {
                 member.replies_made += 1;
                 let reply = ReplyId(member.replies_made);
                 member.replies.insert(reply, ask);
-                self.tell(to, Event::JoinAsked { reply, request });
+                self.tell(to, Event::JoinRequest { reply, request });
             }
         }
     }
@@ -461,7 +465,7 @@ impl World {
         if cut {
             return;
         }
-        self.ask_ends(ask, SeedResult::of(answer));
+        self.ask_ends(ask, SeedResult::from_bytes(answer));
     }
 
     /// Nobody has answered in time, if nobody has.
@@ -476,7 +480,7 @@ impl World {
         }
         match why {
             Why::Bootstrap { attempt } => {
-                self.with_bootstrap(host, |bootstrap, now| bootstrap.result(now, attempt, result));
+                self.with_bootstrap(host, |bootstrap, now| bootstrap.handle_result(now, attempt, result));
             }
             Why::SeedCheck { seed, on_data } => self.seed_answered(host, seed, result, on_data),
         }
@@ -488,7 +492,7 @@ impl World {
         let Some(member) = host.member() else { return };
         let (seeds, cluster) = (host.settings.seeds.clone(), member.cluster);
         let on_data = first && member.started_on_data;
-        let asks = member.status.as_ref().is_some_and(|status| on_data || wants_seeds(status));
+        let asks = member.status.as_ref().is_some_and(|status| on_data || should_poll_seeds(status));
         let request = self.request(id, Some(cluster)).filter(|_| asks && !seeds.is_empty());
         let Some(request) = request else { return self.check_seeds_later(id) };
         let request = Bytes::from(request.encode());
@@ -498,7 +502,7 @@ impl World {
     }
 
     fn check_seeds_later(&mut self, id: HostId) {
-        let (at, run) = (self.now + ASKED_EVERY, self.run_of(id));
+        let (at, run) = (self.now + SEED_POLL_INTERVAL, self.run_of(id));
         self.event_queue.push(at, Due::CheckSeeds { host: id, run, first: false });
     }
 
@@ -511,24 +515,24 @@ impl World {
         if member.answers.len() < seeds {
             return;
         }
-        let round = Round::new((member.node, member.cluster), std::mem::take(&mut member.answers));
+        let round = SeedRound::new((member.node, member.cluster), std::mem::take(&mut member.answers));
         let Some(status) = &member.status else { return };
-        let own = ClusterFacts::of(member.cluster, status.members.len(), &member.store);
-        match round.verdict(own, &status.members, on_data) {
-            Verdict::GivesWay(_) => {
+        let own = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
+        match round.decide(own, &status.members, on_data) {
+            SeedDecision::Dissolve(_) => {
                 self.trace.say(self.now, || format!("{id} gives its cluster up"));
                 self.give_way(id);
             }
-            Verdict::Ends(_) => {
+            SeedDecision::Exit(_) => {
                 let why = "its data is of another cluster than its seeds";
                 self.crash_of_itself(id, why);
                 if let Some(host) = self.hosts.get_mut(&id) {
                     host.given_up = Some(why.into());
                 }
             }
-            Verdict::GoesOn => {
+            SeedDecision::Continue => {
                 for membership in round.memberships {
-                    self.tell(id, Event::MembershipHeard { membership });
+                    self.tell(id, Event::SeedMembership { membership });
                 }
                 self.check_seeds_later(id);
             }

@@ -8,7 +8,7 @@ use gossip::bootstrap::WireVersions;
 use gossip::core::Event;
 use gossip::driver::connections::Connection;
 use gossip::driver::outgoing::{
-    CONNECT_TIME_MAX, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QUEUE_WAIT_MAX, QueueFull, SILENCE_MAX,
+    CONNECT_TIMEOUT, IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QUEUE_TIMEOUT, QueueFull,
 };
 use gossip::rules::Rule;
 use gossip::wire::{self, Frame};
@@ -268,7 +268,7 @@ impl World {
         let Some(to) = self.net.at(&out.address).filter(|to| !self.net.is_cut(host, *to)) else {
             return self
                 .event_queue
-                .push(now + CONNECT_TIME_MAX, Due::DialFailed { host, run, peer, refused: false });
+                .push(now + CONNECT_TIMEOUT, Due::DialFailed { host, run, peer, refused: false });
         };
         self.links_made += 1;
         let id = LinkId(self.links_made);
@@ -335,7 +335,7 @@ impl World {
         }
         let speaks = |host: HostId| self.hosts.get(&host).map(|host| host.speaks);
         if let (Some(one), Some(other)) = (speaks(from), speaks(to))
-            && !one.meets(other)
+            && !one.overlaps(other)
         {
             let said = |versions: WireVersions| format!("{} to {}", versions.oldest, versions.newest);
             self.trace.say(now, || {
@@ -373,13 +373,13 @@ impl World {
         let Some(link) = self.links.get_mut(&id) else { return };
         (link.to_run, link.to_open, link.to_incarnation, link.from_told) =
             (run, true, Some(own_incarnation), cut);
-        self.tell(to, Event::Connected { peer, incarnation, address: Some(contact), forgets: true });
+        self.tell(to, Event::Connected { peer, incarnation, address: Some(contact), supports_gc: true });
         if cut {
             self.event_queue.push(
-                now + CONNECT_TIME_MAX,
+                now + CONNECT_TIMEOUT,
                 Due::DialFailed { host: from, run: dialer_run, peer: wanted, refused: false },
             );
-            self.event_queue.push(now + SILENCE_MAX, Due::Lost { link: id, side: Side::To });
+            self.event_queue.push(now + IDLE_TIMEOUT, Due::Lost { link: id, side: Side::To });
             return;
         }
         self.event_queue.push(now + back, Due::Welcome { link: id });
@@ -397,7 +397,7 @@ impl World {
 
     fn dial_fails(&mut self, id: LinkId, at: Duration, refused: bool) {
         let Some(link) = self.links.remove(&id) else { return };
-        let at = if self.net.is_cut(link.from, link.to) { self.now + CONNECT_TIME_MAX } else { at };
+        let at = if self.net.is_cut(link.from, link.to) { self.now + CONNECT_TIMEOUT } else { at };
         let due = Due::DialFailed { host: link.from, run: link.from_run, peer: link.to_node, refused };
         self.event_queue.push(at, due);
     }
@@ -426,7 +426,7 @@ impl World {
         if let Some(other) = accepted.filter(|other| self.gives_way((*other, Side::To), next)) {
             self.break_link(other, Some(from), false);
         }
-        self.tell(from, Event::Connected { peer, incarnation, address: None, forgets: true });
+        self.tell(from, Event::Connected { peer, incarnation, address: None, supports_gc: true });
         self.pump(from, peer);
     }
 
@@ -441,13 +441,13 @@ impl World {
             }
             (out.link, out.dialing) = (None, false);
             if refused {
-                out.backoff.slow_down();
+                out.backoff.set_to_max();
             }
-            out.not_before = now + out.backoff.pause(share);
+            out.not_before = now + out.backoff.next_delay(share);
             if std::mem::take(&mut out.is_there) {
                 out.not_before = now;
             }
-            overdue = out.queue.waits_since().is_some_and(|since| now >= since + QUEUE_WAIT_MAX);
+            overdue = out.queue.oldest_queued_at().is_some_and(|since| now >= since + QUEUE_TIMEOUT);
             if overdue {
                 out.lose();
             }
@@ -525,7 +525,7 @@ impl World {
 
     /// Sends what may leave, and sees to it that the rest will.
     pub(crate) fn pump(&mut self, host: HostId, peer: NodeId) {
-        let gated = self.config.rules.hold(Rule::H2);
+        let gated = self.config.rules.is_enabled(Rule::H2);
         let now = self.now;
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         // Where that rule is switched off, nothing waits for the disk.
@@ -538,14 +538,14 @@ impl World {
             if let (Some(link), true) = (out.link, out.open) {
                 let generation = out.queue.generation();
                 loop {
-                    let batch = out.queue.take(generation, durable);
-                    out.queue.written(generation, &batch);
+                    let batch = out.queue.take_batch(generation, durable);
+                    out.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;
                     }
                     leaving.extend(batch.frames.into_iter().map(|bytes| (link, bytes)));
                 }
-                wanted = out.queue.first_after(generation);
+                wanted = out.queue.first_required_seq(generation);
                 run_dial = None;
             } else if !out.queue.is_empty() && out.link.is_none() && !out.dialing {
                 out.dialing = true;
@@ -626,7 +626,7 @@ impl World {
         let stalls = self.net.stalls.get(&(from, to)).is_some_and(|passes| length > *passes);
         if (stalls || self.net.is_cut(from, to)) && !link.broken {
             link.stalled = Some(now);
-            return self.event_queue.push(now + SILENCE_MAX, Due::Silent { link: id, since: now });
+            return self.event_queue.push(now + IDLE_TIMEOUT, Due::Silent { link: id, since: now });
         }
         let Some((_, bytes)) = link.in_flight.pop_front() else { return };
         if let Some((at, _)) = link.in_flight.front() {
@@ -644,7 +644,7 @@ impl World {
             return;
         }
         self.count.frames += 1;
-        match wire::decode(&bytes).map(Frame::unpacked) {
+        match wire::decode(&bytes).map(Frame::into_unpacked) {
             Ok(frame) => {
                 self.trace.bytes(now, to, "frame", &bytes);
                 if let Some(watch) = self.watch.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {
@@ -728,7 +728,7 @@ impl World {
             let at = if by == Some(host) || silent {
                 now + AT_ONCE
             } else if cut {
-                now + SILENCE_MAX
+                now + IDLE_TIMEOUT
             } else {
                 (now + self.net.delay(other, host, 0)).max(behind + AT_ONCE)
             };
@@ -782,7 +782,7 @@ impl World {
         let ids: Vec<LinkId> = self.links.iter().filter(|(_, l)| of_host(l)).map(|(id, _)| *id).collect();
         for id in ids {
             if silent {
-                let at = self.now + SILENCE_MAX;
+                let at = self.now + IDLE_TIMEOUT;
                 let Some(link) = self.links.get_mut(&id) else { continue };
                 let side = if link.from == host { Side::To } else { Side::From };
                 link.from_told |= side == Side::To;

@@ -115,7 +115,7 @@ fn core(options: PlanOptions, rng: &mut StdRng) -> CoreConfig {
     let fanout = *[0, 1, 4, 4, 4].choose(rng).unwrap_or(&4);
     // Short: quiet waits for the end of it.
     let grace = Duration::from_secs(*[1, 2, 4, 15].choose(rng).unwrap_or(&4));
-    CoreConfig { fanout, grace, forgets_deletes: options.forgets_deletes, ..CoreConfig::default() }
+    CoreConfig { fanout, purge_grace: grace, gc_enabled: options.forgets_deletes, ..CoreConfig::default() }
 }
 
 fn network(rng: &mut StdRng) -> NetworkConfig {

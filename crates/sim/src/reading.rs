@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gossip::coordinator;
-use gossip::core::{Event, ReadWanted, Time};
+use gossip::core::{Event, QuorumRead, TimeSource};
 use gossip::rules::Rule;
 use model::{ClientContext, Dot, Entry, Key, context_token};
 
@@ -59,10 +59,10 @@ impl World {
             Ok(held) => held,
             Err(error) => return Answer::Refused(error.to_string()),
         };
-        let watermark = member.status.as_ref().map(|status| status.forgetting.watermark).unwrap_or_default();
+        let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
         let (horizon, now_ms) = (member.store.gc_bounds().horizon, self.expiry_ms(host));
         let knows = |seen: &ClientContext| seen.is_satisfied_by(held.as_ref(), watermark, horizon, now_ms);
-        let waits = self.config.rules.hold(Rule::H43);
+        let waits = self.config.rules.is_enabled(Rule::H43);
         if members == 1 && (!waits || seen.as_ref().is_none_or(knows)) {
             return self.show_after(host, key, seen.as_ref(), held.as_ref(), all);
         }
@@ -73,7 +73,14 @@ impl World {
         let (key, within) = (key.clone(), timeout(options));
         self.tell_soon(
             host,
-            Event::ReadWanted(Box::new(ReadWanted { reply, key, seen, members, within, trace: None })),
+            Event::QuorumRead(Box::new(QuorumRead {
+                reply,
+                key,
+                client_context: seen,
+                quorum: members,
+                timeout: within,
+                trace: None,
+            })),
         );
         Answer::Waits
     }
@@ -110,15 +117,15 @@ impl World {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall.ms(self.now) };
         let now = member.now(self.now, &host.wall);
-        member.clock.expiry(member.store.gc_bounds().horizon, now, self.config.rules).now_ms
+        member.clock.expiry_time(member.store.gc_bounds().horizon, now, self.config.rules).now_ms
     }
 
     fn show(&self, host: HostId, key: &Key, held: Option<&Entry>, all: bool) -> Answer {
-        let only_if_all_shown = self.config.rules.hold(Rule::H4);
+        let only_if_all_shown = self.config.rules.is_enabled(Rule::H4);
         let Some(h) = self.hosts.get(&host) else { return gone() };
         let Some(member) = h.member() else { return gone() };
         let Some(entry) = held else { return Answer::Read(Vec::new(), None) };
-        let mut shown = coordinator::shown(entry, self.expiry_ms(host));
+        let mut shown = coordinator::visible_siblings(entry, self.expiry_ms(host));
         if !all {
             shown.drain(..shown.len().saturating_sub(1));
         }

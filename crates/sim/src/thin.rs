@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gossip::core::Event;
-use gossip::driver::connections::RECEIVING_EVERY;
+use gossip::driver::connections::PARTIAL_FRAME_INTERVAL;
 
 use crate::host::HostId;
 use crate::network::{LinkId, Network, Way};
@@ -59,7 +59,7 @@ impl World {
         let Some(link) = self.links.get_mut(&id) else { return };
         let is_slow = self.net.thin.contains_key(&(link.from, link.to)) && !link.in_flight.is_empty();
         if is_slow && !std::mem::replace(&mut link.reports_progress, true) {
-            self.event_queue.push(self.now + RECEIVING_EVERY, Due::Receiving { link: id });
+            self.event_queue.push(self.now + PARTIAL_FRAME_INTERVAL, Due::Receiving { link: id });
         }
     }
 
@@ -69,12 +69,14 @@ impl World {
         link.reports_progress = false;
         let (way, peer, run) = ((link.from, link.to), link.from_node, link.to_run);
         let Some(thin) = self.net.thin.get(&way).copied() else { return };
-        let is_long =
-            link.in_flight.front().is_some_and(|(_, frame)| thin.time_for(frame.len()) > RECEIVING_EVERY);
+        let is_long = link
+            .in_flight
+            .front()
+            .is_some_and(|(_, frame)| thin.time_for(frame.len()) > PARTIAL_FRAME_INTERVAL);
         let is_blocked = self.net.is_cut(way.0, way.1) || self.net.stalls.contains_key(&way);
         if is_long && link.to_open && !link.broken && !is_blocked && run == self.run_of(way.1) {
-            let bytes = (f64::from(thin.bytes_per_second) * RECEIVING_EVERY.as_secs_f64()) as u64;
-            self.tell(way.1, Event::Receiving { peer, bytes });
+            let bytes = (f64::from(thin.bytes_per_second) * PARTIAL_FRAME_INTERVAL.as_secs_f64()) as u64;
+            self.tell(way.1, Event::PartialFrame { peer, bytes });
         }
         self.watch_progress(id);
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use gossip::bootstrap::WireVersions;
 use gossip::coordinator::WriteLimits;
 use gossip::core::{CoreConfig, Event, ReplyId};
-use gossip::driver::news::News;
+use gossip::driver::written_keys::WrittenKeys;
 use gossip::membership::Contact;
 use gossip::rules::Rules;
 use gossip::wire::WIRE_VERSION;
@@ -310,7 +310,7 @@ impl World {
             Due::Flushed { host, run } if run == self.run_of(host) => self.flushed(host),
             Due::IdleFlush { host, run } if run == self.run_of(host) => self.idle_flush(host),
             Due::Merged { host, run, op } if run == self.run_of(host) => self.end_merge(host, op),
-            Due::News { host, run } if run == self.run_of(host) => self.news(host, News::take),
+            Due::News { host, run } if run == self.run_of(host) => self.news(host, WrittenKeys::take_oldest),
             Due::Dial { host, run, peer } if run == self.run_of(host) => self.dial(host, peer),
             Due::DialFailed { host, run, peer, refused } if run == self.run_of(host) => {
                 self.dial_failed(host, peer, refused);

@@ -18,7 +18,7 @@ fn rumors(nodes: usize, lost_permille: u32, cut: Option<Cut>) -> Spread {
 }
 
 fn whole(nodes: u16, cut: Option<Cut>) -> cluster::Whole {
-    let core = CoreConfig { forgets_deletes: false, ..CoreConfig::default() };
+    let core = CoreConfig { gc_enabled: false, ..CoreConfig::default() };
     let time = Duration::from_secs(8);
     let setting = ClusterSetting { nodes, writes: 5, lost_permille: 10, cut, time, core, seed: 3 };
     cluster::run(&setting, &mut |_| {}).unwrap()

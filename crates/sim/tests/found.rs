@@ -165,7 +165,7 @@ fn one_of_two_that_lost_its_disk_waits_though_a_third_has_joined() {
 /// Three members. h3 is cut off, lets h4 in behind the cut, and is evicted by the other two.
 fn let_in_behind_a_cut(let_in_at: u64, ops: Vec<(Duration, Op)>) -> Plan {
     let mut setting = Setting { seed: 1, ..Setting::default() };
-    setting.core.grace = ms(1_000);
+    setting.core.purge_grace = ms(1_000);
     Plan {
         setting,
         hosts: vec![

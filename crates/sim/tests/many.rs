@@ -29,7 +29,7 @@ fn plan() -> Plan {
     let crash =
         Fault::Crash { host: HostId(66), kept: Kept::Nothing, power: true, off: secs(12), moves: false };
     let mut setting = Setting { seed: 1, ..Setting::default() };
-    (setting.core.forgets_deletes, setting.core.grace) = (true, secs(4));
+    (setting.core.gc_enabled, setting.core.purge_grace) = (true, secs(4));
     Plan {
         setting,
         hosts: (1..=MEMBERS).map(host).collect(),

@@ -308,7 +308,7 @@ mod tests {
     #[test]
     fn a_sealed_heartbeat_passes_every_link_in_one_piece() {
         let headers_of_ipv6_and_udp = 40 + 8;
-        assert_eq!(gossip::liveness::PACKET_BYTES_MADE_MAX + OVERHEAD_BYTES + headers_of_ipv6_and_udp, 1_280);
+        assert_eq!(gossip::liveness::SENT_PACKET_BYTES_MAX + OVERHEAD_BYTES + headers_of_ipv6_and_udp, 1_280);
     }
 
     impl DatagramCipher {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gossip::driver::connections::Superseded;
+use gossip::driver::connections::SupersedeReason;
 use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -140,11 +140,11 @@ pub enum Loss {
     Stopping,
 }
 
-impl From<Superseded> for Loss {
-    fn from(why: Superseded) -> Self {
+impl From<SupersedeReason> for Loss {
+    fn from(why: SupersedeReason) -> Self {
         match why {
-            Superseded::Replaced => Self::Replaced,
-            Superseded::OtherIncarnation => Self::OtherIncarnation,
+            SupersedeReason::Replaced => Self::Replaced,
+            SupersedeReason::NewIncarnation => Self::OtherIncarnation,
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use gossip::driver::connections::Connection;
-use gossip::driver::outgoing::{Backoff, OutFrame, Queue, QueueFull};
+use gossip::driver::outgoing::{Backoff, OutFrame, QueueFull, SendQueue};
 use model::{NodeId, WriterId};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -61,7 +61,7 @@ pub(super) struct Peer {
 
 #[derive(Debug, Default)]
 pub(crate) struct State {
-    pub queue: Queue<Instant>,
+    pub queue: SendQueue<Instant>,
     pub asking: Asking,
     pub address: String,
     /// The next attempt need not wait: the peer has another address than before, or has connected to this node.
@@ -124,7 +124,7 @@ impl Peer {
     pub(super) fn close(&self, shared: &Shared, why: Loss) {
         let mut state = lock(&self.state);
         let generation = state.queue.generation();
-        add_many(&shared.counters.frames_dropped, state.queue.lose(generation));
+        add_many(&shared.counters.frames_dropped, state.queue.discard_generation(generation));
         state.asking = Asking::default();
         if let Some((closer, _)) = &state.connection {
             closer.close(why);
@@ -207,7 +207,7 @@ async fn keep_connected(peer: &Peer, shared: &Shared) -> Result<(), DriverGone> 
                 add(&shared.counters.dialed);
                 let since = Instant::now();
                 serve(peer, shared, &present, dialed).await?;
-                attempts.backoff.ended(since.elapsed());
+                attempts.backoff.record_disconnect(since.elapsed());
                 let mut state = lock(&peer.state);
                 // Two processes that take each other for the peer would end each other's connections without a pause.
                 state.is_there = state.address != address;
@@ -215,13 +215,13 @@ async fn keep_connected(peer: &Peer, shared: &Shared) -> Result<(), DriverGone> 
             Err(error) => failed(peer, shared, &mut attempts, &address, error).await?,
         }
         tokio::select! {
-            () = sleep(attempts.backoff.pause(rand::random_range(0.5..=1.0))) => {}
+            () = sleep(attempts.backoff.next_delay(rand::random_range(0.5..=1.0))) => {}
             () = is_there(peer) => {}
             () = peer.given_up(shared) => break,
         }
         // Not where it has come: two members that end each other's connections would hardly pause.
         if lock(&peer.state).address != address {
-            attempts.backoff.restart();
+            attempts.backoff.reset();
         }
     }
     Ok(())
@@ -276,15 +276,15 @@ async fn failed(
     }
     lock(&peer.state).trouble = Some(error.to_string());
     if let DialError::Refused { refusal, .. } = error {
-        attempts.backoff.slow_down();
+        attempts.backoff.set_to_max();
         shared.tell(Incoming::Refused { peer: peer.id, refusal }).await?;
     }
     let dropped = {
         let mut state = lock(&peer.state);
-        let waits_since = state.queue.waits_since();
+        let waits_since = state.queue.oldest_queued_at();
         let overdue = waits_since.is_some_and(|since| since.elapsed() >= shared.limits.queue_wait_max);
         let generation = state.queue.generation();
-        if overdue { state.queue.lose(generation) } else { 0 }
+        if overdue { state.queue.discard_generation(generation) } else { 0 }
     };
     if dropped > 0 {
         add_many(&shared.counters.frames_dropped, dropped);
@@ -316,7 +316,7 @@ async fn serve(
     let dropped = {
         let mut state = lock(&peer.state);
         state.connection = None;
-        state.queue.lose(generation)
+        state.queue.discard_generation(generation)
     };
     add_many(&shared.counters.frames_dropped, dropped);
     tracing::debug!(peer = %peer.id, "connection to a peer ended: {why}");

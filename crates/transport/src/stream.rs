@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use gossip::driver::connections::RECEIVING_EVERY;
+use gossip::driver::connections::PARTIAL_FRAME_INTERVAL;
 use gossip::driver::outgoing::SMALL_FRAME_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -94,7 +94,7 @@ impl Progress {
             }
             let arrived = reader.read_buffer().len();
             if arrived <= self.reported
-                || self.since.get_or_insert_with(Instant::now).elapsed() < RECEIVING_EVERY
+                || self.since.get_or_insert_with(Instant::now).elapsed() < PARTIAL_FRAME_INTERVAL
             {
                 return Poll::Pending;
             }

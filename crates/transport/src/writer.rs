@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{FutureExt, StreamExt};
-use gossip::driver::outgoing::Batch;
+use gossip::driver::outgoing::FrameBatch;
 use storage::Seq;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -143,7 +143,7 @@ impl<'a> Sender<'a> {
 /// What is to be done next.
 enum Next {
     /// These are to be written.
-    Batch(Batch),
+    Batch(FrameBatch),
     /// The transport is stopping and nothing waits.
     Closing,
     /// The first frame that waits can never leave.
@@ -163,12 +163,14 @@ impl Taker<'_> {
     /// Waits for frames that may leave. What was not handed out stays queued if this is dropped.
     async fn next(&mut self) -> Next {
         loop {
-            let first = lock(&self.peer.state).queue.first_after(self.generation);
+            let first = lock(&self.peer.state).queue.first_required_seq(self.generation);
             match first {
                 Some(after) => match self.wait_durable(after).await {
                     Ok(durable) => {
                         let durable = self.look_ahead(durable);
-                        return Next::Batch(lock(&self.peer.state).queue.take(self.generation, durable));
+                        return Next::Batch(
+                            lock(&self.peer.state).queue.take_batch(self.generation, durable),
+                        );
                     }
                     Err(why) => return Next::Lost(why),
                 },
@@ -203,7 +205,7 @@ impl Taker<'_> {
     /// Raises what is known to be durable as far as the next run of frames needs, without waiting,
     /// so that small frames behind one flush leave together.
     fn look_ahead(&mut self, durable: Seq) -> Seq {
-        let wanted = lock(&self.peer.state).queue.run_after(self.generation);
+        let wanted = lock(&self.peer.state).queue.batch_required_seq(self.generation);
         match wanted {
             Some(after) if after > durable => match self.shared.gate.pass(after).now_or_never() {
                 Some(Ok(())) => {
@@ -241,11 +243,11 @@ impl Wire<'_> {
         }
     }
 
-    async fn send(&mut self, batch: &Batch) -> io::Result<()> {
-        let Batch { frames, bytes } = batch;
+    async fn send(&mut self, batch: &FrameBatch) -> io::Result<()> {
+        let FrameBatch { frames, bytes } = batch;
         let stall_max = self.shared.limits.write_time_max;
         write_frames(&mut self.writer, frames, &mut self.buffer, stall_max).await?;
-        lock(&self.peer.state).queue.written(self.generation, batch);
+        lock(&self.peer.state).queue.mark_written(self.generation, batch);
         add_many(&self.shared.counters.frames_out, frames.len());
         add_many(&self.shared.counters.bytes_out, *bytes);
         Ok(())

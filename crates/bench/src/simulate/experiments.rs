@@ -182,7 +182,7 @@ fn size(experiments: &Experiments, nodes: usize, seed: u64, forgets_deletes: boo
         // As `mangrove serve` has it, unless it is told otherwise.
         core: CoreConfig {
             fanout: usize::from(experiments.fanout),
-            forgets_deletes,
+            gc_enabled: forgets_deletes,
             ..CoreConfig::default()
         },
         seed,

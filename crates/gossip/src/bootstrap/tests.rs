@@ -3,33 +3,33 @@ mod net;
 use std::time::Duration;
 
 use model::Hlc;
-use net::Net;
+use net::TestNetwork;
 
 use super::*;
 use crate::liveness::LivenessState;
-use crate::membership::{Add, Contact, Removal};
+use crate::membership::{Addition, Contact, Removal};
 
 const WIRE: WireVersions = WireVersions { oldest: 1, newest: 2 };
 
-fn request(node: u64, name: &str, may_found: bool) -> JoinRequest {
+fn request(node: u64, name: &str, can_found: bool) -> JoinRequest {
     JoinRequest {
         node: NodeId(node),
         name: name.to_owned(),
         gossip: format!("{name}:7711"),
         http: format!("{name}:7710"),
-        wire: WIRE,
-        may_found,
+        wire_versions: WIRE,
+        can_found,
         cluster: None,
     }
 }
 
-fn settings(node: u64, seeds: &[&str], may_found: bool) -> BootstrapSettings {
+fn settings(node: u64, seeds: &[&str], can_found: bool) -> BootstrapSettings {
     BootstrapSettings {
-        request: request(node, &format!("n{node}"), may_found),
+        request: request(node, &format!("n{node}"), can_found),
         seeds: seeds.iter().map(|seed| (*seed).to_owned()).collect(),
         cluster: ClusterId([node as u8; 16]),
         digest_key: DigestKey([node as u8; 32]),
-        together: false,
+        require_all_seeds: false,
     }
 }
 
@@ -45,16 +45,18 @@ fn unreachable() -> SeedResult {
 fn run(
     bootstrap: &mut Bootstrap,
     end_ms: u64,
-    answer: impl Fn(&str) -> SeedResult,
+    respond: impl Fn(&str) -> SeedResult,
 ) -> (u64, Option<BootstrapStep>) {
-    while let Some(due) = bootstrap.next_wake().filter(|due| due.as_millis() as u64 <= end_ms) {
-        let now = Now { mono: due, wall_ms: 0 };
-        for step in bootstrap.wake(now) {
+    while let Some(deadline) =
+        bootstrap.next_deadline().filter(|deadline| deadline.as_millis() as u64 <= end_ms)
+    {
+        let now = Now { mono: deadline, wall_ms: 0 };
+        for step in bootstrap.poll(now) {
             let BootstrapStep::Dial { attempt, seed } = step else {
-                return (due.as_millis() as u64, Some(step));
+                return (deadline.as_millis() as u64, Some(step));
             };
-            if let Some(step) = bootstrap.result(now, attempt, answer(&seed)).pop() {
-                return (due.as_millis() as u64, Some(step));
+            if let Some(step) = bootstrap.handle_result(now, attempt, respond(&seed)).pop() {
+                return (deadline.as_millis() as u64, Some(step));
             }
         }
     }
@@ -62,19 +64,19 @@ fn run(
 }
 
 #[test]
-fn without_seeds_a_node_founds_at_once() {
-    for may_found in [false, true] {
-        let mut bootstrap = Bootstrap::new(at(5), settings(1, &[], may_found), 1);
-        let steps = bootstrap.wake(at(5));
+fn founds_immediately_without_seeds() {
+    for can_found in [false, true] {
+        let mut bootstrap = Bootstrap::new(at(5), settings(1, &[], can_found), 1);
+        let steps = bootstrap.poll(at(5));
         let (cluster, digest_key) = (ClusterId([1; 16]), DigestKey([1; 32]));
         assert_eq!(steps, [BootstrapStep::Founded { cluster, digest_key }]);
-        assert_eq!(bootstrap.next_wake(), None);
+        assert_eq!(bootstrap.next_deadline(), None);
         assert!(bootstrap.is_done());
     }
 }
 
 #[test]
-fn with_seeds_a_node_asks_for_ever() {
+fn retries_seeds_indefinitely() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], false), 1);
     let (_, step) = run(&mut bootstrap, 600_000, |_| unreachable());
     assert_eq!(step, None);
@@ -90,7 +92,7 @@ fn with_seeds_a_node_asks_for_ever() {
 }
 
 #[test]
-fn a_founder_waits_a_short_grace_and_founds() {
+fn founds_after_grace_period() {
     for seed in 0..50 {
         let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), seed);
         let (ms, step) = run(&mut bootstrap, 60_000, |_| unreachable());
@@ -100,17 +102,17 @@ fn a_founder_waits_a_short_grace_and_founds() {
 }
 
 #[test]
-fn a_founder_does_not_found_where_a_member_answers() {
-    let refused = |_: &str| SeedResult::Answered(JoinAnswer::Refused(JoinRefusal::NotReady));
+fn does_not_found_while_a_member_responds() {
+    let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
-    let one_is = |seed: &str| if seed == "b:7711" { refused(seed) } else { unreachable() };
-    assert_eq!(run(&mut bootstrap, 60_000, one_is).1, None);
+    let one_is_member = |seed: &str| if seed == "b:7711" { rejected(seed) } else { unreachable() };
+    assert_eq!(run(&mut bootstrap, 60_000, one_is_member).1, None);
     let (_, step) = run(&mut bootstrap, 120_000, |_| unreachable());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })));
     // It may have lost its disk, and have an old secret: a second cluster would take writes that nobody merges.
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711", "c:7711"], true), 1);
     let untrusted = |seed: &str| match seed {
-        "b:7711" => SeedResult::Unwilling("b:7711 is not trusted".to_owned()),
+        "b:7711" => SeedResult::Declined("b:7711 is not trusted".to_owned()),
         _ => unreachable(),
     };
     assert_eq!(run(&mut bootstrap, 60_000, untrusted).1, None);
@@ -118,118 +120,129 @@ fn a_founder_does_not_found_where_a_member_answers() {
 }
 
 #[test]
-fn a_founder_that_founds_together_waits_for_all_seeds() {
-    let together =
-        || BootstrapSettings { together: true, ..settings(1, &["a:7711", "b:7711", "c:7711"], true) };
-    let none = |node| SeedResult::Answered(JoinAnswer::NotJoinedYet { node: NodeId(node), may_found: false });
-    let mut bootstrap = Bootstrap::new(at(0), together(), 1);
-    let one_is_away = |seed: &str| match seed {
-        "a:7711" => none(1),
-        "b:7711" => none(2),
+fn require_all_seeds_waits_for_every_seed() {
+    let require_all_seeds = || BootstrapSettings {
+        require_all_seeds: true,
+        ..settings(1, &["a:7711", "b:7711", "c:7711"], true)
+    };
+    let not_joined =
+        |node| SeedResult::Response(JoinResponse::NotJoinedYet { node: NodeId(node), can_found: false });
+    let mut bootstrap = Bootstrap::new(at(0), require_all_seeds(), 1);
+    let one_unreachable = |seed: &str| match seed {
+        "a:7711" => not_joined(1),
+        "b:7711" => not_joined(2),
         _ => unreachable(),
     };
-    assert_eq!(run(&mut bootstrap, 600_000, one_is_away).1, None);
-    let refused = |_: &str| SeedResult::Answered(JoinAnswer::Refused(JoinRefusal::NotReady));
-    assert_eq!(run(&mut bootstrap, 700_000, refused).1, None);
-    let (ms, step) = run(&mut bootstrap, 800_000, |seed| none(if seed == "a:7711" { 1 } else { 2 }));
+    assert_eq!(run(&mut bootstrap, 600_000, one_unreachable).1, None);
+    let rejected = |_: &str| SeedResult::Response(JoinResponse::Rejected(JoinRejection::NotReady));
+    assert_eq!(run(&mut bootstrap, 700_000, rejected).1, None);
+    let (ms, step) = run(&mut bootstrap, 800_000, |seed| not_joined(if seed == "a:7711" { 1 } else { 2 }));
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 710_000, "{ms}");
     // It is not enough that it reaches itself: by one name for all of them each would found alone.
-    assert_eq!(run(&mut Bootstrap::new(at(0), together(), 1), 60_000, |_| none(1)).1, None);
+    assert_eq!(run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(1)).1, None);
     // Where all are there it takes no grace.
-    let (ms, step) = run(&mut Bootstrap::new(at(0), together(), 1), 60_000, |_| none(2));
+    let (ms, step) = run(&mut Bootstrap::new(at(0), require_all_seeds(), 1), 60_000, |_| not_joined(2));
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 3_000, "{ms}");
 }
 
 #[test]
-fn an_attempt_that_is_never_reported_founds_nothing() {
+fn unreported_attempt_prevents_founding() {
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
     for ms in 0..300 {
-        let steps = bootstrap.wake(at(ms * 1_000));
+        let steps = bootstrap.poll(at(ms * 1_000));
         assert!(steps.iter().all(|step| matches!(step, BootstrapStep::Dial { .. })));
     }
     assert_eq!(bootstrap.report(at(0)).rounds, 0);
 }
 
 #[test]
-fn a_founder_waits_for_one_of_a_smaller_id_while_it_is_seen() {
-    let other = |node| {
-        move |_: &str| SeedResult::Answered(JoinAnswer::NotJoinedYet { node: NodeId(node), may_found: true })
+fn defers_to_recently_seen_founder_with_smaller_id() {
+    let rival = |node| {
+        move |_: &str| {
+            SeedResult::Response(JoinResponse::NotJoinedYet { node: NodeId(node), can_found: true })
+        }
     };
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-    assert_eq!(run(&mut bootstrap, 60_000, other(3)).1, None);
-    assert_eq!(bootstrap.report(at(60_000)).waits_for, Some(NodeId(3)));
+    assert_eq!(run(&mut bootstrap, 60_000, rival(3)).1, None);
+    assert_eq!(bootstrap.report(at(60_000)).preferred_founder, Some(NodeId(3)));
     let (ms, step) = run(&mut bootstrap, 120_000, |_| unreachable());
     assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms >= 63_000, "{ms}");
     for node in [5, 7] {
         let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
-        let (ms, step) = run(&mut bootstrap, 60_000, other(node));
+        let (ms, step) = run(&mut bootstrap, 60_000, rival(node));
         assert!(matches!(step, Some(BootstrapStep::Founded { .. })) && ms < 6_000, "{ms}");
     }
 }
 
 #[test]
-fn a_request_shows_a_rival_too() {
+fn incoming_request_reveals_rival_founder() {
     let mut bootstrap = Bootstrap::new(at(0), settings(5, &["b:7711"], true), 1);
     run(&mut bootstrap, 1_000, |_| unreachable());
-    let own = JoinAnswer::NotJoinedYet { node: NodeId(5), may_found: true };
-    assert_eq!(bootstrap.asked(at(1_000), &request(3, "c", true)), own);
+    let expected = JoinResponse::NotJoinedYet { node: NodeId(5), can_found: true };
+    assert_eq!(bootstrap.handle_join_request(at(1_000), &request(3, "c", true)), expected);
     let (ms, _) = run(&mut bootstrap, 60_000, |_| unreachable());
     assert!(ms > 7_000, "{ms}");
-    assert_eq!(bootstrap.asked(at(ms), &request(3, "c", true)), JoinAnswer::Refused(JoinRefusal::NotReady));
+    assert_eq!(
+        bootstrap.handle_join_request(at(ms), &request(3, "c", true)),
+        JoinResponse::Rejected(JoinRejection::NotReady)
+    );
 }
 
 fn contact(ms: u64) -> Contact {
-    let here = || "a:1".to_owned();
-    Contact { stamp: Hlc::new(ms, 0), gossip: here(), http: here() }
+    let address = || "a:1".to_owned();
+    Contact { stamp: Hlc::new(ms, 0), gossip: address(), http: address() }
 }
 
 #[test]
-fn being_let_in_ends_it_however_late() {
-    let mut membership = Membership::found(NodeId(9), "z", contact(1)).unwrap();
-    let answer = |membership: &Membership| {
+fn accepts_late_join_response() {
+    let mut membership = Membership::with_founder(NodeId(9), "z", contact(1)).unwrap();
+    let joined_result = |membership: &Membership| {
         let membership = Box::new(membership.clone());
         let joined =
-            JoinAnswer::Joined { cluster: ClusterId([9; 16]), digest_key: DigestKey([9; 32]), membership };
-        SeedResult::Answered(joined)
+            JoinResponse::Joined { cluster: ClusterId([9; 16]), digest_key: DigestKey([9; 32]), membership };
+        SeedResult::Response(joined)
     };
     let mut bootstrap = Bootstrap::new(at(0), settings(1, &["b:7711"], true), 1);
-    bootstrap.wake(at(0));
-    assert_eq!(bootstrap.result(at(1), 1, answer(&membership)), []);
+    bootstrap.poll(at(0));
+    assert_eq!(bootstrap.handle_result(at(1), 1, joined_result(&membership)), []);
     assert!(bootstrap.report(at(1)).to_string().contains("this node is not in"));
-    bootstrap.wake(bootstrap.next_wake().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
+    bootstrap.poll(bootstrap.next_deadline().map(|mono| Now { mono, wall_ms: 0 }).unwrap());
     admit(&mut membership, NodeId(9), Hlc::new(5, 0), bootstrap.request()).unwrap();
-    assert_eq!(bootstrap.result(at(900), 77, answer(&membership)), []);
-    let steps = bootstrap.result(at(900), 1, answer(&membership));
+    assert_eq!(bootstrap.handle_result(at(900), 77, joined_result(&membership)), []);
+    let steps = bootstrap.handle_result(at(900), 1, joined_result(&membership));
     assert!(matches!(&steps[..], [BootstrapStep::Joined { cluster: ClusterId([9, ..]), .. }]));
-    assert_eq!((bootstrap.next_wake(), bootstrap.result(at(901), 2, unreachable())), (None, vec![]));
+    assert_eq!(
+        (bootstrap.next_deadline(), bootstrap.handle_result(at(901), 2, unreachable())),
+        (None, vec![])
+    );
 }
 
 #[test]
-fn of_founders_that_see_each_other_one_founds_and_all_join_it() {
+fn concurrent_founders_form_one_cluster() {
     for seed in 0..400 {
-        let mut net = Net::new(seed, 2 + seed % 4);
+        let mut net = TestNetwork::new(seed, 2 + seed % 4);
         net.run(Duration::from_secs(60));
-        assert_eq!(net.founded.len(), 1, "seed {seed}: {:?}", net.founded);
-        assert_eq!(net.joined(), net.count, "seed {seed}");
+        assert_eq!(net.founders.len(), 1, "seed {seed}: {:?}", net.founders);
+        assert_eq!(net.joined_count(), net.node_count, "seed {seed}");
     }
 }
 
 fn membership_of_three() -> Membership {
-    let mut membership = Membership::found(NodeId(1), "one", contact(10)).unwrap();
+    let mut membership = Membership::with_founder(NodeId(1), "one", contact(10)).unwrap();
     for (id, name) in [(2, "two"), (3, "three")] {
         membership
-            .add(NodeId(id), Add { at: Hlc::new(20, 0), introducer: NodeId(1), name: name.to_owned() })
+            .add(NodeId(id), Addition { at: Hlc::new(20, 0), introducer: NodeId(1), name: name.to_owned() })
             .unwrap();
     }
     membership
 }
 
 #[test]
-fn an_introducer_decides() {
-    use JoinDecision::{Add, AlreadyMember, Refuse, ReplaceFirst};
+fn decide_join_admits_rejects_or_evicts() {
+    use JoinDecision::{Add, AlreadyMember, EvictFirst, Reject};
     let mut membership = membership_of_three();
-    membership.remove(NodeId(3), Removal { at: Hlc::new(30, 0), by: NodeId(1) }).unwrap();
-    let decide = |request: &JoinRequest, two| decide_join(&membership, NodeId(1), |_| two, WIRE, request);
+    membership.remove(NodeId(3), Removal { at: Hlc::new(30, 0), removed_by: NodeId(1) }).unwrap();
+    let decide = |request: &JoinRequest, state| decide_join(&membership, NodeId(1), |_| state, WIRE, request);
     let (alive, suspect, down) = (LivenessState::Alive, LivenessState::Suspect, LivenessState::Down);
     assert_eq!(decide(&request(4, "four", false), alive), Add);
     assert_eq!(decide(&request(4, "three", false), alive), Add);
@@ -237,69 +250,81 @@ fn an_introducer_decides() {
     for state in [alive, suspect] {
         assert_eq!(
             decide(&request(4, "two", false), state),
-            Refuse(JoinRefusal::NameInUse { by: NodeId(2) })
+            Reject(JoinRejection::NameInUse { owner: NodeId(2) })
         );
     }
-    assert_eq!(decide(&request(4, "two", false), down), ReplaceFirst { old: NodeId(2) });
-    assert_eq!(decide(&request(4, "one", false), down), Refuse(JoinRefusal::NameInUse { by: NodeId(1) }));
-    assert_eq!(decide(&request(3, "three", false), down), Refuse(JoinRefusal::RemovedForEver));
-    let newer = JoinRequest { wire: WireVersions { oldest: 3, newest: 4 }, ..request(4, "four", false) };
-    assert_eq!(decide(&newer, alive), Refuse(JoinRefusal::Wire(WIRE)));
+    assert_eq!(decide(&request(4, "two", false), down), EvictFirst { owner: NodeId(2) });
+    assert_eq!(
+        decide(&request(4, "one", false), down),
+        Reject(JoinRejection::NameInUse { owner: NodeId(1) })
+    );
+    assert_eq!(decide(&request(3, "three", false), down), Reject(JoinRejection::PermanentlyRemoved));
+    let newer =
+        JoinRequest { wire_versions: WireVersions { oldest: 3, newest: 4 }, ..request(4, "four", false) };
+    assert_eq!(decide(&newer, alive), Reject(JoinRejection::IncompatibleWire(WIRE)));
     for bad in [
         request(4, "no good", false),
         JoinRequest { gossip: "nowhere".to_owned(), ..request(4, "four", false) },
         JoinRequest { http: String::new(), ..request(4, "four", false) },
     ] {
-        assert!(matches!(decide(&bad, alive), Refuse(JoinRefusal::BadRequest(_))), "{bad:?}");
+        assert!(matches!(decide(&bad, alive), Reject(JoinRejection::BadRequest(_))), "{bad:?}");
     }
 }
 
 #[test]
-fn a_joiner_is_added_under_the_introducers_clock_and_refreshed_later() {
+fn admit_uses_introducer_timestamp_and_refreshes_contact() {
     let mut membership = membership_of_three();
     let change = admit(&mut membership, NodeId(2), Hlc::new(40, 1), &request(4, "four", false)).unwrap();
     assert!(change.members && change.contacts);
-    let add = membership.added(NodeId(4)).unwrap();
+    let add = membership.addition(NodeId(4)).unwrap();
     assert_eq!((add.at, add.introducer, add.name.as_str()), (Hlc::new(40, 1), NodeId(2), "four"));
     let moved = JoinRequest { gossip: "elsewhere:7711".to_owned(), ..request(4, "four", false) };
     let change = admit(&mut membership, NodeId(1), Hlc::new(50, 0), &moved).unwrap();
     assert!(!change.members && change.contacts);
     assert_eq!(membership.contact(NodeId(4)).unwrap().gossip, "elsewhere:7711");
-    assert_eq!(membership.added(NodeId(4)).unwrap().at, Hlc::new(40, 1));
+    assert_eq!(membership.addition(NodeId(4)).unwrap().at, Hlc::new(40, 1));
 }
 
 #[test]
-fn only_a_lone_cluster_without_entries_dissolves_and_never_both() {
-    let all = [(1, 0), (1, 5), (2, 0), (3, 9)];
-    for (members, entries) in all {
-        for (others, theirs) in all {
-            let own = ClusterFacts { cluster: ClusterId([1; 16]), members, entries };
-            let other = ClusterFacts { cluster: ClusterId([2; 16]), members: others, entries: theirs };
-            let (a, b) = (should_dissolve(own, other), should_dissolve(other, own));
-            assert!(!(a && b));
-            assert!(!a || (members, entries) == (1, 0));
-            assert_eq!(a || b, (members, entries) == (1, 0) || (others, theirs) == (1, 0));
-            assert!(!should_dissolve(own, own));
+fn only_one_empty_single_member_cluster_dissolves() {
+    let cases = [(1, 0), (1, 5), (2, 0), (3, 9)];
+    for (members, entries) in cases {
+        for (remote_members, remote_entries) in cases {
+            let local = ClusterSummary { cluster: ClusterId([1; 16]), members, entries };
+            let remote = ClusterSummary {
+                cluster: ClusterId([2; 16]),
+                members: remote_members,
+                entries: remote_entries,
+            };
+            let (local_dissolves, remote_dissolves) =
+                (should_dissolve(local, remote), should_dissolve(remote, local));
+            assert!(!(local_dissolves && remote_dissolves));
+            assert!(!local_dissolves || (members, entries) == (1, 0));
+            assert_eq!(
+                local_dissolves || remote_dissolves,
+                (members, entries) == (1, 0) || (remote_members, remote_entries) == (1, 0)
+            );
+            assert!(!should_dissolve(local, local));
         }
     }
 }
 
 #[test]
-fn messages_read_back_and_damaged_ones_do_not() {
+fn join_messages_round_trip_and_reject_corruption() {
     let request = request(4, "four", true);
     assert_eq!(JoinRequest::decode(&request.encode()), Ok(request.clone()));
-    let joined = JoinAnswer::Joined {
+    let joined = JoinResponse::Joined {
         cluster: ClusterId([3; 16]),
         digest_key: DigestKey([4; 32]),
         membership: Box::new(membership_of_three()),
     };
     let bytes = joined.encode();
-    assert_eq!(JoinAnswer::decode(&bytes), Ok(joined));
-    for cut in 0..bytes.len() {
-        assert!(JoinAnswer::decode(&bytes[..cut]).is_err());
+    assert_eq!(JoinResponse::decode(&bytes), Ok(joined));
+    for len in 0..bytes.len() {
+        assert!(JoinResponse::decode(&bytes[..len]).is_err());
     }
-    assert_eq!(JoinAnswer::decode(&[9, 1]), Err(JoinFormError::Version(9)));
-    assert!(JoinAnswer::decode(&[&bytes[..], &[0]].concat()).is_err());
+    assert_eq!(JoinResponse::decode(&[9, 1]), Err(JoinDecodeError::UnsupportedVersion(9)));
+    assert!(JoinResponse::decode(&[&bytes[..], &[0]].concat()).is_err());
     assert!(JoinRequest::decode(&vec![1; 1 << 20]).is_err());
-    assert!(JoinRefusal::NotReady.may_pass() && !JoinRefusal::Full.may_pass());
+    assert!(JoinRejection::NotReady.is_retryable() && !JoinRejection::MembershipFull.is_retryable());
 }

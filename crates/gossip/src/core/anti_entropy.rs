@@ -7,99 +7,106 @@ use model::NodeId;
 use rand::RngExt;
 use storage::Seq;
 
-use super::{Action, Core, Env, Op};
+use super::{Action, Core, Env, PendingOp};
 use crate::liveness::LivenessState;
-use crate::quorum::KeyAnswer;
+use crate::quorum::KeyResponse;
 use crate::rules::Rule;
 use crate::session::{
-    AbortReason, Begin, Ending, Failure, Open, Opened, Session, SessionEnv, SessionFrame, SessionId, Step,
-    Way,
+    AbortReason, Direction, OpenRequest, OpenResponse, Session, SessionAction, SessionEnv, SessionError,
+    SessionFrame, SessionId, SessionOutcome, SessionParams,
 };
-use crate::stability::Terms;
+use crate::stability::MergeMode;
 use crate::wire::Frame;
 
 /// The pause between two steps in which the store writes names: it leaves clients most of the engine's time.
-const MAINTAIN_EVERY: Duration = Duration::from_millis(2);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A repair that has moved for this long vouches for its peer. If that peer's machine then vanishes, the session's timeout detects it.
-const LONG_REPAIR: Duration = Duration::from_secs(1);
+const LONG_REPAIR_THRESHOLD: Duration = Duration::from_secs(1);
 
 impl Core {
-    pub(super) fn sessions_due(&mut self, env: Env<'_>) {
+    pub(super) fn poll_sessions(&mut self, env: Env<'_>) {
         let now = env.now.mono;
         self.end_outdated_sessions(env);
-        for (id, failure) in self.repair.overdue(now) {
+        for (id, failure) in self.repair.timed_out_sessions(now) {
             self.fail_session(id, failure, env);
         }
         self.resume_sessions(env);
-        self.repair.sample(now);
+        self.repair.sample_throughput(now);
         while let Some(id) = self.repair.preempt(now) {
             self.preempt_session(id, env);
         }
-        while self.may_repair() && self.has_advanced() && self.repair.next_pick().is_some_and(|at| at <= now)
+        while self.can_repair()
+            && self.store_has_gc_bounds()
+            && self.repair.next_pick_deadline().is_some_and(|deadline| deadline <= now)
         {
-            let (live, caught_up, peers) = (self.live(), self.meta.caught_up, &self.peers);
-            let may_overlap =
-                |peer| caught_up || peers.get(&peer).is_none_or(|known| known.behind != Some(true));
-            let Some(peer) = self.repair.pick(now, &live, may_overlap, &mut self.rng) else { break };
-            self.begin_session(peer, env);
+            let (live, caught_up, peers) = (self.live_peers(), self.meta.caught_up, &self.peers);
+            let can_overlap =
+                |peer| caught_up || peers.get(&peer).is_none_or(|peer_state| peer_state.behind != Some(true));
+            let Some(peer) = self.repair.pick(now, &live, can_overlap, &mut self.rng) else { break };
+            self.start_session(peer, env);
         }
     }
 
     /// Names that wait in the store are written once no repair brings more.
-    pub(super) fn maintenance_due(&mut self, env: Env<'_>) {
-        if !env.store.has_deferred_index_keys() || self.is_repairing() || self.stopped.is_some() {
-            self.maintain_at = None;
-        } else if self.maintain_at.is_none_or(|at| at <= env.now.mono) {
-            self.maintain_at = Some(env.now.mono + MAINTAIN_EVERY);
-            self.out.push_back(Action::Maintain);
+    pub(super) fn poll_maintenance(&mut self, env: Env<'_>) {
+        if !env.store.has_deferred_index_keys() || self.is_repairing() || self.store_error.is_some() {
+            self.maintenance_deadline = None;
+        } else if self.maintenance_deadline.is_none_or(|deadline| deadline <= env.now.mono) {
+            self.maintenance_deadline = Some(env.now.mono + MAINTENANCE_INTERVAL);
+            self.actions.push_back(Action::Maintain);
         }
     }
 
     /// A write is seen however it came about, also one whose client did not wait for it.
-    pub(super) fn note_writes(&mut self, env: Env<'_>) {
-        let written = env.store.last_assigned_seq();
-        if std::mem::replace(&mut self.noted, written) != written {
-            self.sessions_needed(env);
-            self.store_changed(env);
+    pub(super) fn poll_store_writes(&mut self, env: Env<'_>) {
+        let seq = env.store.last_assigned_seq();
+        if std::mem::replace(&mut self.last_seen_seq, seq) != seq {
+            self.reset_session_interval(env);
+            self.handle_store_changed(env);
         }
     }
 
     /// Something is not as it was: sessions are begun at the configured interval again.
-    pub(super) fn sessions_needed(&mut self, env: Env<'_>) {
+    pub(super) fn reset_session_interval(&mut self, env: Env<'_>) {
         self.repair.reset_interval(env.now.mono, &mut self.rng);
     }
 
     /// Gives each session that has more work one turn, as far as the governor allows.
     fn resume_sessions(&mut self, env: Env<'_>) {
-        for _ in 0..self.repair.runnable() {
+        for _ in 0..self.repair.runnable_count() {
             let session_env = self.session_env(env);
             let Some(id) = self.repair.next_runnable(env.now.mono) else { break };
             let Some(session) = self.repair.session_mut(id) else { continue };
-            let steps = session.resume(session_env);
-            self.steps(id, steps, env);
+            let actions = session.resume(session_env);
+            self.run_session_actions(id, actions, env);
         }
-        for id in self.repair.held_keepalives(env.now.mono) {
+        for id in self.repair.poll_throttled_keepalives(env.now.mono) {
             self.send_keepalive(id, env);
         }
     }
 
     fn send_keepalive(&mut self, id: SessionId, env: Env<'_>) {
-        self.steps(id, vec![Step::Send { frame: SessionFrame::KEEPALIVE, after: Seq::default() }], env);
+        self.run_session_actions(
+            id,
+            vec![SessionAction::Send { frame: SessionFrame::KEEPALIVE, after_durable: Seq::default() }],
+            env,
+        );
     }
 
     /// Part of a large frame has arrived from the peer.
-    pub(super) fn handle_receiving(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
-        self.repair.note_receiving(peer, bytes, env.now.mono);
-        self.progress |= self.repair.is_repairing_with(peer);
-        self.note_transfer(peer, true, env);
+    pub(super) fn handle_partial_frame(&mut self, peer: NodeId, bytes: u64, env: Env<'_>) {
+        self.repair.record_partial_frame(peer, bytes, env.now.mono);
+        self.has_session_progress |= self.repair.is_repairing_with(peer);
+        self.record_transfer(peer, true, env);
     }
 
     /// Something of a session has arrived. That shows that the peer is alive even if its heartbeats are stuck behind the data.
-    fn note_transfer(&mut self, peer: NodeId, acknowledge: bool, env: Env<'_>) {
-        let is_long = |session: &Session| env.now.mono >= session.started().mono + LONG_REPAIR;
-        if self.repair.session_with(peer).is_some_and(|session| !session.is_check() && is_long(session)) {
-            self.liveness.note_transfer(env.now, peer);
+    fn record_transfer(&mut self, peer: NodeId, acknowledge: bool, env: Env<'_>) {
+        let is_long = |session: &Session| env.now.mono >= session.started_at().mono + LONG_REPAIR_THRESHOLD;
+        if self.repair.session_with(peer).is_some_and(|session| !session.is_check_only() && is_long(session))
+        {
+            self.liveness.record_transfer(env.now, peer);
         }
         if let Some(id) = self.repair.receiving_keepalive(peer, env.now.mono).filter(|_| acknowledge) {
             self.send_keepalive(id, env);
@@ -107,7 +114,7 @@ impl Core {
     }
 
     fn session_env<'a>(&self, env: Env<'a>) -> SessionEnv<'a> {
-        SessionEnv { now: env.now, store: env.store, allowed: self.repair.allowance(env.now.mono) }
+        SessionEnv { now: env.now, store: env.store, budget: self.repair.budget(env.now.mono) }
     }
 
     /// Whether data is being exchanged, or looked for.
@@ -120,262 +127,284 @@ impl Core {
         self.repair.has_permit(self.meta.caught_up || !peer_behind)
     }
 
-    pub(super) fn repair_wanted(&mut self, peer: NodeId, env: Env<'_>) {
+    pub(super) fn request_repair(&mut self, peer: NodeId, env: Env<'_>) {
         if peer != self.meta.node && self.meta.membership.contains(peer) {
-            self.sessions_needed(env);
+            self.reset_session_interval(env);
             self.repair.request(peer, env.now.mono);
         }
     }
 
-    fn begin(&mut self, peer: NodeId) -> Begin {
-        let (membership, prefer) = (self.forgetting.version, self.config.sessions.prefer);
-        let stability = self.said_to(peer);
-        Begin { peer, membership, behind: !self.meta.caught_up, prefer, stability, rules: self.config.rules }
+    fn session_params(&mut self, peer: NodeId) -> SessionParams {
+        let (membership, diff_preference) =
+            (self.gc.membership_version, self.config.sessions.diff_preference);
+        let stability = self.stability_for(peer);
+        SessionParams {
+            peer,
+            membership_version: membership,
+            behind: !self.meta.caught_up,
+            diff_preference,
+            stability,
+            rules: self.config.rules,
+        }
     }
 
-    fn begin_session(&mut self, peer: NodeId, env: Env<'_>) {
-        self.introduce(peer);
+    fn start_session(&mut self, peer: NodeId, env: Env<'_>) {
+        self.ensure_membership_sent(peer);
         let id = SessionId { initiator: self.meta.node, number: self.rng.random() };
-        let begin = self.begin(peer);
-        match Session::open(id, begin, self.session_env(env)) {
-            Ok((session, steps)) => {
+        let params = self.session_params(peer);
+        match Session::initiate(id, params, self.session_env(env)) {
+            Ok((session, actions)) => {
                 self.repair.insert(session, env.now.mono);
-                self.changed = true;
-                self.steps(id, steps, env);
+                self.status_dirty = true;
+                self.run_session_actions(id, actions, env);
             }
             Err(failure) => {
                 tracing::warn!(%failure, "no session could be begun");
-                self.forget_told(peer);
+                self.reset_sent_seq(peer);
             }
         }
     }
 
-    pub(super) fn session_frame(&mut self, from: NodeId, id: SessionId, body: SessionFrame, env: Env<'_>) {
+    pub(super) fn handle_session_frame(
+        &mut self,
+        from: NodeId,
+        id: SessionId,
+        body: SessionFrame,
+        env: Env<'_>,
+    ) {
         if let SessionFrame::Open(open) = body {
-            return self.open_came(from, id, &open, env);
+            return self.handle_open(from, id, &open, env);
         }
         // A frame counts only inside its open session, and only from the other side of it (H9).
         let session_env = self.session_env(env);
-        let Some(session) = self.repair.session(id).filter(|s| s.peer() == from) else {
+        let Some(session) = self.repair.session(id).filter(|candidate| candidate.peer() == from) else {
             // The other side need not wait for what will not come.
-            let awaits = match &body {
+            let expects_response = match &body {
                 SessionFrame::Abort(_) | SessionFrame::Done { .. } => false,
-                SessionFrame::Opened(opened) => matches!(opened, Opened::Differ { .. }),
+                SessionFrame::Opened(opened) => matches!(opened, OpenResponse::Different { .. }),
                 _ => true,
             };
             // Once is enough, however much was on its way.
-            if awaits && self.refused.replace(id) != Some(id) {
+            if expects_response && self.last_rejected_session.replace(id) != Some(id) {
                 let body = SessionFrame::Abort(AbortReason::TimedOut);
-                self.say(from, Frame::Session { id, body });
+                self.send(from, Frame::Session { id, body });
             }
             return;
         };
         let (is_opening, span) = (session.is_opening(), session.span().clone());
-        let _inside = span.enter();
-        self.repair.account(id, Way::Received, &body, env.now.mono);
-        self.progress = true;
+        let _guard = span.enter();
+        self.repair.record_frame(id, Direction::Received, &body, env.now.mono);
+        self.has_session_progress = true;
         if let SessionFrame::Opened(opened) = &body
             && is_opening
         {
             // Another repair may have begun since the opening was sent.
-            if matches!(opened, Opened::Differ { behind, .. } if !self.has_permit(*behind)) {
+            if matches!(opened, OpenResponse::Different { behind, .. } if !self.has_permit(*behind)) {
                 return self.abort_as_busy(id, env);
             }
-            self.opened_said(from, id, opened, env);
+            self.handle_opened(from, id, opened, env);
         }
         let Some(session) = self.repair.session_mut(id) else { return };
         let is_data = body.data_bytes() > 0;
-        let steps = session.frame(body, session_env);
-        self.steps(id, steps, env);
-        self.note_transfer(from, is_data, env);
+        let actions = session.handle_frame(body, session_env);
+        self.run_session_actions(id, actions, env);
+        self.record_transfer(from, is_data, env);
     }
 
     /// What the answer to an opening says beside the session itself.
-    fn opened_said(&mut self, from: NodeId, id: SessionId, opened: &Opened, env: Env<'_>) {
+    fn handle_opened(&mut self, from: NodeId, id: SessionId, opened: &OpenResponse, env: Env<'_>) {
         // Members are named by their place in the membership, which may have changed since.
-        if self.repair.session(id).map(Session::membership) != Some(self.forgetting.version) {
+        if self.repair.session(id).map(Session::membership_version) != Some(self.gc.membership_version) {
             return;
         }
         match opened {
-            Opened::Identical { stability, .. } | Opened::Differ { stability, .. } => {
-                let vector = self.heard_said(from, stability, env);
+            OpenResponse::Identical { stability, .. } | OpenResponse::Different { stability, .. } => {
+                let vector = self.apply_peer_stability(from, stability, env);
                 if let Some(session) = self.repair.session_mut(id) {
-                    session.knows(vector);
+                    session.set_peer_vector(vector);
                 }
             }
-            Opened::MarksFirst(stability) => {
-                self.heard_said(from, stability, env);
-                self.take_marks(stability.marks(), env);
+            OpenResponse::GcBoundsMismatch(stability) => {
+                self.apply_peer_stability(from, stability, env);
+                self.raise_gc_bounds(stability.gc_bounds(), env);
             }
-            Opened::MembershipFirst(_) | Opened::Busy => return,
+            OpenResponse::MembershipMismatch(_) | OpenResponse::Busy => return,
         }
-        self.end_first_wait();
+        self.finish_startup_wait();
     }
 
-    fn open_came(&mut self, from: NodeId, id: SessionId, open: &Open, env: Env<'_>) {
-        let answer = |body| Frame::Session { id, body };
+    fn handle_open(&mut self, from: NodeId, id: SessionId, open: &OpenRequest, env: Env<'_>) {
+        let session_frame = |body| Frame::Session { id, body };
         if self.repair.session(id).is_some_and(|session| session.peer() == from) {
-            return self.fail_session(id, Failure::Protocol("a second opening"), env);
+            return self.fail_session(id, SessionError::Protocol("a second opening"), env);
         }
         if id.initiator != from || self.repair.session(id).is_some() {
-            return self.say(from, answer(SessionFrame::Abort(AbortReason::Protocol)));
+            return self.send(from, session_frame(SessionFrame::Abort(AbortReason::Protocol)));
         }
-        if open.membership != self.forgetting.version {
+        if open.membership_version != self.gc.membership_version {
             let membership = Box::new(self.meta.membership.clone());
-            return self.say(from, answer(SessionFrame::Opened(Opened::MembershipFirst(membership))));
+            return self.send(
+                from,
+                session_frame(SessionFrame::Opened(OpenResponse::MembershipMismatch(membership))),
+            );
         }
-        if self.stopped.is_some() {
+        if self.store_error.is_some() {
             // Not busy: it takes nothing any more.
-            return self.say(from, answer(SessionFrame::Abort(AbortReason::Stopped)));
+            return self.send(from, session_frame(SessionFrame::Abort(AbortReason::Stopped)));
         }
-        if !self.may_repair() {
-            return self.say(from, answer(SessionFrame::Opened(Opened::Busy)));
+        if !self.can_repair() {
+            return self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
-        let vector = self.heard_said(from, &open.stability, env);
-        self.end_first_wait();
-        let held = self.meta.stability.marks();
-        if open.stability.marks() != held {
-            self.take_marks(open.stability.marks(), env);
-            let stability = self.said_to(from);
-            return self.say(from, answer(SessionFrame::Opened(Opened::MarksFirst(stability))));
+        let vector = self.apply_peer_stability(from, &open.stability, env);
+        self.finish_startup_wait();
+        let local_bounds = self.meta.stability.gc_bounds();
+        if open.stability.gc_bounds() != local_bounds {
+            self.raise_gc_bounds(open.stability.gc_bounds(), env);
+            let stability = self.stability_for(from);
+            return self
+                .send(from, session_frame(SessionFrame::Opened(OpenResponse::GcBoundsMismatch(stability))));
         }
         // While the store is on its way to the marks its root is on the move.
-        if !self.has_advanced() || !self.make_room(from, env) {
-            return self.say(from, answer(SessionFrame::Opened(Opened::Busy)));
+        if !self.store_has_gc_bounds() || !self.try_free_slot(from, env) {
+            return self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
         }
-        self.heard_of(from, open.behind, open.tree.root);
-        let engaged = self.is_engaged(from, open.behind, env);
-        let begin = self.begin(from);
-        match Session::answer(id, begin, open, vector, engaged, self.session_env(env)) {
-            Ok(Some((session, steps))) => {
+        self.record_peer_root(from, open.behind, open.tree.root);
+        let declines = self.should_decline(from, open.behind, env);
+        let params = self.session_params(from);
+        match Session::respond(id, params, open, vector, declines, self.session_env(env)) {
+            Ok(Some((session, actions))) => {
                 self.repair.insert(session, env.now.mono);
-                self.repair.account(
+                self.repair.record_frame(
                     id,
-                    Way::Received,
+                    Direction::Received,
                     &SessionFrame::Open(Box::new(open.clone())),
                     env.now.mono,
                 );
-                self.changed = true;
-                self.steps(id, steps, env);
+                self.status_dirty = true;
+                self.run_session_actions(id, actions, env);
             }
             Ok(None) => {
-                self.forget_told(from);
-                self.say(from, answer(SessionFrame::Opened(Opened::Busy)));
+                self.reset_sent_seq(from);
+                self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
             Err(failure) => {
                 tracing::warn!(%failure, "an opening could not be answered");
-                self.forget_told(from);
-                self.say(from, answer(SessionFrame::Opened(Opened::Busy)));
+                self.reset_sent_seq(from);
+                self.send(from, session_frame(SessionFrame::Opened(OpenResponse::Busy)));
             }
         }
     }
 
     /// Whether this node declines to repair with a peer that asks. An opening of this node yields only to that of a smaller id, so a
     /// cycle of openings breaks at its smallest member.
-    fn is_engaged(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
+    fn should_decline(&self, peer: NodeId, peer_behind: bool, env: Env<'_>) -> bool {
         let now = env.now.mono;
         !self.has_permit(peer_behind)
-            || self.repair.avoids(peer, now)
-            || (peer > self.meta.node && self.repair.awaits_answer(now))
+            || self.repair.is_backed_off(peer, now)
+            || (peer > self.meta.node && self.repair.has_unanswered_open(now))
     }
 
     /// Whether a session with this peer may be answered. Of two openings that cross, the smaller id's stands. An
     /// older session that the peer began is one that it has given up.
-    fn make_room(&mut self, peer: NodeId, env: Env<'_>) -> bool {
-        let me = self.meta.node;
-        let old = self.repair.session_with(peer).map(|s| (s.id(), s.is_opening()));
-        match old {
-            None => self.repair.has_slot(),
+    fn try_free_slot(&mut self, peer: NodeId, env: Env<'_>) -> bool {
+        let local_id = self.meta.node;
+        let existing = self.repair.session_with(peer).map(|session| (session.id(), session.is_opening()));
+        match existing {
+            None => self.repair.has_free_slot(),
             Some((id, _)) if id.initiator == peer => {
-                self.end_session(id, &Ending::Failed(Failure::Replaced), env);
+                self.end_session(id, &SessionOutcome::Failed(SessionError::Replaced), env);
                 true
             }
-            Some((id, true)) if peer < me => {
-                self.end_session(id, &Ending::Busy, env);
+            Some((id, true)) if peer < local_id => {
+                self.end_session(id, &SessionOutcome::Busy, env);
                 true
             }
             Some(_) => false,
         }
     }
 
-    pub(super) fn session_stored(&mut self, id: SessionId, env: Env<'_>) {
+    pub(super) fn handle_session_stored(&mut self, id: SessionId, env: Env<'_>) {
         let session_env = self.session_env(env);
         if let Some(session) = self.repair.session_mut(id) {
-            let steps = session.stored(session_env);
-            self.steps(id, steps, env);
+            let actions = session.handle_stored(session_env);
+            self.run_session_actions(id, actions, env);
         }
     }
 
-    pub(super) fn durable(&mut self, op: u64, env: Env<'_>) {
-        let (id, seq) = match self.ops.remove(&op) {
-            Some(Op::Flush(id, seq)) => (id, seq),
-            Some(Op::Publish(at)) => return self.published(at, env),
-            Some(Op::Kept { from, number }) => return self.answer_key(from, number, KeyAnswer::Kept),
+    pub(super) fn handle_durable(&mut self, op: u64, env: Env<'_>) {
+        let (id, seq) = match self.pending_ops.remove(&op) {
+            Some(PendingOp::Flush(id, seq)) => (id, seq),
+            Some(PendingOp::Publish(timestamp)) => return self.finish_publication(timestamp, env),
+            Some(PendingOp::ReplicaWriteFlush { from, request_id }) => {
+                return self.send_key_response(from, request_id, KeyResponse::Stored);
+            }
             _ => return,
         };
         let session_env = self.session_env(env);
         if let Some(session) = self.repair.session_mut(id) {
-            let steps = session.flushed(seq, session_env);
-            self.steps(id, steps, env);
+            let actions = session.handle_flushed(seq, session_env);
+            self.run_session_actions(id, actions, env);
         }
     }
 
-    fn steps(&mut self, id: SessionId, steps: Vec<Step>, env: Env<'_>) {
+    fn run_session_actions(&mut self, id: SessionId, actions: Vec<SessionAction>, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
-        for step in steps {
-            match step {
-                Step::Send { frame, after } => {
-                    self.repair.account(id, Way::Sent, &frame, env.now.mono);
-                    self.send(peer, Frame::Session { id, body: frame }, after);
+        for action in actions {
+            match action {
+                SessionAction::Send { frame, after_durable: after } => {
+                    self.repair.record_frame(id, Direction::Sent, &frame, env.now.mono);
+                    self.send_after(peer, Frame::Session { id, body: frame }, after);
                 }
-                Step::Merge(entries) => self.merge(peer, Op::Session(id), entries, env),
-                Step::Quarantine(entries) => self.quarantine(peer, id, entries),
-                Step::Again => self.repair.make_runnable(id),
-                Step::Flush(seq) if !self.config.rules.hold(Rule::H10) => {
+                SessionAction::Merge(entries) => {
+                    self.merge_entries(peer, PendingOp::Session(id), entries, env)
+                }
+                SessionAction::Quarantine(entries) => self.quarantine(peer, id, entries),
+                SessionAction::ScheduleResume => self.repair.make_runnable(id),
+                SessionAction::Flush(seq) if !self.config.rules.is_enabled(Rule::H10) => {
                     let session_env = self.session_env(env);
                     let Some(session) = self.repair.session_mut(id) else { return };
-                    let steps = session.flushed(seq, session_env);
-                    self.steps(id, steps, env);
+                    let actions = session.handle_flushed(seq, session_env);
+                    self.run_session_actions(id, actions, env);
                 }
-                Step::Flush(seq) => {
-                    let op = self.op(Op::Flush(id, seq));
-                    self.out.push_back(Action::AwaitDurable { op, seq });
+                SessionAction::Flush(seq) => {
+                    let op = self.register_op(PendingOp::Flush(id, seq));
+                    self.actions.push_back(Action::AwaitDurable { op, seq });
                 }
-                Step::End(ending) => self.end_session(id, &ending, env),
+                SessionAction::End(outcome) => self.end_session(id, &outcome, env),
             }
         }
     }
 
-    fn fail_session(&mut self, id: SessionId, failure: Failure, env: Env<'_>) {
+    fn fail_session(&mut self, id: SessionId, failure: SessionError, env: Env<'_>) {
         if let Some(session) = self.repair.session_mut(id) {
-            let steps = session.fail(failure);
-            self.steps(id, steps, env);
+            let actions = session.fail(failure);
+            self.run_session_actions(id, actions, env);
         }
     }
 
     /// Ends a session without blaming either side. Both try again soon.
     pub(super) fn abort_as_busy(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
-        self.say(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
-        self.end_session(id, &Ending::Busy, env);
+        self.send(peer, Frame::Session { id, body: SessionFrame::Abort(AbortReason::Busy) });
+        self.end_session(id, &SessionOutcome::Busy, env);
     }
 
     /// Ends a session in favour of another one.
     fn preempt_session(&mut self, id: SessionId, env: Env<'_>) {
         let Some(peer) = self.repair.session(id).map(Session::peer) else { return };
-        tracing::info!(peer = %self.meta.membership.shown_name(peer), "a session yields to those that began before it");
+        tracing::info!(peer = %self.meta.membership.display_name(peer), "a session yields to those that began before it");
         self.abort_as_busy(id, env);
     }
 
-    pub(super) fn end_sessions_with(&mut self, peer: NodeId, env: Env<'_>) {
+    pub(super) fn end_session_with(&mut self, peer: NodeId, env: Env<'_>) {
         if let Some(id) = self.repair.session_with(peer).map(Session::id) {
-            self.end_session(id, &Ending::Failed(Failure::PeerGone), env);
+            self.end_session(id, &SessionOutcome::Failed(SessionError::PeerGone), env);
         }
     }
 
     pub(super) fn end_all_sessions(&mut self, env: Env<'_>) {
         for id in self.repair.sessions().map(Session::id).collect::<Vec<_>>() {
-            self.fail_session(id, Failure::Stopping, env);
+            self.fail_session(id, SessionError::Stopping, env);
         }
     }
 }
@@ -383,93 +412,109 @@ impl Core {
 // What becomes of a session's end: evidence, another session, or leaving a peer alone for a while.
 
 /// A session that named no more than this is not worth a line in the log, unless the peer has just returned.
-const FEW_KEYS: u64 = 16;
+const LOG_KEYS_THRESHOLD: u64 = 16;
 /// After watermark and horizon were made equal a session is opened again after this time: the store follows first.
-const MARKS_PAUSE: Duration = Duration::from_millis(5);
+const GC_BOUNDS_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// In a large cluster two members whose memberships differed meet again after this time.
-const MEMBERSHIP_PAUSE: Duration = Duration::from_secs(1);
+const MEMBERSHIP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Core {
-    pub(super) fn end_session(&mut self, id: SessionId, ending: &Ending, env: Env<'_>) {
+    pub(super) fn end_session(&mut self, id: SessionId, outcome: &SessionOutcome, env: Env<'_>) {
         let has_backlog = self.repair.is_slow_upload(id);
         let Some(session) = self.repair.remove(id, env.now.mono) else { return };
-        session.release(env.store);
-        self.changed = true;
-        let (peer, tally) = (session.peer(), session.tally());
-        self.forgetting.blocked += tally.refused;
-        if !matches!(ending, Ending::Identical | Ending::More | Ending::Withheld | Ending::MarksFirst) {
-            self.forget_told(peer);
+        session.release_snapshot(env.store);
+        self.status_dirty = true;
+        let (peer, counters) = (session.peer(), session.counters());
+        self.gc.resurrections_blocked += counters.refused_siblings;
+        if !matches!(
+            outcome,
+            SessionOutcome::Identical
+                | SessionOutcome::Partial
+                | SessionOutcome::Withheld
+                | SessionOutcome::GcBoundsMismatch
+        ) {
+            self.reset_sent_seq(peer);
         }
-        self.forgetting.nobody_knew |= session.terms() == Terms::AllBehind;
+        self.gc.saw_all_behind |= session.merge_mode() == MergeMode::AllBehind;
         if let Some(root) = session.peer_root() {
-            self.heard_of(peer, session.peer_behind(), root);
+            self.record_peer_root(peer, session.is_peer_behind(), root);
         }
-        let busy = matches!(ending, Ending::Busy | Ending::Aborted(AbortReason::Busy));
-        let check = matches!(ending, Ending::Identical) && session.is_check() && !session.peer_behind();
-        if check && session.peer_root() == Some(env.store.root()) {
-            self.repair.note_identical(peer);
-        } else if !check && !busy && !matches!(ending, Ending::MarksFirst) {
-            self.sessions_needed(env);
+        let is_busy = matches!(outcome, SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy));
+        let is_check = matches!(outcome, SessionOutcome::Identical)
+            && session.is_check_only()
+            && !session.is_peer_behind();
+        if is_check && session.peer_root() == Some(env.store.root()) {
+            self.repair.record_identical(peer);
+        } else if !is_check && !is_busy && !matches!(outcome, SessionOutcome::GcBoundsMismatch) {
+            self.reset_session_interval(env);
         }
-        self.handle_ending(&session, ending, env);
-        self.repair.record(&session, ending, env.now.mono);
-        if matches!(ending, Ending::Identical) {
-            self.may_have_handed_over(&session, env);
+        self.handle_session_outcome(&session, outcome, env);
+        self.repair.record_outcome(&session, outcome, env.now.mono);
+        if matches!(outcome, SessionOutcome::Identical) {
+            self.check_handover_complete(&session, env);
         }
-        self.liveness.end_transfer(peer);
+        self.liveness.finish_transfer(peer);
         // If the heartbeats have stopped too, the connection was kept only for this session.
-        let timed_out = matches!(ending, Ending::Failed(Failure::TimedOut | Failure::Overlong));
+        let timed_out =
+            matches!(outcome, SessionOutcome::Failed(SessionError::TimedOut | SessionError::TooSlow));
         let is_down = self.liveness.state(peer) == LivenessState::Down;
-        let is_lost = timed_out && (is_down || self.liveness.unheard_since(peer).is_some());
+        let is_unreachable = timed_out && (is_down || self.liveness.connection_only_since(peer).is_some());
         // Megabytes of a session that has yielded may still be queued for a slow link. Only closing the connection drops them.
-        if is_lost || (busy && has_backlog) {
-            self.out.push_back(Action::Disconnect { peer, forget: false });
+        if is_unreachable || (is_busy && has_backlog) {
+            self.actions.push_back(Action::Disconnect { peer, permanent: false });
         }
     }
 
     /// Logs how a session ended, and schedules what follows.
-    fn handle_ending(&mut self, session: &Session, ending: &Ending, env: Env<'_>) {
-        let (peer, tally) = (session.peer(), session.tally());
-        let ms = (env.now.mono.saturating_sub(session.started().mono)).as_millis() as u64;
-        match ending {
-            Ending::Identical => {
+    fn handle_session_outcome(&mut self, session: &Session, outcome: &SessionOutcome, env: Env<'_>) {
+        let (peer, counters) = (session.peer(), session.counters());
+        let elapsed_ms = (env.now.mono.saturating_sub(session.started_at().mono)).as_millis() as u64;
+        match outcome {
+            SessionOutcome::Identical => {
                 // All is there that was to come, even if other sessions broke off before.
                 env.store.set_expected_entries(0);
                 // A few keys are writes that were under way as the views were frozen, but for one that came back.
-                let returned = std::mem::take(&mut self.peers.entry(peer).or_default().returned);
-                if tally.named > if returned { 0 } else { FEW_KEYS } {
-                    tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired");
+                let is_first_session =
+                    std::mem::take(&mut self.peers.entry(peer).or_default().needs_first_session);
+                if counters.differing_keys > if is_first_session { 0 } else { LOG_KEYS_THRESHOLD } {
+                    tracing::info!(peer = %self.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired");
                 }
-                self.proven(session, env);
+                self.handle_verified_in_sync(session, env);
             }
-            Ending::More => {
-                tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, sent = tally.sent, received = tally.received, ms, "repaired in part, going on");
+            SessionOutcome::Partial => {
+                tracing::info!(peer = %self.meta.membership.display_name(peer), named = counters.differing_keys, sent = counters.sent, received = counters.received, ms = elapsed_ms, "repaired in part, going on");
                 self.repair.schedule(peer, env.now.mono);
             }
-            Ending::Withheld if tally.declined > 0 => {
-                tracing::warn!(peer = %self.meta.membership.shown_name(peer), keys = tally.declined, "repaired in part: the disk has no space for values");
-                self.repair.pause_for_space(session, env.now.mono);
+            SessionOutcome::Withheld if counters.declined_keys > 0 => {
+                tracing::warn!(peer = %self.meta.membership.display_name(peer), keys = counters.declined_keys, "repaired in part: the disk has no space for values");
+                self.repair.back_off_for_full_disk(session, env.now.mono);
             }
-            Ending::Withheld => {
-                tracing::info!(peer = %self.meta.membership.shown_name(peer), named = tally.named, received = tally.received, ms,
+            SessionOutcome::Withheld => {
+                tracing::info!(peer = %self.meta.membership.display_name(peer), named = counters.differing_keys, received = counters.received, ms = elapsed_ms,
                     "repaired in part: of some entries neither side can say whether they were replaced");
             }
-            Ending::MembershipFirst(membership) => self.membership_first(peer, membership, env),
-            Ending::MarksFirst => self.marks_first(peer, env),
-            Ending::Busy | Ending::Aborted(AbortReason::Busy) => self.try_again(peer, env),
-            Ending::Aborted(reason) => {
-                tracing::info!(peer = %self.meta.membership.shown_name(peer), %reason, "the peer ended the session");
-                self.aborted(peer, *reason, env);
+            SessionOutcome::MembershipMismatch(membership) => {
+                self.handle_membership_mismatch(peer, membership, env)
             }
-            Ending::Failed(failure @ (Failure::PeerGone | Failure::Replaced | Failure::Stopping)) => {
-                tracing::debug!(peer = %self.meta.membership.shown_name(peer), %failure, "session ended");
+            SessionOutcome::GcBoundsMismatch => self.handle_gc_bounds_mismatch(peer, env),
+            SessionOutcome::Busy | SessionOutcome::Aborted(AbortReason::Busy) => self.retry_busy(peer, env),
+            SessionOutcome::Aborted(reason) => {
+                tracing::info!(peer = %self.meta.membership.display_name(peer), %reason, "the peer ended the session");
+                self.handle_peer_abort(peer, *reason, env);
             }
-            Ending::Failed(failure) => {
-                tracing::warn!(peer = %self.meta.membership.shown_name(peer), %failure, ms, "session ended");
+            SessionOutcome::Failed(
+                failure @ (SessionError::PeerGone | SessionError::Replaced | SessionError::Stopping),
+            ) => {
+                tracing::debug!(peer = %self.meta.membership.display_name(peer), %failure, "session ended");
+            }
+            SessionOutcome::Failed(failure) => {
+                tracing::warn!(peer = %self.meta.membership.display_name(peer), %failure, ms = elapsed_ms, "session ended");
                 match failure {
-                    Failure::Overlong => self.repair.schedule(peer, env.now.mono),
-                    Failure::ViewLost | Failure::Find(merkle::DiffError::Snapshot(_)) | Failure::Store(_) => {
+                    SessionError::TooSlow => self.repair.schedule(peer, env.now.mono),
+                    SessionError::SnapshotLost
+                    | SessionError::Diff(merkle::DiffError::Snapshot(_))
+                    | SessionError::Store(_) => {
                         self.repair.back_off(peer, env.now.mono, false);
                     }
                     _ => self.repair.back_off(peer, env.now.mono, true),
@@ -479,56 +524,64 @@ impl Core {
     }
 
     /// The peer, or this node itself, is repairing with somebody else.
-    fn try_again(&mut self, peer: NodeId, env: Env<'_>) {
+    fn retry_busy(&mut self, peer: NodeId, env: Env<'_>) {
         self.repair.retry_busy(peer, !self.meta.caught_up, env.now.mono, &mut self.rng);
     }
 
-    fn aborted(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
+    fn handle_peer_abort(&mut self, peer: NodeId, reason: AbortReason, env: Env<'_>) {
         match reason {
-            AbortReason::NotMember => self.tell_membership(peer),
-            AbortReason::Busy => self.try_again(peer, env),
-            AbortReason::Overlong => self.repair.schedule(peer, env.now.mono),
-            AbortReason::ViewLost => self.repair.back_off(peer, env.now.mono, false),
+            AbortReason::NotMember => self.send_membership(peer),
+            AbortReason::Busy => self.retry_busy(peer, env),
+            AbortReason::TooSlow => self.repair.schedule(peer, env.now.mono),
+            AbortReason::SnapshotLost => self.repair.back_off(peer, env.now.mono, false),
             // Its next incarnation begins again.
-            AbortReason::Stopped | AbortReason::Protocol | AbortReason::TimedOut | AbortReason::Unequal => {
+            AbortReason::Stopped
+            | AbortReason::Protocol
+            | AbortReason::TimedOut
+            | AbortReason::RemainderMismatch => {
                 self.repair.back_off(peer, env.now.mono, true);
             }
         }
     }
 
     /// The two were identical as of the session's start.
-    fn proven(&mut self, session: &Session, env: Env<'_>) {
+    fn handle_verified_in_sync(&mut self, session: &Session, env: Env<'_>) {
         let peer = session.peer();
-        self.note_proof(peer, session.started().wall_ms, env.now.mono);
-        self.merge_vector(session, env);
+        self.record_verified_in_sync(peer, session.started_at().wall_ms, env.now.mono);
+        self.merge_peer_vector(session, env);
     }
 
-    fn membership_first(&mut self, peer: NodeId, membership: &crate::membership::Membership, env: Env<'_>) {
+    fn handle_membership_mismatch(
+        &mut self,
+        peer: NodeId,
+        membership: &crate::membership::Membership,
+        env: Env<'_>,
+    ) {
         let changed = self.merge_membership(membership, env);
-        self.tell_membership(peer);
+        self.send_membership(peer);
         // Equal after one exchange. Were it not, the pauses keep two nodes from spinning.
-        let pause = match (changed, self.is_large()) {
+        let delay = match (changed, self.is_large_cluster()) {
             (true, false) => Duration::ZERO,
             (false, false) => {
-                self.repair.first_retry_pause(peer, &mut self.rng).unwrap_or(Duration::from_millis(250))
+                self.repair.first_retry_delay(peer, &mut self.rng).unwrap_or(Duration::from_millis(250))
             }
             // Where a thousand members start, the membership is another again and again for a moment.
-            (_, true) => MEMBERSHIP_PAUSE.mul_f64(self.rng.random_range(1.0..2.0)),
+            (_, true) => MEMBERSHIP_RETRY_DELAY.mul_f64(self.rng.random_range(1.0..2.0)),
         };
-        self.repair.retry(peer, env.now.mono + pause);
+        self.repair.retry(peer, env.now.mono + delay);
     }
 
     /// The peer's watermark or horizon was another: both have the greater now, and open again.
-    fn marks_first(&mut self, peer: NodeId, env: Env<'_>) {
-        let pause = MARKS_PAUSE.mul_f64(self.rng.random_range(1.0..2.0));
-        self.repair.retry(peer, env.now.mono + pause);
+    fn handle_gc_bounds_mismatch(&mut self, peer: NodeId, env: Env<'_>) {
+        let delay = GC_BOUNDS_RETRY_DELAY.mul_f64(self.rng.random_range(1.0..2.0));
+        self.repair.retry(peer, env.now.mono + delay);
     }
 
-    pub(super) fn heard_of(&mut self, peer: NodeId, behind: bool, root: merkle::RangeDigest) {
-        let known = self.peers.entry(peer).or_default();
-        if known.root != Some(root) || known.behind != Some(behind) {
-            self.changed = true;
+    pub(super) fn record_peer_root(&mut self, peer: NodeId, behind: bool, root: merkle::RangeDigest) {
+        let peer_state = self.peers.entry(peer).or_default();
+        if peer_state.root != Some(root) || peer_state.behind != Some(behind) {
+            self.status_dirty = true;
         }
-        (known.root, known.behind) = (Some(root), Some(behind));
+        (peer_state.root, peer_state.behind) = (Some(root), Some(behind));
     }
 }

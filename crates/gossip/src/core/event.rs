@@ -6,15 +6,15 @@ use bytes::Bytes;
 use model::{ClientContext, Entry, Hlc, HowMany, Key, NodeId, SpanRef, WriterId};
 use storage::{GcBounds, Seq};
 
-use crate::governor::Foreground;
+use crate::governor::ForegroundLoad;
 use crate::membership::Membership;
 use crate::meta::Meta;
-use crate::quorum::Unmet;
-use crate::ranges::{Held, RangeWanted};
+use crate::quorum::QuorumError;
+use crate::ranges::{RangeQuery, RangeSummary};
 use crate::session::SessionId;
 use crate::wire::Frame;
 
-use super::{EvictRefusal, Evicted, LeaveRefusal, Status};
+use super::{EvictError, EvictionResult, LeaveError, Status};
 
 /// Names a request to join, an operator's or a client's, while its answer is awaited; the driver's own number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +23,7 @@ pub struct ReplyId(pub u64);
 /// Something that happened.
 #[derive(Debug)]
 pub enum Event {
-    /// The time of [`super::Core::next_wake`] has come.
+    /// The time of [`super::Core::next_deadline`] has come.
     Wake,
     /// A datagram came.
     Heartbeat {
@@ -39,9 +39,9 @@ pub enum Event {
         /// What it says.
         frame: Frame,
     },
-    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::driver::connections::RECEIVING_EVERY`]
+    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::driver::connections::PARTIAL_FRAME_INTERVAL`]
     /// while bytes arrive.
-    Receiving {
+    PartialFrame {
         /// The sender.
         peer: NodeId,
         /// The bytes that have arrived since the last such event or frame.
@@ -56,7 +56,7 @@ pub enum Event {
         /// Where it says it is reached, if it connected to this node.
         address: Option<String>,
         /// Whether its program knows memberships that have forgotten who was removed.
-        forgets: bool,
+        supports_gc: bool,
     },
     /// A connection with a peer ended, or none could be made: frames may have been lost.
     Disconnected {
@@ -66,7 +66,7 @@ pub enum Event {
         dialed: bool,
     },
     /// Clients' writes were coordinated here. They may not be durable: what tells of them waits until they are.
-    Wrote {
+    LocalWrites {
         /// Their keys.
         keys: Vec<Key>,
     },
@@ -77,15 +77,15 @@ pub enum Event {
         /// For each of its entries, whether the store's is another than before.
         changed: Vec<bool>,
     },
-    /// A step of an [`Action::Advance`] was taken.
-    Advanced {
+    /// A step of an [`Action::AdvanceGc`] was taken.
+    GcAdvanced {
         /// The action's number.
         op: u64,
         /// Whether there is nothing more to do for these marks.
         done: bool,
     },
-    /// A step of an [`Action::Forget`] was taken.
-    Forgot {
+    /// A step of an [`Action::Purge`] was taken.
+    Purged {
         /// The action's number.
         op: u64,
         /// Whether there is nothing more to do for this watermark.
@@ -102,34 +102,34 @@ pub enum Event {
         reason: String,
     },
     /// A node without a cluster asks to join.
-    JoinAsked {
+    JoinRequest {
         /// Where the answer goes.
         reply: ReplyId,
         /// Its request, as sent.
         request: Bytes,
     },
     /// A member of the same cluster, asked as a seed, told its membership.
-    MembershipHeard {
+    SeedMembership {
         /// The membership.
         membership: Box<Membership>,
     },
     /// How clients' requests went in the last window; comes four times a second.
-    Foreground(Foreground),
+    ForegroundLoad(ForegroundLoad),
     /// Somebody asks for a session with this member now, even where anti-entropy is switched off. It begins as soon
     /// as the member answers and neither side repairs with somebody else.
-    RepairWanted {
+    RepairRequest {
         /// The member.
         peer: NodeId,
     },
     /// An operator wants this node to leave the cluster. Answered at once; how it goes is in the status.
-    LeaveWanted {
+    LeaveRequest {
         /// Where the answer goes.
         reply: ReplyId,
         /// Whether it is to go at once, handing nothing over.
         force: bool,
     },
     /// An operator wants a member to be removed. Answered once that is done or given up, within a few seconds.
-    EvictWanted {
+    EvictRequest {
         /// Where the answer goes.
         reply: ReplyId,
         /// The member.
@@ -138,14 +138,14 @@ pub enum Event {
         force: bool,
     },
     /// A client's write is to be stored by several members. Answered once it is, or after its time.
-    StoreWanted(Box<StoreWanted>),
+    QuorumWrite(Box<QuorumWrite>),
     /// A client wants to be shown what several members hold, or what it has seen elsewhere. Answered once that is so, or
     /// after its time.
-    ReadWanted(Box<ReadWanted>),
+    QuorumRead(Box<QuorumRead>),
     /// A person wants to see what another member holds in a range. Answered when that one has; it may never.
-    RangeWanted(RangeWanted),
+    RangeQuery(RangeQuery),
     /// Nobody waits for this answer any more.
-    NotWanted {
+    Cancel {
         /// Which.
         reply: ReplyId,
     },
@@ -157,12 +157,15 @@ pub enum Event {
 
 impl Event {
     /// Whether it is only about what members hold of a key, or of a range.
-    pub(super) fn is_question(&self) -> bool {
+    pub(super) fn is_read_request(&self) -> bool {
         match self {
-            Self::ReadWanted(_) | Self::RangeWanted(_) | Self::NotWanted { .. } => true,
+            Self::QuorumRead(_) | Self::RangeQuery(_) | Self::Cancel { .. } => true,
             Self::Frame { frame, .. } => matches!(
                 frame,
-                Frame::KeyAsk(_) | Frame::KeyAnswer { .. } | Frame::RangeAsk(_) | Frame::RangeAnswer { .. }
+                Frame::KeyRequest(_)
+                    | Frame::KeyResponse { .. }
+                    | Frame::RangeRequest(_)
+                    | Frame::RangeResponse { .. }
             ),
             _ => false,
         }
@@ -171,7 +174,7 @@ impl Event {
 
 /// A write that several members are to store. It is durable here.
 #[derive(Debug)]
-pub struct StoreWanted {
+pub struct QuorumWrite {
     /// Where the answer goes.
     pub reply: ReplyId,
     /// The key.
@@ -179,27 +182,27 @@ pub struct StoreWanted {
     /// What the write has made of its entry.
     pub entry: Entry,
     /// How many members are to have it, this one counted in; of those that there are when this is taken up.
-    pub members: HowMany,
+    pub quorum: HowMany,
     /// How long to wait for them.
-    pub within: Duration,
+    pub timeout: Duration,
     /// The client's span, where it is traced: the others are told.
     pub trace: Option<SpanRef>,
 }
 
 /// A read that several members answer.
 #[derive(Debug)]
-pub struct ReadWanted {
+pub struct QuorumRead {
     /// Where the answer goes.
     pub reply: ReplyId,
     /// The key.
     pub key: Key,
     /// What the client has seen of it and must be shown again, or what came after that.
-    pub seen: Option<ClientContext>,
-    /// How many members are to answer, this one counted in; as in [`StoreWanted`].
-    pub members: HowMany,
+    pub client_context: Option<ClientContext>,
+    /// How many members are to answer, this one counted in; as in [`QuorumWrite`].
+    pub quorum: HowMany,
     /// How long to wait for them.
-    pub within: Duration,
-    /// As in [`StoreWanted`].
+    pub timeout: Duration,
+    /// As in [`QuorumWrite`].
     pub trace: Option<SpanRef>,
 }
 
@@ -225,23 +228,23 @@ pub enum Action {
         after: Seq,
     },
     /// Answer a request to join.
-    Reply {
+    RespondToJoin {
         /// Which.
         reply: ReplyId,
         /// The answer's bytes.
-        answer: Bytes,
+        response: Bytes,
     },
     /// Answer an operator or a client.
-    Answer {
+    Respond {
         /// Which.
         reply: ReplyId,
         /// What.
-        answer: Answered,
+        response: CoreResponse,
     },
     /// Take no client's write any more, and wait until none is under way; then [`Event::WritesClosed`]. May come twice.
     CloseWrites,
     /// This node has left the cluster, and a member knows it: the process may end.
-    Left,
+    NotifyLeft,
     /// Merge entries into the store, then [`Event::Stored`].
     Merge {
         /// Named in the event.
@@ -260,24 +263,24 @@ pub enum Action {
         entries: Vec<(Key, Entry)>,
     },
     /// Move the store along to these marks, which are on disk: see `Store::advance_gc`. One step, then
-    /// [`Event::Advanced`].
-    Advance {
+    /// [`Event::GcAdvanced`].
+    AdvanceGc {
         /// Named in the event.
         op: u64,
         /// Watermark and horizon.
-        marks: GcBounds,
+        gc_bounds: GcBounds,
         /// How much to do at most.
-        rows: usize,
+        rows_max: usize,
     },
     /// Take tombstones off the disk that left the tree by this watermark or an earlier one: see `Store::purge_tombstones`. One
-    /// step, then [`Event::Forgot`].
-    Forget {
+    /// step, then [`Event::Purged`].
+    Purge {
         /// Named in the event.
         op: u64,
         /// The watermark.
-        upto: Hlc,
+        watermark: Hlc,
         /// How many rows at most.
-        rows: usize,
+        rows_max: usize,
     },
     /// Let the store take a step of what it has put off: see `Store::maintain`. No event follows, unless the store stops.
     Maintain,
@@ -291,9 +294,9 @@ pub enum Action {
     /// Put the durable record on disk, before any action after this one. If that fails the node must stop.
     Persist(Box<Meta>),
     /// The same where nothing depends on it: it may fail, and is then tried again with the next record.
-    Keep(Box<Meta>),
+    PersistBestEffort(Box<Meta>),
     /// This member is reached here from now on.
-    Contact {
+    SetAddress {
         /// Who.
         peer: NodeId,
         /// `host:port`.
@@ -304,30 +307,30 @@ pub enum Action {
         /// Who.
         peer: NodeId,
         /// Whether it is to be dialed no more.
-        forget: bool,
+        permanent: bool,
     },
     /// What people see has changed.
-    Publish(Box<Status>),
+    UpdateStatus(Box<Status>),
 }
 
 /// What an operator or a client is answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answered {
+pub enum CoreResponse {
     /// This node leaves, or has left; or why it does not.
-    Leave(Result<(), LeaveRefusal>),
+    Leave(Result<(), LeaveError>),
     /// The member was removed; or why it was not.
-    Evict(Result<Evicted, EvictRefusal>),
+    Evict(Result<EvictionResult, EvictError>),
     /// So many members as were wanted store the write durably; or why that is not known. It is not undone.
-    Stored(Result<(), Unmet>),
+    Write(Result<(), QuorumError>),
     /// What this node holds of the key, now that the others have said what they hold; or why they have not.
-    Read(Result<Option<Entry>, Unmet>),
+    Read(Result<Option<Entry>, QuorumError>),
     /// What the other member holds in the range; none where it cannot say.
-    Range(Option<Box<Held>>),
+    Range(Option<Box<RangeSummary>>),
 }
 
 /// What a merge or a flush was for.
 #[derive(Debug)]
-pub enum Op {
+pub enum PendingOp {
     /// Frames of a session.
     Session(SessionId),
     /// A flush that a session waits for.
@@ -335,39 +338,39 @@ pub enum Op {
     /// A flush after which the own component may be published as this.
     Publish(Hlc),
     /// Moving the store along.
-    Advance,
+    AdvanceGc,
     /// Taking purged tombstones off the disk.
-    Forget,
+    Purge,
     /// Putting aside what only this node may hold.
-    Unreplicated,
+    QuarantineUnreplicated,
     /// What a member has shown of a key, for a client's read.
-    Shown {
+    ReadResponse {
         /// Who.
         from: NodeId,
         /// This node's number for the request.
-        number: u64,
+        request_id: u64,
         /// The digest of what that member holds.
         digest: u128,
         /// The key.
         key: Key,
     },
     /// What a member wants to be kept for one of its clients.
-    Keep {
+    ReplicaWrite {
         /// Who.
         from: NodeId,
         /// That member's number for it; 0: no answer is wanted.
-        number: u64,
+        request_id: u64,
         /// Who has it or is sent it, too.
-        told: Vec<NodeId>,
+        informed: Vec<NodeId>,
         /// The key.
         key: Key,
     },
     /// A flush after which that member is answered.
-    Kept {
+    ReplicaWriteFlush {
         /// Who.
         from: NodeId,
         /// That member's number for it.
-        number: u64,
+        request_id: u64,
     },
     /// A rumor.
     Rumor {
@@ -376,9 +379,9 @@ pub enum Op {
         /// The sender's number for it.
         batch: u64,
         /// Whether the sender wants to know what was no news.
-        answer: bool,
+        wants_response: bool,
         /// Who has been told.
-        told: Vec<NodeId>,
+        informed: Vec<NodeId>,
         /// The keys, as merged.
         keys: Vec<Key>,
     },

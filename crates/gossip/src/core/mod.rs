@@ -25,7 +25,7 @@ mod anti_entropy;
 mod event;
 mod eviction;
 mod evidence;
-mod forgetting;
+mod gc;
 mod joining;
 mod leaving;
 mod membership;
@@ -39,29 +39,29 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-pub use event::{Action, Answered, Event, Op, ReadWanted, ReplyId, StoreWanted};
-pub use eviction::{EvictRefusal, Evicted};
-pub use leaving::{LeaveRefusal, LeavingStatus};
+pub use event::{Action, CoreResponse, Event, PendingOp, QuorumRead, QuorumWrite, ReplyId};
+pub use eviction::{EvictError, EvictionResult};
+pub use leaving::{LeaveError, LeavingStatus};
 use model::{Hlc, NodeId, WriterId};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 pub use status::{
-    ForgettingStatus, MajorityRepair, MemberStatus, Met, RemovedStatus, Serving, SessionStatus, Status,
-    WaitsWhy,
+    GcStatus, LastExchange, MajorityRepairStatus, MemberStatus, RemovedStatus, ServingState, SessionStatus,
+    Status, WaitsWhy,
 };
 use storage::{Seq, Store};
 
 use crate::bootstrap::WireVersions;
-use crate::clock::{ExpiryTime, NeedReservation, Now, Skew};
-pub use crate::core::leaving::Known;
-pub use crate::core::status::Bounded;
+use crate::clock::{ExpiryTime, Now, ReservationRequired, Skew};
+pub use crate::core::leaving::ReplicatedBound;
+pub use crate::core::status::ResourceUsage;
 use crate::governor::GovernorConfig;
 use crate::liveness::{Liveness, LivenessConfig};
 use crate::membership::{Contact, IDS_MAX, MembershipVersion};
 use crate::meta::Meta;
 use crate::repair::RepairScheduler;
 use crate::rules::Rules;
-use crate::rumor::Rumors;
+use crate::rumor::RumorSpreader;
 use crate::session::{AbortReason, SessionConfig, SessionFrame, SessionId};
 use crate::wire::{Frame, WIRE_VERSION};
 
@@ -77,14 +77,14 @@ pub struct CoreConfig {
     /// How fast repair may go.
     pub governor: GovernorConfig,
     /// Whether watermark and horizon rise by what members publish. Without, deletes are remembered for ever.
-    pub forgets_deletes: bool,
+    pub gc_enabled: bool,
     /// How long a purged tombstone stays on the disk after it has left the tree; longer than a session may last.
-    pub grace: Duration,
+    pub purge_grace: Duration,
     /// From so many ids on, removed ones included, the membership forgets those that were removed. Late, since a program that cannot
     /// forget may never agree with the others on who is a member.
-    pub ids_kept: usize,
+    pub membership_gc_threshold: usize,
     /// What this program speaks: a node that speaks nothing of it is not let in.
-    pub wire: WireVersions,
+    pub wire_versions: WireVersions,
     /// All of them, outside of the simulator.
     pub rules: Rules,
 }
@@ -96,30 +96,30 @@ impl Default for CoreConfig {
             sessions: SessionConfig::default(),
             liveness: LivenessConfig::default(),
             governor: GovernorConfig::default(),
-            forgets_deletes: true,
-            grace: Duration::from_secs(600),
-            ids_kept: IDS_MAX / 4 * 3,
-            wire: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+            gc_enabled: true,
+            purge_grace: Duration::from_secs(600),
+            membership_gc_threshold: IDS_MAX / 4 * 3,
+            wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
             rules: Rules::default(),
         }
     }
 }
 
 /// The hybrid logical clock, as the core needs it: shared with the coordinators of client writes.
-pub trait Time {
+pub trait TimeSource {
     /// A new timestamp; none while no reservation for it is on disk.
     fn tick(&self, wall_ms: u64) -> Option<Hlc>;
     /// A new timestamp above `seen`, unless that lies too far ahead.
     ///
     /// # Errors
     /// A reservation must be on disk first.
-    fn stamp(&self, seen: Hlc, wall_ms: u64) -> Result<Hlc, NeedReservation>;
+    fn stamp(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired>;
     /// Learns of a timestamp made elsewhere.
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew;
     /// Makes all later timestamps lie above one that an earlier incarnation of this node may have published.
-    fn start_above(&self, at: Hlc);
+    fn start_above(&self, timestamp: Hlc);
     /// The time by which values expire, where the horizon stands there.
-    fn expiry(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime;
 }
 
 /// What is lent to the core while it handles one event.
@@ -130,29 +130,29 @@ pub struct Env<'a> {
     /// The store, to read from.
     pub store: &'a Store,
     /// The clock, to stamp with.
-    pub time: &'a dyn Time,
+    pub clock: &'a dyn TimeSource,
 }
 
 /// What this node knows of another member beyond the membership; forgotten at a restart.
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct PeerState {
     incarnation: Option<WriterId>,
     /// The incarnation before this one.
-    left: Option<WriterId>,
+    previous_incarnation: Option<WriterId>,
     behind: Option<bool>,
     root: Option<merkle::RangeDigest>,
     /// The log has said that it passed on timestamps far ahead, of an unknown writer.
-    passed_on_skew: bool,
-    introduced: bool,
+    relayed_skew_logged: bool,
+    membership_sent: bool,
     up: bool,
     /// No session with it was completed since it came or returned.
-    returned: bool,
+    needs_first_session: bool,
     /// It left a probe unanswered, or its connection has ended.
     suspected: bool,
     /// It said goodbye: that it is down is no news.
-    said_goodbye: bool,
+    goodbye_received: bool,
     /// Its program knows memberships that have forgotten who was removed.
-    forgets: bool,
+    supports_gc: bool,
 }
 
 /// One member.
@@ -160,50 +160,50 @@ pub struct Core {
     config: CoreConfig,
     meta: Meta,
     /// Where this node is reached in this incarnation.
-    here: Contact,
+    local_contact: Contact,
     rng: StdRng,
     liveness: Liveness,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerState>,
     /// How far the timestamps of each writer lay ahead of this node's clock, where that was too far.
     skews_ms: BTreeMap<WriterId, u64>,
-    live: OnceLock<Arc<[NodeId]>>,
+    live_peers: OnceLock<Arc<[NodeId]>>,
     /// The version of the membership's contacts, once it was needed.
-    contacts: OnceLock<MembershipVersion>,
-    names: OnceLock<status::Names>,
+    contacts_version: OnceLock<MembershipVersion>,
+    display_names: OnceLock<status::DisplayNames>,
     repair: RepairScheduler,
     /// The store's last write when it was looked at last.
-    noted: Seq,
+    last_seen_seq: Seq,
     /// When the store is to write more of the names that a repair has left waiting.
-    maintain_at: Option<Duration>,
+    maintenance_deadline: Option<Duration>,
     /// Until when this node waits for the first answer of a peer before it serves. None once the wait is over.
-    first_answer_by: Option<Duration>,
+    first_response_deadline: Option<Duration>,
     /// What running sessions did since the last status.
-    progress: bool,
-    published: Duration,
+    has_session_progress: bool,
+    last_status_at: Duration,
     /// What was said last of whether this node serves.
-    shown: Option<Serving>,
-    rumors: Rumors,
-    quorums: quorum::Quorums,
-    ranges: quorum::Ranges,
+    last_serving_state: Option<ServingState>,
+    rumors: RumorSpreader,
+    quorum_requests: quorum::QuorumRequests,
+    range_requests: quorum::RangeRequests,
     evictions: eviction::Evictions,
-    joining: joining::Joining,
-    leaving: leaving::Leaving,
-    unreplicated: leaving::Unreplicated,
-    forgetting: forgetting::Forgetting,
+    join_state: joining::JoinState,
+    leave_state: leaving::LeaveState,
+    unreplicated_scan: leaving::UnreplicatedScan,
+    gc: gc::GcState,
     evidence: evidence::SyncEvidence,
-    news: membership::News,
-    ops: BTreeMap<u64, Op>,
-    op_last: u64,
+    membership_updates: membership::MembershipUpdates,
+    pending_ops: BTreeMap<u64, PendingOp>,
+    last_op: u64,
     /// The session that is not open here whose frame came last.
-    refused: Option<SessionId>,
+    last_rejected_session: Option<SessionId>,
     /// When members that are down are tried again.
-    retry_down_at: Duration,
+    retry_down_deadline: Duration,
     /// Members that are tried for a while at an address that the membership does not name, and since when.
-    tried_elsewhere: BTreeMap<NodeId, Duration>,
-    stopped: Option<String>,
+    alternate_address_attempts: BTreeMap<NodeId, Duration>,
+    store_error: Option<String>,
     stopping: bool,
-    changed: bool,
-    out: VecDeque<Action>,
+    status_dirty: bool,
+    actions: VecDeque<Action>,
 }
 
 impl Core {
@@ -218,125 +218,139 @@ impl Core {
     ) -> (Self, Vec<Action>) {
         let mut rng = StdRng::seed_from_u64(seed);
         // What a program that knows nothing of forgetting has kept.
-        meta.membership.forget(meta.membership.forgotten(), meta.node);
+        meta.membership.collect_removed(meta.membership.gc_cutoff(), meta.node);
         let epoch = contact.stamp.millis();
-        let liveness = Liveness::new(meta.node, meta.cluster, epoch, seed ^ SWIM, config.liveness.clone());
+        let liveness =
+            Liveness::new(meta.node, meta.cluster, epoch, seed ^ SWIM_SEED_SALT, config.liveness.clone());
         let mut repair = RepairScheduler::new(config.sessions, config.governor, env.now.mono, &mut rng);
         repair.set_behind(!meta.caught_up);
-        let has_restarted = meta.has_others() && !meta.stability.founded_now;
-        let rumors = Rumors::new(meta.node, config.fanout);
-        let here = stamped_at_founding(&meta, &contact).unwrap_or_else(|| contact.clone());
+        let has_restarted = meta.has_other_members() && !meta.stability.just_founded;
+        let rumors = RumorSpreader::new(meta.node, config.fanout);
+        let local_contact = founding_contact(&meta, &contact).unwrap_or_else(|| contact.clone());
         let mut core = Self {
             config,
             meta,
-            here,
+            local_contact,
             rng,
             liveness,
             peers: BTreeMap::new(),
             skews_ms: BTreeMap::new(),
-            live: OnceLock::new(),
-            contacts: OnceLock::new(),
-            names: OnceLock::new(),
+            live_peers: OnceLock::new(),
+            contacts_version: OnceLock::new(),
+            display_names: OnceLock::new(),
             repair,
-            noted: env.store.last_assigned_seq(),
-            first_answer_by: has_restarted.then_some(env.now.mono + FIRST_ANSWER_WITHIN),
-            progress: false,
-            published: env.now.mono,
-            shown: None,
+            last_seen_seq: env.store.last_assigned_seq(),
+            first_response_deadline: has_restarted.then_some(env.now.mono + FIRST_RESPONSE_TIMEOUT),
+            has_session_progress: false,
+            last_status_at: env.now.mono,
+            last_serving_state: None,
             rumors,
-            quorums: quorum::Quorums::begin(contact.stamp),
-            ranges: quorum::Ranges::begin(contact.stamp.as_u64()),
+            quorum_requests: quorum::QuorumRequests::new(contact.stamp),
+            range_requests: quorum::RangeRequests::new(contact.stamp.as_u64()),
             evictions: eviction::Evictions::default(),
-            joining: joining::Joining::default(),
-            leaving: leaving::Leaving::default(),
-            unreplicated: leaving::Unreplicated::default(),
-            forgetting: forgetting::Forgetting::default(),
+            join_state: joining::JoinState::default(),
+            leave_state: leaving::LeaveState::default(),
+            unreplicated_scan: leaving::UnreplicatedScan::default(),
+            gc: gc::GcState::default(),
             evidence: evidence::SyncEvidence::default(),
-            news: membership::News::default(),
-            ops: BTreeMap::new(),
-            op_last: 0,
-            refused: None,
-            maintain_at: None,
-            retry_down_at: env.now.mono + RETRY_DOWN,
-            tried_elsewhere: BTreeMap::new(),
-            stopped: None,
+            membership_updates: membership::MembershipUpdates::default(),
+            pending_ops: BTreeMap::new(),
+            last_op: 0,
+            last_rejected_session: None,
+            maintenance_deadline: None,
+            retry_down_deadline: env.now.mono + RETRY_DOWN_INTERVAL,
+            alternate_address_attempts: BTreeMap::new(),
+            store_error: None,
             stopping: false,
-            changed: true,
-            out: VecDeque::new(),
+            status_dirty: true,
+            actions: VecDeque::new(),
         };
-        core.begin_forgetting(contact.stamp, env);
-        core.begin_membership(env);
-        core.begin_leaving(env);
-        core.give_up_own_promises();
-        core.begin_unreplicated();
-        let actions = core.drain(env);
+        core.init_gc(contact.stamp, env);
+        core.init_membership(env);
+        core.resume_leave(env);
+        core.release_own_promises();
+        core.resume_unreplicated_scan();
+        let actions = core.poll(env);
         (core, actions)
     }
 
     /// Takes in one event; returns what to do, in order.
     pub fn handle(&mut self, event: Event, env: Env<'_>) -> Vec<Action> {
-        let is_question = event.is_question();
+        let is_read_request = event.is_read_request();
         match event {
             Event::Wake => {}
-            Event::Heartbeat { bytes } => self.heartbeat(&bytes, env),
-            Event::Frame { from, incarnation, frame } => self.frame(from, incarnation, frame, env),
-            Event::Receiving { peer, bytes } => self.handle_receiving(peer, bytes, env),
-            Event::Connected { peer, incarnation, address, forgets } => {
-                self.connected(peer, incarnation, address, env);
-                let known = self.peers.get_mut(&peer).filter(|known| known.incarnation == Some(incarnation));
-                known.into_iter().for_each(|known| known.forgets = forgets);
+            Event::Heartbeat { bytes } => self.handle_heartbeat(&bytes, env),
+            Event::Frame { from, incarnation, frame } => self.handle_frame(from, incarnation, frame, env),
+            Event::PartialFrame { peer, bytes } => self.handle_partial_frame(peer, bytes, env),
+            Event::Connected { peer, incarnation, address, supports_gc } => {
+                self.handle_connected(peer, incarnation, address, env);
+                let peer_state = self
+                    .peers
+                    .get_mut(&peer)
+                    .filter(|peer_state| peer_state.incarnation == Some(incarnation));
+                peer_state.into_iter().for_each(|peer_state| peer_state.supports_gc = supports_gc);
             }
-            Event::Disconnected { peer, dialed } => self.disconnected(peer, dialed, env),
-            Event::Wrote { keys } => {
+            Event::Disconnected { peer, dialed } => self.handle_disconnected(peer, dialed, env),
+            Event::LocalWrites { keys } => {
                 keys.into_iter().for_each(|key| self.rumors.enqueue(env.now.mono, key, []));
             }
-            Event::Stored { op, changed } => self.stored(op, &changed, env),
-            Event::Durable { op } => self.durable(op, env),
-            Event::Advanced { op, done } => self.store_advanced(op, done, env),
-            Event::Forgot { op, done } => self.store_forgot(op, done),
-            Event::JoinAsked { reply, request } => self.join_asked(reply, &request, env),
-            Event::StoreStopped { reason } => self.store_stopped(reason, env),
-            Event::Foreground(window) => {
-                self.repair.observe_foreground(env.now.mono, window);
+            Event::Stored { op, changed } => self.handle_stored(op, &changed, env),
+            Event::Durable { op } => self.handle_durable(op, env),
+            Event::GcAdvanced { op, done } => self.handle_gc_advanced(op, done, env),
+            Event::Purged { op, done } => self.handle_purged(op, done),
+            Event::JoinRequest { reply, request } => self.handle_join_request(reply, &request, env),
+            Event::StoreStopped { reason } => self.handle_store_stopped(reason, env),
+            Event::ForegroundLoad(load) => {
+                self.repair.record_foreground_load(env.now.mono, load);
                 // What people see of running sessions goes on as often.
-                self.changed |= self.repair.is_repairing();
+                self.status_dirty |= self.repair.is_repairing();
             }
-            Event::MembershipHeard { membership } => self.membership_heard(&membership, env),
-            Event::RepairWanted { peer } => self.repair_wanted(peer, env),
-            Event::LeaveWanted { reply, force } => self.leave_wanted(reply, force, env),
-            Event::EvictWanted { reply, target, force } => self.evict_wanted(reply, target, force, env),
-            Event::StoreWanted(wanted) => self.store_wanted(*wanted, env),
-            Event::ReadWanted(wanted) => self.read_wanted(*wanted, env),
-            Event::RangeWanted(wanted) => self.range_wanted(wanted),
-            Event::NotWanted { reply } => {
-                self.quorums.forget(reply);
-                self.ranges.forget(reply);
-                self.joining.forget(reply);
+            Event::SeedMembership { membership } => self.handle_seed_membership(&membership, env),
+            Event::RepairRequest { peer } => self.request_repair(peer, env),
+            Event::LeaveRequest { reply, force } => self.handle_leave_request(reply, force, env),
+            Event::EvictRequest { reply, target, force } => {
+                self.handle_evict_request(reply, target, force, env)
             }
-            Event::WritesClosed => self.writes_closed(env),
+            Event::QuorumWrite(request) => self.handle_quorum_write(*request, env),
+            Event::QuorumRead(request) => self.handle_quorum_read(*request, env),
+            Event::RangeQuery(request) => self.handle_range_query(request),
+            Event::Cancel { reply } => {
+                self.quorum_requests.cancel(reply);
+                self.range_requests.cancel(reply);
+                self.join_state.cancel(reply);
+            }
+            Event::WritesClosed => self.handle_writes_closed(env),
             Event::Stop => self.stop(env),
         }
         // A client waits. What else is due has its own wake.
-        if is_question { self.out.drain(..).collect() } else { self.drain(env) }
+        if is_read_request { self.actions.drain(..).collect() } else { self.poll(env) }
     }
 
     /// When [`Event::Wake`] is due at the latest.
-    pub fn next_wake(&self) -> Option<Duration> {
-        let liveness = self.liveness.next_wake();
-        let may_begin = self.may_repair() && self.has_advanced();
-        let sessions = if may_begin { self.repair.next_pick() } else { None };
-        let timeouts = self.repair.next_wake();
-        let rumors = if self.may_spread() { self.rumors.next_wake() } else { None };
-        let evidence = self.evidence.save_at();
-        let progress = self.publishes_at();
-        let first_answer = self.first_answer_by.filter(|_| !self.stopping);
-        let retry = (!self.stopping).then_some(self.retry_down_at);
-        let (evictions, forgetting) = (self.evictions.next_wake(), self.forgetting_wakes());
-        let gone = [self.leaving_wakes(), self.unreplicated.next_wake()].into_iter().flatten().min();
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let liveness = self.liveness.next_deadline();
+        let can_start_session = self.can_repair() && self.store_has_gc_bounds();
+        let sessions = if can_start_session { self.repair.next_pick_deadline() } else { None };
+        let timeouts = self.repair.next_deadline();
+        let rumors = if self.can_spread_rumors() { self.rumors.next_deadline() } else { None };
+        let evidence = self.evidence.save_deadline();
+        let status = self.status_deadline();
+        let first_response = self.first_response_deadline.filter(|_| !self.stopping);
+        let retry = (!self.stopping).then_some(self.retry_down_deadline);
+        let (evictions, gc) = (self.evictions.next_deadline(), self.gc_deadline());
+        let leave =
+            [self.leave_deadline(), self.unreplicated_scan.next_deadline()].into_iter().flatten().min();
         let protocol =
-            [liveness, sessions, timeouts, rumors, evictions, self.joining.next_wake(), forgetting, gone];
-        let keeping = [evidence, first_answer, retry, progress, self.news_wakes(), self.quorums.next_wake()];
-        protocol.into_iter().chain(keeping).chain([self.maintain_at]).flatten().min()
+            [liveness, sessions, timeouts, rumors, evictions, self.join_state.next_deadline(), gc, leave];
+        let housekeeping = [
+            evidence,
+            first_response,
+            retry,
+            status,
+            self.membership_update_deadline(),
+            self.quorum_requests.next_deadline(),
+        ];
+        protocol.into_iter().chain(housekeeping).chain([self.maintenance_deadline]).flatten().min()
     }
 
     /// The durable record as it stands.
@@ -346,181 +360,206 @@ impl Core {
 
     /// By which version this node calls its membership: publications count under one version only.
     pub fn membership_version(&self) -> MembershipVersion {
-        self.forgetting.version
+        self.gc.membership_version
     }
 
     /// Everything that time and what came before make due, then the latest status.
-    fn drain(&mut self, env: Env<'_>) -> Vec<Action> {
+    fn poll(&mut self, env: Env<'_>) -> Vec<Action> {
         if !self.stopping {
-            if self.first_answer_by.is_some_and(|by| by <= env.now.mono) {
-                self.end_first_wait();
+            if self.first_response_deadline.is_some_and(|deadline| deadline <= env.now.mono) {
+                self.finish_startup_wait();
             }
-            self.liveness_due(env);
-            self.retry_down(env);
-            self.membership_news_due(env);
-            self.evictions_due(env);
-            self.joins_due(env);
-            self.note_writes(env);
-            self.forgetting_due(env);
-            self.unreplicated_due(env);
-            self.leaving_due(env);
-            self.sessions_due(env);
-            self.maintenance_due(env);
-            self.quorums_due(env);
-            if self.rumors.next_wake().is_some_and(|at| at <= env.now.mono) {
-                self.rumors_due(env);
+            self.poll_liveness(env);
+            self.poll_down_members(env);
+            self.poll_membership_updates(env);
+            self.poll_evictions(env);
+            self.poll_joins(env);
+            self.poll_store_writes(env);
+            self.poll_gc(env);
+            self.poll_unreplicated_scan(env);
+            self.poll_leave(env);
+            self.poll_sessions(env);
+            self.poll_maintenance(env);
+            self.poll_quorum_requests(env);
+            if self.rumors.next_deadline().is_some_and(|deadline| deadline <= env.now.mono) {
+                self.poll_rumors(env);
             }
-            self.save_evidence_due(env);
+            self.poll_evidence_save(env);
         }
-        if self.publishes(env.now.mono) {
-            (self.changed, self.progress, self.published) = (false, false, env.now.mono);
+        if self.poll_status_due(env.now.mono) {
+            (self.status_dirty, self.has_session_progress, self.last_status_at) =
+                (false, false, env.now.mono);
             let evidence = self.gather_evidence(env);
-            let status = Box::new(self.status(evidence, env.now.mono));
-            self.out.push_back(Action::Publish(status));
+            let status = Box::new(self.build_status(evidence, env.now.mono));
+            self.actions.push_back(Action::UpdateStatus(status));
         }
-        self.out.drain(..).collect()
+        self.actions.drain(..).collect()
     }
 
-    fn op(&mut self, op: Op) -> u64 {
-        self.op_last += 1;
-        self.ops.insert(self.op_last, op);
-        self.op_last
+    fn register_op(&mut self, register_op: PendingOp) -> u64 {
+        self.last_op += 1;
+        self.pending_ops.insert(self.last_op, register_op);
+        self.last_op
     }
 
-    fn send(&mut self, to: NodeId, frame: Frame, after: Seq) {
-        self.out.push_back(Action::Send { to, frame, after });
+    fn send_after(&mut self, to: NodeId, frame: Frame, after: Seq) {
+        self.actions.push_back(Action::Send { to, frame, after });
     }
 
     /// Sends what depends on nothing in the store.
-    fn say(&mut self, to: NodeId, frame: Frame) {
-        self.send(to, frame, Seq::default());
+    fn send(&mut self, to: NodeId, frame: Frame) {
+        self.send_after(to, frame, Seq::default());
     }
 
     fn persist(&mut self) {
         self.evidence.mark_saved();
-        self.out.push_back(Action::Persist(Box::new(self.meta.clone())));
-        self.changed = true;
+        self.actions.push_back(Action::Persist(Box::new(self.meta.clone())));
+        self.status_dirty = true;
     }
 
-    fn end_first_wait(&mut self) {
-        self.changed |= self.first_answer_by.take().is_some();
+    fn finish_startup_wait(&mut self) {
+        self.status_dirty |= self.first_response_deadline.take().is_some();
     }
 
-    fn store_stopped(&mut self, reason: String, env: Env<'_>) {
-        if self.stopped.is_none() {
+    fn handle_store_stopped(&mut self, reason: String, env: Env<'_>) {
+        if self.store_error.is_none() {
             tracing::error!(%reason, "the store stopped; this node takes no more writes");
-            self.stopped = Some(reason);
+            self.store_error = Some(reason);
             self.end_all_sessions(env);
-            self.changed = true;
+            self.status_dirty = true;
         }
     }
 
     fn stop(&mut self, env: Env<'_>) {
         // Else the last writes would be on this disk alone until the node returns.
-        self.rumors.hurry(env.now.mono);
-        self.rumors_due(env);
+        self.rumors.expedite(env.now.mono);
+        self.poll_rumors(env);
         self.save_evidence();
-        self.say_goodbye(env);
-        self.give_up_requests();
+        self.send_goodbye(env);
+        self.fail_all_quorum_requests();
         self.end_all_sessions(env);
-        self.maintain_at = None;
+        self.maintenance_deadline = None;
         self.stopping = true;
-        self.changed = true;
+        self.status_dirty = true;
     }
 }
 
 /// A member that restarts may have been removed meanwhile, and the writes that it acknowledged would end up in quarantine. So it serves
 /// only once a peer has answered, or after this time: a node that is cut off must still start.
-const FIRST_ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Members that are down are told this node's membership, and so where it is, this often: heartbeats alone never reach one
 /// that knows a former address.
-const RETRY_DOWN: Duration = Duration::from_secs(5);
+const RETRY_DOWN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the heartbeats' random numbers apart from the rest's.
-const SWIM: u64 = 0x5357_494d;
+const SWIM_SEED_SALT: u64 = 0x5357_494d;
 
 /// In a founder's first incarnation what the founding stamped stands: nobody has to hear of another.
-fn stamped_at_founding(meta: &Meta, contact: &Contact) -> Option<Contact> {
-    let known = meta.membership.contact(meta.node).filter(|_| meta.stability.founded_now);
-    known.filter(|known| known.is_same_place(contact)).cloned()
+fn founding_contact(meta: &Meta, contact: &Contact) -> Option<Contact> {
+    let stored = meta.membership.contact(meta.node).filter(|_| meta.stability.just_founded);
+    stored.filter(|stored| stored.has_same_addresses(contact)).cloned()
 }
 
 // What comes from others, and from the store: to which part of the core it goes.
 
 impl Core {
     /// A frame came: whoever sent it must be a member, as this node is, in the incarnation that it is known to be in.
-    fn frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
+    fn handle_frame(&mut self, from: NodeId, incarnation: WriterId, frame: Frame, env: Env<'_>) {
         if self.stopping || from == self.meta.node {
             return;
         }
-        if self.peers.get(&from).is_some_and(|known| known.left == Some(incarnation)) {
+        if self
+            .peers
+            .get(&from)
+            .is_some_and(|peer_state| peer_state.previous_incarnation == Some(incarnation))
+        {
             tracing::debug!(%from, "a frame of an earlier incarnation is refused");
             return;
         }
         // A peer that knows of this node's removal sends that refusal and its membership, and nothing else. The status is made after
         // the membership was merged. Where sessions run, the wait lasts until one has shown whether this disk is a restored backup.
-        let is_refusal =
+        let is_not_member_abort =
             matches!(frame, Frame::Session { body: SessionFrame::Abort(AbortReason::NotMember), .. });
-        if !is_refusal && !self.config.sessions.enabled {
-            self.end_first_wait();
+        if !is_not_member_abort && !self.config.sessions.enabled {
+            self.finish_startup_wait();
         }
         if let Frame::Membership(membership) = frame {
-            return self.membership_came(from, &membership, env);
+            return self.handle_membership(from, &membership, env);
         }
-        if let Frame::MembershipIs { members, contacts } = frame {
-            return self.membership_is(from, (members, contacts), env);
+        if let Frame::MembershipVersions { members, contacts } = frame {
+            return self.handle_membership_version(from, (members, contacts), env);
         }
         // Every frame is checked: data flows only between members of both memberships (H12, H13).
-        if !self.both_members(from) {
-            return self.stranger(from, &frame);
+        if !self.are_both_members(from) {
+            return self.reject_non_member(from, &frame);
         }
         if self.peers.entry(from).or_default().incarnation != Some(incarnation) {
-            self.new_incarnation(from, incarnation, env);
+            self.handle_peer_incarnation(from, incarnation, env);
         }
         match frame {
-            Frame::Membership(_) | Frame::MembershipIs { .. } => {}
-            Frame::MembershipNews(news) => self.membership_news_came(&news, env),
-            Frame::Rumor(rumor) => self.rumor_came(from, rumor, env),
-            Frame::RumorAnswer { batch, known } => self.rumors.answered(batch, &known),
-            Frame::PromiseAsk(ask) => self.promise_asked(from, ask, env),
-            Frame::PromiseAnswer(answer) => self.promise_answered(from, &answer),
-            Frame::Session { id, body } => self.session_frame(from, id, body, env),
-            Frame::Goodbye => self.goodbye_came(from, env),
-            Frame::KeyAsk(asked) => self.key_asked(from, *asked, env),
-            Frame::KeyAnswer { number, watermark, answer } => {
-                self.key_answered(from, (number, watermark), answer, env);
+            Frame::Membership(_) | Frame::MembershipVersions { .. } => {}
+            Frame::MembershipUpdate(update) => self.handle_membership_update(&update, env),
+            Frame::Rumor(rumor) => self.handle_rumor(from, rumor, env),
+            Frame::RumorResponse { batch, duplicates } => self.rumors.handle_response(batch, &duplicates),
+            Frame::PromiseRequest(request) => self.handle_promise_request(from, request, env),
+            Frame::PromiseResponse(response) => self.handle_promise_response(from, &response),
+            Frame::Session { id, body } => self.handle_session_frame(from, id, body, env),
+            Frame::Goodbye => self.handle_goodbye(from, env),
+            Frame::KeyRequest(request) => self.handle_key_request(from, *request, env),
+            Frame::KeyResponse { request_id, watermark, response } => {
+                self.handle_key_response(from, (request_id, watermark), response, env);
             }
-            Frame::RangeAsk(asked) => self.range_asked(from, asked, env),
-            Frame::RangeAnswer { number, held } => self.range_answered(from, number, held),
+            Frame::RangeRequest(request) => self.handle_range_request(from, request, env),
+            Frame::RangeResponse { request_id, summary } => {
+                self.handle_range_response(from, request_id, summary)
+            }
         }
     }
 
     /// A frame from a node that is no member here, or came while this node is none.
-    fn stranger(&mut self, from: NodeId, frame: &Frame) {
+    fn reject_non_member(&mut self, from: NodeId, frame: &Frame) {
         if let Frame::Session { id, body: SessionFrame::Open(_) } = frame {
             let body = SessionFrame::Abort(AbortReason::NotMember);
-            self.say(from, Frame::Session { id: *id, body });
-            self.tell_membership(from);
+            self.send(from, Frame::Session { id: *id, body });
+            self.send_membership(from);
         }
         tracing::debug!(%from, "a frame from a node that is not a member is refused");
     }
 
     /// What was to be merged is in the store.
-    fn stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
-        match self.ops.remove(&op) {
-            Some(Op::Session(id)) => self.session_stored(id, env),
-            Some(Op::Rumor { from, batch, answer, told, keys }) => {
-                self.rumor_stored((from, batch, answer), told, keys, changed, env);
+    fn handle_stored(&mut self, op: u64, changed: &[bool], env: Env<'_>) {
+        match self.pending_ops.remove(&op) {
+            Some(PendingOp::Session(id)) => self.handle_session_stored(id, env),
+            Some(PendingOp::Rumor { from, batch, wants_response, informed, keys }) => {
+                self.handle_rumor_stored((from, batch, wants_response), informed, keys, changed, env);
             }
-            Some(Op::Unreplicated) => self.unreplicated_stored(op),
-            Some(Op::Shown { from, number, digest, key }) => {
-                self.shown_stored((from, number, digest), key, changed.contains(&true), env);
+            Some(PendingOp::QuarantineUnreplicated) => self.handle_unreplicated_quarantined(op),
+            Some(PendingOp::ReadResponse { from, request_id, digest, key }) => {
+                self.handle_read_response_stored(
+                    (from, request_id, digest),
+                    key,
+                    changed.contains(&true),
+                    env,
+                );
             }
-            Some(Op::Keep { from, number, told, key }) => {
-                self.keep_stored((from, number), told, key, changed.contains(&true), env);
+            Some(PendingOp::ReplicaWrite { from, request_id, informed, key }) => {
+                self.handle_replica_write_stored(
+                    (from, request_id),
+                    informed,
+                    key,
+                    changed.contains(&true),
+                    env,
+                );
             }
-            Some(Op::Flush(..) | Op::Publish(_) | Op::Kept { .. } | Op::Advance | Op::Forget) | None => {}
+            Some(
+                PendingOp::Flush(..)
+                | PendingOp::Publish(_)
+                | PendingOp::ReplicaWriteFlush { .. }
+                | PendingOp::AdvanceGc
+                | PendingOp::Purge,
+            )
+            | None => {}
         }
     }
 }

@@ -5,117 +5,127 @@ use std::collections::BTreeSet;
 use model::{Entry, Key, NodeId, WriterId};
 use storage::Store;
 
-use super::{Action, Core, Env, Op};
+use super::{Action, Core, Env, PendingOp};
 use crate::clock::Skew;
 use crate::coordinator::WriteLimits;
 use crate::rules::Rule;
-use crate::rumor::Push;
+use crate::rumor::RumorPush;
 use crate::session::SessionId;
-use crate::stability::{self as judge, Judged};
+use crate::stability::{self as judge, FilteredRumor};
 use crate::wire::{Frame, Rumor};
 
 /// An entry heavier than this is left to anti-entropy, which can send it in pieces.
 pub(super) const ENTRY_BYTES_MAX: usize = 2 << 20;
 /// A rumor is sent when it holds this many bytes, about.
-const RUMOR_BYTES: usize = 256 << 10;
+const RUMOR_TARGET_BYTES: usize = 256 << 10;
 /// The skew of so many writers is kept that are no known incarnation: a write may come before its writer has called.
-pub(super) const SKEWS_SPARE: usize = 256;
+pub(super) const UNKNOWN_WRITER_SKEWS_MAX: usize = 256;
 
 /// What there is to tell of a key.
-enum News {
+enum RumorPayload {
     Entry(Entry),
-    TooHeavy,
-    Gone,
+    TooLarge,
+    Missing,
 }
 
-impl News {
-    fn read(key: &Key, store: &Store) -> News {
+impl RumorPayload {
+    fn read(key: &Key, store: &Store) -> RumorPayload {
         match store.get(key) {
             Ok(Some(entry)) if entry.estimated_size() + key.as_bytes().len() > ENTRY_BYTES_MAX => {
-                News::TooHeavy
+                RumorPayload::TooLarge
             }
-            Ok(Some(entry)) => News::Entry(entry),
-            Ok(None) | Err(_) => News::Gone,
+            Ok(Some(entry)) => RumorPayload::Entry(entry),
+            Ok(None) | Err(_) => RumorPayload::Missing,
         }
     }
 }
 
 impl Core {
-    pub(super) fn rumors_due(&mut self, env: Env<'_>) {
-        if !self.may_spread() {
+    pub(super) fn poll_rumors(&mut self, env: Env<'_>) {
+        if !self.can_spread_rumors() {
             return;
         }
-        let live = self.live();
-        let (mut keys, mut entries) = (Vec::new(), Vec::new());
-        for push in self.rumors.round(env.now.mono, &live, &mut self.rng) {
+        let live = self.live_peers();
+        let (mut keys, mut payloads) = (Vec::new(), Vec::new());
+        for push in self.rumors.poll_round(env.now.mono, &live, &mut self.rng) {
             // In a small cluster all are told the same.
             if push.keys != keys {
                 keys.clone_from(&push.keys);
-                entries = keys.iter().map(|key| News::read(key, env.store)).collect();
+                payloads = keys.iter().map(|key| RumorPayload::read(key, env.store)).collect();
             }
-            self.push(push, &entries, env.store);
+            self.send_rumor(push, &payloads, env.store);
         }
     }
 
     /// Sends the entries as they are now, which may be newer than what made them news.
-    fn push(&mut self, push: Push, entries: &[News], store: &Store) {
+    fn send_rumor(&mut self, push: RumorPush, payloads: &[RumorPayload], store: &Store) {
         let mut items: Vec<(Key, Entry)> = Vec::new();
         // An answer names places within what was sent: where that is not the whole batch, none is asked for.
-        let mut whole = push.answer;
+        let mut wants_response = push.wants_response;
         let mut bytes = 0;
-        for (key, news) in push.keys.into_iter().zip(entries) {
-            let News::Entry(entry) = news else {
-                whole = false;
-                if matches!(news, News::TooHeavy) {
+        for (key, payload) in push.keys.into_iter().zip(payloads) {
+            let RumorPayload::Entry(entry) = payload else {
+                wants_response = false;
+                if matches!(payload, RumorPayload::TooLarge) {
                     self.repair.schedule(push.to, std::time::Duration::ZERO);
                 }
                 continue;
             };
-            let weight = entry.estimated_size() + key.as_bytes().len();
-            if bytes + weight > RUMOR_BYTES && !items.is_empty() {
-                whole = false;
+            let size = entry.estimated_size() + key.as_bytes().len();
+            if bytes + size > RUMOR_TARGET_BYTES && !items.is_empty() {
+                wants_response = false;
                 let items = std::mem::take(&mut items);
                 // A rumor in several frames is answered for none of them: it only spreads a little longer.
-                let rumor = Rumor { batch: push.batch, answer: false, told: push.told.clone(), items };
-                self.send(push.to, Frame::Rumor(rumor), store.last_seq());
+                let rumor = Rumor {
+                    batch: push.batch,
+                    wants_response: false,
+                    informed: push.informed.clone(),
+                    items,
+                };
+                self.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
                 bytes = 0;
             }
-            bytes += weight;
+            bytes += size;
             items.push((key, entry.clone()));
         }
         if !items.is_empty() {
-            let rumor = Rumor { batch: push.batch, answer: whole, told: push.told, items };
+            let rumor = Rumor { batch: push.batch, wants_response, informed: push.informed, items };
             // Asked after the entries were read: nothing leaves before it is durable.
-            self.send(push.to, Frame::Rumor(rumor), store.last_seq());
+            self.send_after(push.to, Frame::Rumor(rumor), store.last_seq());
         }
     }
 
-    pub(super) fn rumor_came(&mut self, from: NodeId, rumor: Rumor, env: Env<'_>) {
-        if !self.may_spread() {
+    pub(super) fn handle_rumor(&mut self, from: NodeId, rumor: Rumor, env: Env<'_>) {
+        if !self.can_spread_rumors() {
             return;
         }
         let keys = rumor.items.iter().map(|(key, _)| key.clone()).collect();
-        let Rumor { batch, answer, told, items } = rumor;
-        let judge = |(key, entry)| {
+        let Rumor { batch, wants_response, informed, items } = rumor;
+        let filter = |(key, entry)| {
             let entry = if env.store.admit_from_peer(&key, &entry) { entry } else { Entry::default() };
-            self.judge_rumor(key, entry, env)
+            self.filter_rumor_entry(key, entry, env)
         };
-        let items = items.into_iter().map(judge).collect();
-        self.merge(from, Op::Rumor { from, batch, answer, told, keys }, items, env);
+        let items = items.into_iter().map(filter).collect();
+        self.merge_entries(
+            from,
+            PendingOp::Rumor { from, batch, wants_response, informed, keys },
+            items,
+            env,
+        );
     }
 
     /// What of a rumor's entry is taken: what was replaced long ago is not (H8, H39). A blank entry keeps its place.
-    pub(super) fn judge_rumor(&mut self, key: Key, entry: Entry, env: Env<'_>) -> (Key, Entry) {
+    pub(super) fn filter_rumor_entry(&mut self, key: Key, entry: Entry, env: Env<'_>) -> (Key, Entry) {
         let rules = self.config.rules;
-        let whole = (!rules.hold(Rule::H8) || !rules.hold(Rule::H39)).then(|| entry.clone());
-        match judge::rumor(entry, self.meta.stability.watermark, || env.store.get(&key)) {
-            Ok(Judged { entry, refused }) => {
-                let broken = if entry.is_blank() { Rule::H39 } else { Rule::H8 };
-                if let Some(whole) = whole.filter(|_| !rules.hold(broken)) {
-                    return (key, whole);
+        let unfiltered = (!rules.is_enabled(Rule::H8) || !rules.is_enabled(Rule::H39)).then(|| entry.clone());
+        match judge::filter_rumor(entry, self.meta.stability.watermark, || env.store.get(&key)) {
+            Ok(FilteredRumor { entry, refused_siblings: rejected }) => {
+                let rule = if entry.is_blank() { Rule::H39 } else { Rule::H8 };
+                if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
+                    return (key, unfiltered);
                 }
-                self.forgetting.blocked += refused as u64;
-                self.changed |= refused > 0;
+                self.gc.resurrections_blocked += rejected as u64;
+                self.status_dirty |= rejected > 0;
                 (key, entry)
             }
             // The store has stopped, and says so.
@@ -126,67 +136,74 @@ impl Core {
     /// What this node alone holds, and its authority knows nothing of, leaves the store for a file.
     pub(super) fn quarantine(&mut self, peer: NodeId, id: SessionId, entries: Vec<(Key, Entry)>) {
         let siblings: usize = entries.iter().map(|(_, entry)| entry.siblings().len()).sum();
-        tracing::warn!(peer = %self.meta.membership.shown_name(peer), siblings,
+        tracing::warn!(peer = %self.meta.membership.display_name(peer), siblings,
             "values that only this node still had are put into quarantine");
-        self.forgetting.quarantined += siblings as u64;
-        let op = self.op(Op::Session(id));
-        self.out.push_back(Action::Quarantine { op, entries });
+        self.gc.quarantined += siblings as u64;
+        let op = self.register_op(PendingOp::Session(id));
+        self.actions.push_back(Action::Quarantine { op, entries });
     }
 
     /// What was news is passed on; what was not is told to the sender, if it still spreads it.
-    pub(super) fn rumor_stored(
+    pub(super) fn handle_rumor_stored(
         &mut self,
-        (from, batch, answer): (NodeId, u64, bool),
-        told: Vec<NodeId>,
+        (from, batch, wants_response): (NodeId, u64, bool),
+        informed: Vec<NodeId>,
         keys: Vec<Key>,
         changed: &[bool],
         env: Env<'_>,
     ) {
-        let mut known = Vec::new();
-        for (place, key) in keys.into_iter().enumerate() {
-            if changed.get(place).copied().unwrap_or(false) {
-                let told = told.iter().copied().chain([from]);
-                self.rumors.enqueue(env.now.mono, key, told);
+        let mut duplicates = Vec::new();
+        for (index, key) in keys.into_iter().enumerate() {
+            if changed.get(index).copied().unwrap_or(false) {
+                let informed = informed.iter().copied().chain([from]);
+                self.rumors.enqueue(env.now.mono, key, informed);
             } else {
-                known.push(place as u32);
+                duplicates.push(index as u32);
             }
         }
-        if answer && !known.is_empty() {
-            self.say(from, Frame::RumorAnswer { batch, known });
+        if wants_response && !duplicates.is_empty() {
+            self.send(from, Frame::RumorResponse { batch, duplicates });
         }
     }
 
     /// Has a peer's entries merged; `op` says what for.
-    pub(super) fn merge(&mut self, from: NodeId, op: Op, mut entries: Vec<(Key, Entry)>, env: Env<'_>) {
-        self.note_inherited(from, env);
+    pub(super) fn merge_entries(
+        &mut self,
+        from: NodeId,
+        op: PendingOp,
+        mut entries: Vec<(Key, Entry)>,
+        env: Env<'_>,
+    ) {
+        self.record_handover_from(from, env);
         for (_, entry) in &mut entries {
-            let too_far = self.observe(from, entry, env);
-            if self.keeps_out(entry, too_far) {
+            let too_far_ahead = self.observe_timestamps(from, entry, env);
+            if self.should_drop_entry(entry, too_far_ahead) {
                 *entry = Entry::default();
             }
         }
-        let concurrent = matches!(op, Op::Session(_));
-        let op = self.op(op);
-        self.out.push_back(Action::Merge { op, entries, concurrent });
+        let concurrent = matches!(op, PendingOp::Session(_));
+        let op = self.register_op(op);
+        self.actions.push_back(Action::Merge { op, entries, concurrent });
     }
 
     /// The clock learns of an entry's dots. One that is far ahead does not move it, and is noted under its writer: the peer may
     /// only have passed it on. Says whether it was far ahead.
-    fn observe(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
+    fn observe_timestamps(&mut self, from: NodeId, entry: &Entry, env: Env<'_>) -> bool {
         let newest = entry.context().max_timestamp();
-        let Skew { ahead_ms, too_far } = env.time.observe(newest, env.now.wall_ms);
-        if !too_far {
+        let Skew { ahead_ms, too_far_ahead } = env.clock.observe(newest, env.now.wall_ms);
+        if !too_far_ahead {
             return false;
         }
-        let writer = entry.context().versions().iter().find(|(_, at)| **at == newest).map(|(id, _)| *id);
+        let writer =
+            entry.context().versions().iter().find(|(_, timestamp)| **timestamp == newest).map(|(id, _)| *id);
         if writer.is_some_and(|writer| self.skews_ms.insert(writer, ahead_ms).is_some()) {
             return true;
         }
         let member = self.peers.iter().find(|(_, peer)| writer.is_some() && peer.incarnation == writer);
         if let Some((member, _)) = member {
             self.warn_of_skew(*member, ahead_ms);
-        } else if !std::mem::replace(&mut self.peers.entry(from).or_default().passed_on_skew, true) {
-            tracing::warn!(through = %self.meta.membership.shown_name(from), ahead_ms,
+        } else if !std::mem::replace(&mut self.peers.entry(from).or_default().relayed_skew_logged, true) {
+            tracing::warn!(through = %self.meta.membership.display_name(from), ahead_ms,
                 "timestamps far ahead of this node's clock, of a writer that it has not met; check the clocks");
         }
         self.trim_skews();
@@ -194,22 +211,23 @@ impl Core {
     }
 
     pub(super) fn warn_of_skew(&self, member: NodeId, ahead_ms: u64) {
-        tracing::warn!(peer = %self.meta.membership.shown_name(member), ahead_ms,
+        tracing::warn!(peer = %self.meta.membership.display_name(member), ahead_ms,
             "timestamps far ahead of this node's clock; check both clocks");
     }
 
     /// If there are too many, only the skews of members' incarnations stay.
     pub(super) fn trim_skews(&mut self) {
-        if self.skews_ms.len() > self.peers.len() + SKEWS_SPARE {
-            let known: BTreeSet<WriterId> = self.peers.values().filter_map(|peer| peer.incarnation).collect();
-            self.skews_ms.retain(|writer, _| known.contains(writer));
+        if self.skews_ms.len() > self.peers.len() + UNKNOWN_WRITER_SKEWS_MAX {
+            let incarnations: BTreeSet<WriterId> =
+                self.peers.values().filter_map(|peer| peer.incarnation).collect();
+            self.skews_ms.retain(|writer, _| incarnations.contains(writer));
         }
     }
 
     /// Never, unless a rule is switched off that forbids it.
-    fn keeps_out(&self, entry: &Entry, too_far: bool) -> bool {
+    fn should_drop_entry(&self, entry: &Entry, too_far_ahead: bool) -> bool {
         let rules = self.config.rules;
         let over_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
-        (over_limit && !rules.hold(Rule::H5)) || (too_far && !rules.hold(Rule::H19))
+        (over_limit && !rules.is_enabled(Rule::H5)) || (too_far_ahead && !rules.is_enabled(Rule::H19))
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use model::WriterId;
 
 /// While a frame arrives slowly, the core is told of its progress at this interval.
-pub const RECEIVING_EVERY: Duration = Duration::from_millis(500);
+pub const PARTIAL_FRAME_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A connection with a peer, as this node has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,20 +22,20 @@ pub struct Connection {
 
 /// Why a connection ends as another one begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Superseded {
+pub enum SupersedeReason {
     /// The other one is the same way.
     Replaced,
     /// The peer has begun another incarnation.
-    OtherIncarnation,
+    NewIncarnation,
 }
 
 impl Connection {
     /// Whether this one ends as `next` begins with the same peer, and why.
-    pub fn superseded_by(self, next: Connection) -> Option<Superseded> {
+    pub fn superseded_by(self, next: Connection) -> Option<SupersedeReason> {
         if self.incarnation != next.incarnation {
-            return Some(Superseded::OtherIncarnation);
+            return Some(SupersedeReason::NewIncarnation);
         }
-        (self.dialed == next.dialed).then_some(Superseded::Replaced)
+        (self.dialed == next.dialed).then_some(SupersedeReason::Replaced)
     }
 }
 
@@ -44,14 +44,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_connection_each_way_stays_and_all_are_with_one_incarnation() {
-        let of = |dialed, incarnation| Connection { dialed, incarnation: WriterId(incarnation) };
-        assert_eq!(of(true, 1).superseded_by(of(false, 1)), None);
-        assert_eq!(of(false, 1).superseded_by(of(true, 1)), None);
-        assert_eq!(of(false, 1).superseded_by(of(false, 1)), Some(Superseded::Replaced));
-        for way in [true, false] {
-            assert_eq!(of(way, 1).superseded_by(of(false, 2)), Some(Superseded::OtherIncarnation));
-            assert_eq!(of(way, 1).superseded_by(of(true, 2)), Some(Superseded::OtherIncarnation));
+    fn keeps_one_connection_per_direction_and_one_incarnation() {
+        let connection = |dialed, incarnation| Connection { dialed, incarnation: WriterId(incarnation) };
+        assert_eq!(connection(true, 1).superseded_by(connection(false, 1)), None);
+        assert_eq!(connection(false, 1).superseded_by(connection(true, 1)), None);
+        assert_eq!(connection(false, 1).superseded_by(connection(false, 1)), Some(SupersedeReason::Replaced));
+        for dialed in [true, false] {
+            assert_eq!(
+                connection(dialed, 1).superseded_by(connection(false, 2)),
+                Some(SupersedeReason::NewIncarnation)
+            );
+            assert_eq!(
+                connection(dialed, 1).superseded_by(connection(true, 2)),
+                Some(SupersedeReason::NewIncarnation)
+            );
         }
     }
 }

@@ -12,25 +12,28 @@ use crate::session::SessionFrame;
 use crate::wire::Frame;
 
 /// Whether the merges under way must end before the core is handed this event.
-pub fn event_waits(event: &Event) -> bool {
+pub fn event_waits_for_merges(event: &Event) -> bool {
     match event {
-        Event::Frame { frame, .. } => !is_of_an_exchange(frame),
-        Event::Stored { .. } | Event::Receiving { .. } => false,
+        Event::Frame { frame, .. } => !is_exchange_frame(frame),
+        Event::Stored { .. } | Event::PartialFrame { .. } => false,
         _ => true,
     }
 }
 
 /// Whether the merges under way must end before this is done.
-pub fn action_waits(action: &Action) -> bool {
+pub fn action_waits_for_merges(action: &Action) -> bool {
     match action {
         Action::Merge { concurrent, .. } => !concurrent,
-        Action::Send { frame, .. } => !is_of_an_exchange(frame),
-        Action::SendHeartbeat { .. } | Action::Publish(_) => false,
+        Action::Send { frame, .. } => !is_exchange_frame(frame),
+        Action::SendHeartbeat { .. } | Action::UpdateStatus(_) => false,
         _ => true,
     }
 }
 
-fn is_of_an_exchange(frame: &Frame) -> bool {
-    use SessionFrame::{Data, Names, Piece, Taken, Wants};
-    matches!(frame, Frame::Session { body: Names(_) | Wants(_) | Data(_) | Piece { .. } | Taken { .. }, .. })
+fn is_exchange_frame(frame: &Frame) -> bool {
+    use SessionFrame::{Chunk, Credit, Data, Offers, Requests};
+    matches!(
+        frame,
+        Frame::Session { body: Offers(_) | Requests(_) | Data(_) | Chunk { .. } | Credit { .. }, .. }
+    )
 }

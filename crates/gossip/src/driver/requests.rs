@@ -1,6 +1,6 @@
 //! Clients' requests at a member: whether it serves them, how many members are to take part in one, and how a write is made.
 //!
-//! A write is made in the store's critical section, from the entry held there: [`Taker::write`] tries that once. Where the clock
+//! A write is made in the store's critical section, from the entry held there: [`WriteCoordinator::write`] tries that once. Where the clock
 //! lacks a reservation the driver puts one on disk and tries again. What is written then is not durable yet, and nobody has been
 //! told.
 
@@ -11,16 +11,16 @@ use model::{ClientContext, Context, Dot, Entry, Hlc, HowMany, Key, Preconditions
 use storage::{Store, UpdateError, UpdateOutcome};
 use thiserror::Error;
 
-use crate::clock::{NeedReservation, Now};
-use crate::coordinator::{self, NewValue, Refusal, WriteLimits};
-use crate::core::{Serving, Status, Time};
+use crate::clock::{Now, ReservationRequired};
+use crate::coordinator::{self, NewValue, WriteLimitError, WriteLimits};
+use crate::core::{ServingState, Status, TimeSource};
 use crate::liveness::LivenessState;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
 
 /// What a client wants of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Intent {
+pub enum AccessKind {
     /// To see what it holds.
     Read,
     /// To change that.
@@ -31,7 +31,7 @@ pub enum Intent {
 /// under the watermark, and a write that it takes at that moment may claim so. A later watermark may be one that it is behind of
 /// (H30).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Basis {
+pub struct ServingSnapshot {
     /// The membership.
     pub membership: MembershipVersion,
     /// The watermark.
@@ -40,22 +40,22 @@ pub struct Basis {
 
 /// By what a member of this status serves a client; none where it does not. One that leaves answers reads until it is gone. One
 /// whose store has stopped shows what it can, and its store refuses writes with the reason.
-pub fn serves(status: &Status, intent: Intent, rules: Rules) -> Option<Basis> {
-    let serves = match status.serving {
-        Serving::Yes | Serving::Stopped(_) => true,
-        Serving::Leaving => intent == Intent::Read,
-        Serving::Behind => !rules.hold(Rule::H22),
-        Serving::Starting | Serving::Removed | Serving::Stopping => false,
+pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Option<ServingSnapshot> {
+    let can_serve = match status.serving {
+        ServingState::Ready | ServingState::Stopped(_) => true,
+        ServingState::Leaving => access == AccessKind::Read,
+        ServingState::Behind => !rules.is_enabled(Rule::H22),
+        ServingState::Starting | ServingState::Removed | ServingState::Stopping => false,
     };
-    serves.then_some(Basis { membership: status.membership, watermark: status.forgetting.watermark })
+    can_serve.then_some(ServingSnapshot { membership: status.membership, watermark: status.gc.watermark })
 }
 
 /// As many members as a client wants do not answer, or there are not as many.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-#[error("{wanted} members are wanted, {live} of {members} answer")]
+#[error("{required} members are wanted, {live} of {members} answer")]
 pub struct TooFewMembers {
     /// How many the client wants.
-    pub wanted: usize,
+    pub required: usize,
     /// How many answer, this node counted in.
     pub live: usize,
     /// How many there are.
@@ -66,19 +66,19 @@ pub struct TooFewMembers {
 ///
 /// # Errors
 /// It is known already that as many will not.
-pub fn members_wanted(status: &Status, how_many: HowMany) -> Result<usize, TooFewMembers> {
-    if how_many == HowMany::default() {
+pub fn required_members(status: &Status, quorum: HowMany) -> Result<usize, TooFewMembers> {
+    if quorum == HowMany::default() {
         return Ok(1);
     }
     let members = status.members.len();
     let live = status.members.iter().filter(|member| member.state != LivenessState::Down).count();
-    let wanted = how_many.of(members);
-    if wanted > live { Err(TooFewMembers { wanted, live, members }) } else { Ok(wanted) }
+    let required = quorum.of(members);
+    if required > live { Err(TooFewMembers { required, live, members }) } else { Ok(required) }
 }
 
 /// What a client does to a key.
 #[derive(Clone, Debug)]
-pub enum Change {
+pub enum WriteOp {
     /// It writes a value.
     Put {
         /// The value.
@@ -96,11 +96,11 @@ pub enum Change {
 
 /// The member that takes a write, as it was when it was found fit to.
 #[derive(Clone, Copy)]
-pub struct Taker<'a> {
+pub struct WriteCoordinator<'a> {
     /// Its store.
     pub store: &'a Store,
     /// Its clock.
-    pub time: &'a dyn Time,
+    pub clock: &'a dyn TimeSource,
     /// The instant, whenever asked.
     pub now: &'a dyn Fn() -> Now,
     /// Its incarnation: the writer.
@@ -108,12 +108,12 @@ pub struct Taker<'a> {
     /// What it accepts.
     pub limits: &'a WriteLimits,
     /// By what it serves.
-    pub basis: Basis,
+    pub snapshot: ServingSnapshot,
 }
 
 /// A write that was made.
 #[derive(Debug)]
-pub struct Made {
+pub struct WriteOutcome {
     /// The entry, and the number to be durable before the client is told.
     pub updated: UpdateOutcome,
     /// Whether nothing was shown under the key before.
@@ -124,63 +124,68 @@ pub struct Made {
 
 /// Why nothing was written.
 #[derive(Debug)]
-pub enum Unwritten {
+pub enum WriteRejection {
     /// The clock needs a reservation on disk first. Then it can be tried again.
-    Clock(NeedReservation),
+    NeedsReservation(ReservationRequired),
     /// It breaks a limit.
-    Refused(Refusal),
+    LimitExceeded(WriteLimitError),
     /// A condition does not hold of this entry.
-    Condition(Entry),
+    ConditionFailed(Entry),
 }
 
-impl Taker<'_> {
+impl WriteCoordinator<'_> {
     /// Makes a write of a client that has seen this of the key, if its conditions hold.
     ///
     /// # Errors
-    /// The store has failed, or there is an [`Unwritten`] reason.
+    /// The store has failed, or there is an [`WriteRejection`] reason.
     pub fn write(
         &self,
         key: &Key,
-        change: &Change,
-        seen: Option<&ClientContext>,
+        operation: &WriteOp,
+        client_context: Option<&ClientContext>,
         conditions: &Preconditions,
-    ) -> Result<Made, UpdateError<Unwritten>> {
-        let Basis { membership, watermark } = self.basis;
-        let replaced = seen.map(|seen| coordinator::replaced(seen, membership, watermark, self.limits.rules));
-        let newest_seen = seen.map_or(Hlc::ZERO, |seen| seen.context().max_timestamp());
+    ) -> Result<WriteOutcome, UpdateError<WriteRejection>> {
+        let ServingSnapshot { membership, watermark } = self.snapshot;
+        let replaced = client_context.map(|client_context| {
+            coordinator::effective_context(client_context, membership, watermark, self.limits.rules)
+        });
+        let newest_seen =
+            client_context.map_or(Hlc::ZERO, |client_context| client_context.context().max_timestamp());
         let (mut created, mut dot) = (false, Dot { hlc: Hlc::ZERO, writer: self.incarnation });
-        let updated = self.store.update(key, |held| {
+        let updated = self.store.update(key, |stored_entry| {
             let (now, horizon) = ((self.now)(), self.store.gc_bounds().horizon);
-            let now_ms = self.time.expiry(horizon, now, self.limits.rules).now_ms;
-            let shown = coordinator::shown(&held, now_ms);
-            created = shown.is_empty();
-            if !conditions.are_met_by(&shown) {
-                return Err(Unwritten::Condition(held));
+            let now_ms = self.clock.expiry_time(horizon, now, self.limits.rules).now_ms;
+            let visible = coordinator::visible_siblings(&stored_entry, now_ms);
+            created = visible.is_empty();
+            if !conditions.are_met_by(&visible) {
+                return Err(WriteRejection::ConditionFailed(stored_entry));
             }
-            let newest = held.context().max_timestamp().max(newest_seen);
-            dot.hlc = self.time.stamp(newest, now.wall_ms).map_err(Unwritten::Clock)?;
-            self.changed(held, change, replaced.as_ref(), dot, (now_ms, horizon)).map_err(Unwritten::Refused)
+            let newest = stored_entry.context().max_timestamp().max(newest_seen);
+            dot.hlc = self.clock.stamp(newest, now.wall_ms).map_err(WriteRejection::NeedsReservation)?;
+            self.apply(stored_entry, operation, replaced.as_ref(), dot, (now_ms, horizon))
+                .map_err(WriteRejection::LimitExceeded)
         })?;
-        Ok(Made { updated, created, dot })
+        Ok(WriteOutcome { updated, created, dot })
     }
 
     /// The entry with the change in it; none where there is nothing to write.
-    fn changed(
+    fn apply(
         &self,
-        held: Entry,
-        change: &Change,
-        seen: Option<&Context>,
+        stored_entry: Entry,
+        operation: &WriteOp,
+        context: Option<&Context>,
         dot: Dot,
         (now_ms, horizon): (u64, Hlc),
-    ) -> Result<Option<Entry>, Refusal> {
-        let Change::Put { value, content_type, ttl, add } = change else {
-            return coordinator::delete(held, seen, dot, self.basis.watermark, self.limits);
+    ) -> Result<Option<Entry>, WriteLimitError> {
+        let WriteOp::Put { value, content_type, ttl, add } = operation else {
+            return coordinator::delete(stored_entry, context, dot, self.snapshot.watermark, self.limits);
         };
-        let expiry = coordinator::expiry(*ttl, now_ms, horizon, self.limits.rules)?;
-        let new = NewValue { value: value.clone(), content_type: content_type.clone(), expiry };
+        let expiry = coordinator::compute_expiry(*ttl, now_ms, horizon, self.limits.rules)?;
+        let new_value = NewValue { value: value.clone(), content_type: content_type.clone(), expiry };
         // Whoever adds has seen nothing, and so replaces nothing.
-        let nothing = Context::default();
-        let seen = if *add { Some(&nothing) } else { seen };
-        coordinator::put(held, seen, dot, new, self.basis.watermark, self.limits).map(Some)
+        let empty_context = Context::default();
+        let context = if *add { Some(&empty_context) } else { context };
+        coordinator::put(stored_entry, context, dot, new_value, self.snapshot.watermark, self.limits)
+            .map(Some)
     }
 }

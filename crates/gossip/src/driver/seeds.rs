@@ -17,86 +17,96 @@ use std::time::Duration;
 
 use model::{ClusterId, NodeId};
 
-use crate::bootstrap::{ClusterFacts, JoinAnswer, JoinRefusal, SeedResult, should_dissolve};
-use crate::core::{MemberStatus, Serving, Status};
+use crate::bootstrap::{ClusterSummary, JoinRejection, JoinResponse, SeedResult, should_dissolve};
+use crate::core::{MemberStatus, ServingState, Status};
 use crate::liveness::LivenessState;
 use crate::membership::Membership;
 
 /// The pause between two rounds.
-pub const ASKED_EVERY: Duration = Duration::from_secs(5);
-/// A seed that has not answered in this time counts as silent until the next round. It may take [`CONNECT_TIME_MAX`] to find that the
+pub const SEED_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A seed that has not answered in this time counts as silent until the next round. It may take [`CONNECT_TIMEOUT`] to find that the
 /// first of its addresses is dead, and it may let the request wait.
 ///
-/// [`CONNECT_TIME_MAX`]: super::outgoing::CONNECT_TIME_MAX
-pub const ASKED_FOR: Duration = Duration::from_secs(5);
+/// [`CONNECT_TIMEOUT`]: super::outgoing::CONNECT_TIME_MAX
+pub const SEED_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a member has something to ask its seeds.
-pub fn wants_seeds(status: &Status) -> bool {
-    let alone = status.members.len() <= 1;
+pub fn should_poll_seeds(status: &Status) -> bool {
+    let is_alone = status.members.len() <= 1;
     let is_down = |member: &MemberStatus| member.state == LivenessState::Down;
-    status.serving != Serving::Removed && (alone || status.members.iter().any(is_down))
+    status.serving != ServingState::Removed && (is_alone || status.members.iter().any(is_down))
 }
 
 /// What all seeds have answered, once each.
 #[derive(Debug, Default)]
-pub struct Round {
+pub struct SeedRound {
     /// The memberships of those that are of this cluster.
     pub memberships: Vec<Box<Membership>>,
     /// Those that are of other clusters, and what these have to lose.
-    pub strangers: Vec<(String, ClusterFacts)>,
+    pub foreign_seeds: Vec<(String, ClusterSummary)>,
     /// Whether there are others than these, silent ones among them.
-    has_others: bool,
+    has_other_seeds: bool,
 }
 
 /// What a member does after a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// It merges [`Round::memberships`].
-    GoesOn,
+pub enum SeedDecision {
+    /// It merges [`SeedRound::memberships`].
+    Continue,
     /// Its cluster gives way to this one. If clients may have written meanwhile, it asks again once they cannot.
-    GivesWay(ClusterFacts),
+    Dissolve(ClusterSummary),
     /// It ends, since its seeds are of this cluster.
-    Ends(ClusterFacts),
+    Exit(ClusterSummary),
 }
 
-impl Round {
+impl SeedRound {
     /// Sorts what this member of this cluster was answered.
-    pub fn new((me, own): (NodeId, ClusterId), answers: Vec<(String, SeedResult)>) -> Self {
+    pub fn new((local_id, local_cluster): (NodeId, ClusterId), results: Vec<(String, SeedResult)>) -> Self {
         let mut round = Self::default();
-        for (seed, answer) in answers {
-            match answer {
-                SeedResult::Answered(JoinAnswer::Refused(JoinRefusal::OtherCluster(theirs))) => {
-                    round.strangers.push((seed, theirs));
+        for (seed, result) in results {
+            match result {
+                SeedResult::Response(JoinResponse::Rejected(JoinRejection::OtherCluster(remote))) => {
+                    round.foreign_seeds.push((seed, remote));
                     continue;
                 }
-                SeedResult::Answered(JoinAnswer::NotJoinedYet { node, .. }) if node == me => continue,
-                SeedResult::Answered(JoinAnswer::Joined { cluster, membership, .. }) if cluster == own => {
+                SeedResult::Response(JoinResponse::NotJoinedYet { node, .. }) if node == local_id => continue,
+                SeedResult::Response(JoinResponse::Joined { cluster, membership, .. })
+                    if cluster == local_cluster =>
+                {
                     round.memberships.push(membership);
                 }
                 _ => {}
             }
-            round.has_others = true;
+            round.has_other_seeds = true;
         }
         round
     }
 
     /// What follows for a member whose cluster has these facts. `started_on_data`: this is its first round, on a record of a former
     /// incarnation.
-    pub fn verdict(&self, own: ClusterFacts, members: &[MemberStatus], started_on_data: bool) -> Verdict {
-        let mut strangers = self.strangers.iter().map(|(_, theirs)| *theirs);
-        if let Some(theirs) = strangers.find(|theirs| should_dissolve(own, *theirs)) {
-            return Verdict::GivesWay(theirs);
+    pub fn decide(
+        &self,
+        local: ClusterSummary,
+        members: &[MemberStatus],
+        is_first_round_after_restart: bool,
+    ) -> SeedDecision {
+        let mut foreign_seeds = self.foreign_seeds.iter().map(|(_, remote)| *remote);
+        if let Some(remote) = foreign_seeds.find(|remote| should_dissolve(local, *remote)) {
+            return SeedDecision::Dissolve(remote);
         }
-        self.refuses(own, members).filter(|_| started_on_data).map_or(Verdict::GoesOn, Verdict::Ends)
+        self.conflicting_cluster(local, members)
+            .filter(|_| is_first_round_after_restart)
+            .map_or(SeedDecision::Continue, SeedDecision::Exit)
     }
 
     /// The cluster of the seeds, where a node that has just started on data must not go on with both.
-    fn refuses(&self, own: ClusterFacts, members: &[MemberStatus]) -> Option<ClusterFacts> {
+    fn conflicting_cluster(&self, local: ClusterSummary, members: &[MemberStatus]) -> Option<ClusterSummary> {
         let is_member = |seed: &str| members.iter().any(|member| member.gossip.as_deref() == Some(seed));
-        let has_strayed = |seed: &str, theirs: &ClusterFacts| theirs.members == 1 && is_member(seed);
-        let mut strangers = self.strangers.iter().filter(|_| !self.has_others);
-        let found =
-            strangers.find(|(seed, theirs)| !has_strayed(seed, theirs) && !should_dissolve(*theirs, own));
-        found.map(|(_, theirs)| *theirs)
+        let is_refounded_member =
+            |seed: &str, remote: &ClusterSummary| remote.members == 1 && is_member(seed);
+        let mut foreign_seeds = self.foreign_seeds.iter().filter(|_| !self.has_other_seeds);
+        let conflict = foreign_seeds
+            .find(|(seed, remote)| !is_refounded_member(seed, remote) && !should_dissolve(*remote, local));
+        conflict.map(|(_, remote)| *remote)
     }
 }

@@ -15,7 +15,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 pub use api::Brake;
-use control::Control;
+use control::RateController;
 
 /// Repair that is held back is done in slices of this many bytes: frames are cut to that, and the rows of one take a
 /// node a few milliseconds.
@@ -40,7 +40,7 @@ impl Default for GovernorConfig {
 
 /// Clients' requests that ended within one window of 250 ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Foreground {
+pub struct ForegroundLoad {
     /// How many.
     pub requests: u64,
     /// The 99th percentile of how long they took, in microseconds; 0 where there were none.
@@ -66,11 +66,11 @@ pub struct GovernorStatus {
 #[derive(Clone, Debug)]
 pub struct Governor {
     config: GovernorConfig,
-    bucket: Bucket,
-    control: Control,
-    meter: Meter,
+    bucket: LeakyBucket,
+    controller: RateController,
+    meter: RateMeter,
     /// Bytes that credit was given for, spent then, that have not come.
-    given: u64,
+    prepaid_bytes: u64,
 }
 
 impl Governor {
@@ -78,99 +78,101 @@ impl Governor {
     pub fn new(config: GovernorConfig, now: Duration) -> Self {
         let mut governor = Self {
             config,
-            bucket: Bucket::new(None, now),
-            control: Control::new(now),
-            meter: Meter::new(now),
-            given: 0,
+            bucket: LeakyBucket::new(None, now),
+            controller: RateController::new(now),
+            meter: RateMeter::new(now),
+            prepaid_bytes: 0,
         };
-        governor.bucket.set_rate(now, governor.rate());
+        governor.bucket.set_rate(now, governor.rate_limit());
         governor
     }
 
     /// Learns how the clients' requests of the last window went.
-    pub fn foreground(&mut self, now: Duration, window: Foreground) {
-        self.meter.settle(now);
-        self.control.window(now, window);
-        self.bucket.set_rate(now, self.rate());
+    pub fn record_foreground(&mut self, now: Duration, load: ForegroundLoad) {
+        self.meter.advance(now);
+        self.controller.record_window(now, load);
+        self.bucket.set_rate(now, self.rate_limit());
     }
 
     /// Repair has sent this many bytes.
-    pub fn spend(&mut self, now: Duration, bytes: u64) {
-        self.moved(now, bytes);
+    pub fn record_sent(&mut self, now: Duration, bytes: u64) {
+        self.record_traffic(now, bytes);
         self.bucket.spend(now, bytes);
     }
 
     /// Credit was given to a peer for this many bytes: they are waited for before more is given, whenever they come.
-    pub fn gave(&mut self, now: Duration, bytes: u64) {
+    pub fn record_credit_granted(&mut self, now: Duration, bytes: u64) {
         // Without a rate nothing is paid: not now, and not for what comes once there is one.
-        if self.rate().is_some() {
-            self.given = self.given.saturating_add(bytes);
+        if self.rate_limit().is_some() {
+            self.prepaid_bytes = self.prepaid_bytes.saturating_add(bytes);
             self.bucket.spend(now, bytes);
         }
     }
 
     /// Repair has taken in this many bytes, of which `data` may have had credit.
-    pub fn came(&mut self, now: Duration, bytes: u64, data: u64) {
-        let paid = data.min(bytes).min(self.given);
-        self.given -= paid;
-        self.moved(now, bytes);
-        self.bucket.spend(now, bytes - paid);
+    pub fn record_received(&mut self, now: Duration, bytes: u64, data_bytes: u64) {
+        let prepaid = data_bytes.min(bytes).min(self.prepaid_bytes);
+        self.prepaid_bytes -= prepaid;
+        self.record_traffic(now, bytes);
+        self.bucket.spend(now, bytes - prepaid);
     }
 
     /// The repair that credit was given for has ended: what has not come will not.
-    pub fn ended(&mut self, now: Duration) {
-        self.bucket.forgive(now, std::mem::take(&mut self.given));
+    pub fn refund_unused_credit(&mut self, now: Duration) {
+        self.bucket.refund(now, std::mem::take(&mut self.prepaid_bytes));
     }
 
-    fn moved(&mut self, now: Duration, bytes: u64) {
+    fn record_traffic(&mut self, now: Duration, bytes: u64) {
         self.meter.add(now, bytes);
-        self.control.spent(now, bytes);
-        self.bucket.set_rate(now, self.rate());
+        self.controller.record_traffic(now, bytes);
+        self.bucket.set_rate(now, self.rate_limit());
     }
 
     /// Bytes that may be sent, or given credit for, each time it is ready: many where nothing holds repair back.
-    pub fn slice(&self) -> u64 {
-        if self.rate().is_some() { SLICE_BYTES } else { u64::MAX }
+    pub fn slice_bytes(&self) -> u64 {
+        if self.rate_limit().is_some() { SLICE_BYTES } else { u64::MAX }
     }
 
     /// Bytes that may be on their way here: few while there are clients, as they come whatever happens meanwhile.
-    pub fn window(&self) -> u64 {
-        let free = self.rate().is_none() && (!self.config.adaptive || self.control.is_free());
-        if free { u64::MAX } else { WINDOW_BYTES }
+    pub fn window_bytes(&self) -> u64 {
+        let is_unthrottled =
+            self.rate_limit().is_none() && (!self.config.adaptive || self.controller.is_unthrottled());
+        if is_unthrottled { u64::MAX } else { WINDOW_BYTES }
     }
 
     /// When the next slice of repair may be sent, or the next one asked for; not after `now`: at once. It changes with
     /// every call that changes the governor, in either direction.
     pub fn ready_at(&self, now: Duration) -> Duration {
-        let pause = if self.config.adaptive { self.control.pause_until() } else { None };
-        self.bucket.ready_at().max(pause.unwrap_or_default()).max(now)
+        let paused_until = if self.config.adaptive { self.controller.paused_until() } else { None };
+        self.bucket.ready_at().max(paused_until.unwrap_or_default()).max(now)
     }
 
     /// What people see.
     pub fn status(&self, now: Duration) -> GovernorStatus {
-        let limit = self.rate();
-        let braked = self.config.adaptive && self.control.limit().is_some_and(|held| Some(held) == limit);
-        let whole = |number: f64| number.round() as u64;
+        let limit = self.rate_limit();
+        let is_adaptive_limit = self.config.adaptive
+            && self.controller.limit().is_some_and(|adaptive_limit| Some(adaptive_limit) == limit);
+        let round = |number: f64| number.round() as u64;
         GovernorStatus {
-            limit_bytes_per_second: limit.map(whole),
+            limit_bytes_per_second: limit.map(round),
             brake: match limit {
                 None => Brake::None,
-                Some(_) if braked => self.control.brake(),
+                Some(_) if is_adaptive_limit => self.controller.brake(),
                 Some(_) => Brake::Cap,
             },
-            rate_bytes_per_second: whole(self.meter.rate(now)),
-            p99_us: self.control.p99_us().map(whole),
-            baseline_p99_us: self.control.baseline_us().map(whole),
+            rate_bytes_per_second: round(self.meter.rate(now)),
+            p99_us: self.controller.p99_us().map(round),
+            baseline_p99_us: self.controller.baseline_us().map(round),
         }
     }
 
     /// Bytes a second that hold now.
-    fn rate(&self) -> Option<f64> {
+    fn rate_limit(&self) -> Option<f64> {
         let cap = self.config.max_bytes_per_second.map(|rate| rate.get() as f64);
-        let held = if self.config.adaptive { self.control.limit() } else { None };
-        match (cap, held) {
-            (Some(cap), Some(held)) => Some(cap.min(held)),
-            (cap, held) => cap.or(held),
+        let adaptive_limit = if self.config.adaptive { self.controller.limit() } else { None };
+        match (cap, adaptive_limit) {
+            (Some(cap), Some(adaptive_limit)) => Some(cap.min(adaptive_limit)),
+            (cap, adaptive_limit) => cap.or(adaptive_limit),
         }
     }
 }
@@ -179,60 +181,62 @@ impl Governor {
 // ready, and what it took is waited for afterwards (a virtual scheduling "leaky bucket", ITU-T I.371).
 
 /// What a bucket may hold in reserve, as time at its rate: more would let a burst through that clients feel.
-const RESERVE: Duration = Duration::from_millis(20);
+const BURST_DURATION: Duration = Duration::from_millis(20);
 
 /// Bytes spent at a rate.
 #[derive(Clone, Debug)]
-pub(crate) struct Bucket {
+pub(crate) struct LeakyBucket {
     /// Bytes a second; none lets everything through.
     rate: Option<f64>,
     /// Bytes spent and not yet made good, as of `at`; below zero: in reserve.
     debt: f64,
-    at: Duration,
+    updated_at: Duration,
 }
 
-impl Bucket {
+impl LeakyBucket {
     /// Empty of debt.
     fn new(rate: Option<f64>, now: Duration) -> Self {
-        Self { rate, debt: 0.0, at: now }
+        Self { rate, debt: 0.0, updated_at: now }
     }
 
     /// Another rate from now on. What is owed stays owed, in bytes.
     fn set_rate(&mut self, now: Duration, rate: Option<f64>) {
-        self.settle(now);
+        self.advance(now);
         self.rate = rate;
     }
 
     /// These bytes were worked through.
     fn spend(&mut self, now: Duration, bytes: u64) {
-        self.settle(now);
+        self.advance(now);
         if self.rate.is_some() {
             self.debt += bytes as f64;
         }
     }
 
     /// These bytes were spent and will not be worked through.
-    fn forgive(&mut self, now: Duration, bytes: u64) {
-        self.settle(now);
+    fn refund(&mut self, now: Duration, bytes: u64) {
+        self.advance(now);
         self.debt -= bytes as f64;
-        self.settle(now);
+        self.advance(now);
     }
 
     /// When the debt is made good.
     fn ready_at(&self) -> Duration {
         match self.rate {
-            Some(rate) if self.debt > 0.0 => {
-                self.at.saturating_add(Duration::try_from_secs_f64(self.debt / rate).unwrap_or(Duration::MAX))
-            }
-            _ => self.at,
+            Some(rate) if self.debt > 0.0 => self
+                .updated_at
+                .saturating_add(Duration::try_from_secs_f64(self.debt / rate).unwrap_or(Duration::MAX)),
+            _ => self.updated_at,
         }
     }
 
-    fn settle(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.at);
-        self.at = self.at.max(now);
+    fn advance(&mut self, now: Duration) {
+        let elapsed = now.saturating_sub(self.updated_at);
+        self.updated_at = self.updated_at.max(now);
         self.debt = match self.rate {
-            Some(rate) => (self.debt - rate * passed.as_secs_f64()).max(-rate * RESERVE.as_secs_f64()),
+            Some(rate) => {
+                (self.debt - rate * elapsed.as_secs_f64()).max(-rate * BURST_DURATION.as_secs_f64())
+            }
             None => 0.0,
         };
     }
@@ -243,39 +247,39 @@ impl Bucket {
 /// Bytes a second over about the last second: a mean of means, so that the slice that has just gone is no jump. Looked at
 /// right behind a slice, as it is, a single mean would show more than a cap that is kept.
 #[derive(Clone, Debug)]
-pub(crate) struct Meter {
+pub(crate) struct RateMeter {
     /// The mean of what went, and the mean of that.
-    recent: f64,
-    shown: f64,
-    at: Duration,
+    average: f64,
+    smoothed: f64,
+    updated_at: Duration,
 }
 
 /// How long either mean takes to forget, seconds.
-const METER_FORGETS: f64 = 0.5;
+const METER_TIME_CONSTANT_SECS: f64 = 0.5;
 
-impl Meter {
+impl RateMeter {
     fn new(now: Duration) -> Self {
-        Self { recent: 0.0, shown: 0.0, at: now }
+        Self { average: 0.0, smoothed: 0.0, updated_at: now }
     }
 
     fn add(&mut self, now: Duration, bytes: u64) {
-        self.settle(now);
-        self.recent += bytes as f64 / METER_FORGETS;
+        self.advance(now);
+        self.average += bytes as f64 / METER_TIME_CONSTANT_SECS;
     }
 
-    fn settle(&mut self, now: Duration) {
-        (self.recent, self.shown) = self.means(now);
-        self.at = self.at.max(now);
+    fn advance(&mut self, now: Duration) {
+        (self.average, self.smoothed) = self.averages(now);
+        self.updated_at = self.updated_at.max(now);
     }
 
     fn rate(&self, now: Duration) -> f64 {
-        self.means(now).1
+        self.averages(now).1
     }
 
-    fn means(&self, now: Duration) -> (f64, f64) {
-        let passed = now.saturating_sub(self.at).as_secs_f64() / METER_FORGETS;
-        let kept = (-passed).exp();
-        (self.recent * kept, (self.shown + self.recent * passed) * kept)
+    fn averages(&self, now: Duration) -> (f64, f64) {
+        let elapsed = now.saturating_sub(self.updated_at).as_secs_f64() / METER_TIME_CONSTANT_SECS;
+        let decay = (-elapsed).exp();
+        (self.average * decay, (self.smoothed + self.average * elapsed) * decay)
     }
 }
 
@@ -286,30 +290,34 @@ mod bucket_tests {
     const MS: Duration = Duration::from_millis(1);
 
     /// Does work in slices as soon as it may for ten seconds; gives the bytes done.
-    fn ten_seconds(bucket: &mut Bucket, slice: u64) -> u64 {
-        let (mut now, mut done) = (Duration::ZERO, 0);
+    fn run_for_ten_seconds(bucket: &mut LeakyBucket, slice_bytes: u64) -> u64 {
+        let (mut now, mut total_bytes) = (Duration::ZERO, 0);
         while now < 10_000 * MS {
             if bucket.ready_at() <= now {
-                bucket.spend(now, slice);
-                done += slice;
+                bucket.spend(now, slice_bytes);
+                total_bytes += slice_bytes;
             }
             now = bucket.ready_at().max(now + MS / 10);
         }
-        done
+        total_bytes
     }
 
     #[test]
-    fn work_is_spread_at_the_rate() {
-        for (rate, slice) in [(1_000_000.0, 65_536), (1_000_000.0, 1_000), (50_000.0, 524_288)] {
-            let done = ten_seconds(&mut Bucket::new(Some(rate), Duration::ZERO), slice);
-            let wanted = rate * 10.0;
-            assert!((done as f64 - wanted).abs() <= slice as f64 + rate * 0.03, "{done} of {wanted}");
+    fn paces_work_at_configured_rate() {
+        for (rate, slice_bytes) in [(1_000_000.0, 65_536), (1_000_000.0, 1_000), (50_000.0, 524_288)] {
+            let total_bytes =
+                run_for_ten_seconds(&mut LeakyBucket::new(Some(rate), Duration::ZERO), slice_bytes);
+            let expected = rate * 10.0;
+            assert!(
+                (total_bytes as f64 - expected).abs() <= slice_bytes as f64 + rate * 0.03,
+                "{total_bytes} of {expected}"
+            );
         }
     }
 
     #[test]
-    fn a_pause_gathers_no_burst() {
-        let mut bucket = Bucket::new(Some(1_000_000.0), Duration::ZERO);
+    fn idle_time_does_not_accumulate_burst() {
+        let mut bucket = LeakyBucket::new(Some(1_000_000.0), Duration::ZERO);
         let late = 3_600_000 * MS;
         let mut burst = 0;
         while bucket.ready_at() <= late {
@@ -320,8 +328,8 @@ mod bucket_tests {
     }
 
     #[test]
-    fn another_rate_keeps_the_debt_and_none_forgives_it() {
-        let mut bucket = Bucket::new(Some(1_000.0), Duration::ZERO);
+    fn rate_change_keeps_debt_and_unlimited_rate_clears_it() {
+        let mut bucket = LeakyBucket::new(Some(1_000.0), Duration::ZERO);
         bucket.spend(Duration::ZERO, 1_000);
         assert_eq!(bucket.ready_at(), 1_000 * MS);
         bucket.set_rate(500 * MS, Some(5_000.0));
@@ -334,8 +342,8 @@ mod bucket_tests {
     }
 
     #[test]
-    fn a_clock_that_stands_still_or_falls_harms_nothing() {
-        let mut bucket = Bucket::new(Some(1_000.0), 5_000 * MS);
+    fn tolerates_stalled_or_backward_clock() {
+        let mut bucket = LeakyBucket::new(Some(1_000.0), 5_000 * MS);
         bucket.spend(1_000 * MS, 100);
         assert_eq!(bucket.ready_at(), 5_100 * MS);
     }
@@ -346,11 +354,11 @@ mod meter_tests {
     use super::*;
 
     const MS: Duration = Duration::from_millis(1);
-    const WINDOW: u32 = 250;
+    const WINDOW_MS: u32 = 250;
 
     #[test]
-    fn the_meter_shows_about_the_last_second() {
-        let mut meter = Meter::new(Duration::ZERO);
+    fn reports_rate_over_about_one_second() {
+        let mut meter = RateMeter::new(Duration::ZERO);
         for n in 0..500_u32 {
             meter.add(n * 10 * MS, 1_000);
         }
@@ -361,12 +369,12 @@ mod meter_tests {
 
     /// People look right behind a slice, when it is highest.
     #[test]
-    fn a_cap_that_is_kept_is_not_shown_as_exceeded() {
-        let mut meter = Meter::new(Duration::ZERO);
+    fn reported_rate_does_not_overshoot_cap() {
+        let mut meter = RateMeter::new(Duration::ZERO);
         for n in 0..40_u32 {
-            meter.add(n * WINDOW * MS, 32 << 10);
-            let shown = meter.rate(n * WINDOW * MS);
-            assert!(shown <= 1.03 * f64::from(128 << 10), "{shown}");
+            meter.add(n * WINDOW_MS * MS, 32 << 10);
+            let rate = meter.rate(n * WINDOW_MS * MS);
+            assert!(rate <= 1.03 * f64::from(128 << 10), "{rate}");
         }
     }
 }

@@ -11,155 +11,165 @@ use std::time::Duration;
 
 use model::NodeId;
 
-use super::{Due, Header, Identity, Liveness, LivenessState, Message, PacketRefused, Timer};
+use super::{Header, Identity, Liveness, LivenessState, LivenessTimer, Message, PacketError, Timer};
 use crate::clock::Now;
 use crate::liveness;
 
 /// Who was heard of, and what rests.
 #[derive(Default)]
-pub(super) struct Idle {
+pub(super) struct IdleState {
     /// When each member was last heard of.
-    heard: BTreeMap<NodeId, Duration>,
+    last_seen: BTreeMap<NodeId, Duration>,
     /// Who was probed last, and the number of that probe, while it is not answered.
-    probing: Option<(NodeId, u8)>,
-    resting: Vec<Due>,
+    pending_probe: Option<(NodeId, u8)>,
+    suspended_timers: Vec<LivenessTimer>,
 }
 
-impl Idle {
-    pub(super) fn forget(&mut self, node: NodeId) {
-        self.heard.remove(&node);
-        if self.probing.is_some_and(|(probed, _)| probed == node) {
-            self.probing = None;
+impl IdleState {
+    pub(super) fn remove_member(&mut self, node: NodeId) {
+        self.last_seen.remove(&node);
+        if self.pending_probe.is_some_and(|(probed, _)| probed == node) {
+            self.pending_probe = None;
         }
     }
 
-    pub(super) fn end(&mut self) {
-        self.resting.clear();
+    pub(super) fn clear_timers(&mut self) {
+        self.suspended_timers.clear();
     }
 
     /// Time in which this process did not run is not held against the others.
-    pub(super) fn put_off(&mut self, late: Duration) {
-        self.heard.values_mut().for_each(|at| *at = at.saturating_add(late));
+    pub(super) fn postpone(&mut self, lateness: Duration) {
+        self.last_seen.values_mut().for_each(|last_seen| *last_seen = last_seen.saturating_add(lateness));
     }
 
     /// A packet is sent to a member.
-    pub(super) fn sent(&mut self, to: NodeId, message: &Message<Identity>) {
-        if let Message::Ping(number) = message {
-            self.probing = Some((to, *number));
+    pub(super) fn record_sent(&mut self, to: NodeId, message: &Message<Identity>) {
+        if let Message::Ping(probe_number) = message {
+            self.pending_probe = Some((to, *probe_number));
         }
     }
 
     /// A packet came that may answer a probe.
-    fn came(&mut self, header: &Header<Identity>) {
-        let answered = match &header.message {
-            Message::Ack(number) => Some((header.src.node, *number)),
+    fn record_received(&mut self, header: &Header<Identity>) {
+        let acked_probe = match &header.message {
+            Message::Ack(probe_number) => Some((header.src.node, *probe_number)),
             Message::ForwardedAck { origin, probe_number } => Some((origin.node, *probe_number)),
             _ => None,
         };
-        if answered.is_some() && answered == self.probing {
-            self.probing = None;
+        if acked_probe.is_some() && acked_probe == self.pending_probe {
+            self.pending_probe = None;
         }
     }
 
-    fn rests_probing(&self) -> bool {
-        self.resting.iter().any(|due| matches!(due, Due::Probing(Timer::ProbeRandomMember(_))))
+    fn is_probing_suspended(&self) -> bool {
+        self.suspended_timers
+            .iter()
+            .any(|timer| matches!(timer, LivenessTimer::Foca(Timer::ProbeRandomMember(_))))
     }
 }
 
 impl Liveness {
     /// Something hints at a member's end: it is probed at once, unless it is heard of.
-    pub fn doubt(&mut self, now: Now, node: NodeId) {
-        self.idle.heard.remove(&node);
-        self.stir(now);
+    pub fn probe_soon(&mut self, now: Now, node: NodeId) {
+        self.idle.last_seen.remove(&node);
+        self.resume_timers(now);
     }
 
     /// A packet came and was taken in.
-    pub(super) fn packet_came(&mut self, now: Now, header: &Header<Identity>) {
-        self.idle.came(header);
-        self.heard_of(now, header.src.node, header.src.epoch);
+    pub(super) fn record_packet(&mut self, now: Now, header: &Header<Identity>) {
+        self.idle.record_received(header);
+        self.record_seen(now, header.src.node, header.src.epoch);
     }
 
     /// A member's beat came.
-    pub(super) fn beat_came(&mut self, now: Now, (from, epoch): (NodeId, u64)) -> Result<(), PacketRefused> {
-        if from == self.me {
-            return Err(PacketRefused::OurOwnId);
+    pub(super) fn handle_beacon(
+        &mut self,
+        now: Now,
+        (sender, epoch): (NodeId, u64),
+    ) -> Result<(), PacketError> {
+        if sender == self.local_id {
+            return Err(PacketError::DuplicateNodeId);
         }
-        if !self.members.contains_key(&from) {
-            return Err(PacketRefused::NotAMember(from));
+        if !self.members.contains_key(&sender) {
+            return Err(PacketError::NotAMember(sender));
         }
-        self.forgive_pause(now);
-        self.heard_of(now, from, epoch);
+        self.compensate_for_pause(now);
+        self.record_seen(now, sender, epoch);
         Ok(())
     }
 
     /// Under another epoch than it is known by it does not count: a probe shows the member what it is known by.
-    fn heard_of(&mut self, now: Now, node: NodeId, epoch: u64) {
-        if self.members.get(&node).is_some_and(|seen| seen.epoch == epoch) {
-            self.idle.heard.insert(node, now.mono);
+    fn record_seen(&mut self, now: Now, node: NodeId, epoch: u64) {
+        if self.members.get(&node).is_some_and(|liveness| liveness.epoch == epoch) {
+            self.idle.last_seen.insert(node, now.mono);
         }
     }
 
     /// Says to those that answer that this node is there.
-    pub(super) fn beat(&mut self, now: Now) {
+    pub(super) fn send_beacons(&mut self, now: Now) {
         let epoch = self.epoch();
-        let up = self.members.iter().filter(|(_, seen)| seen.state != LivenessState::Down);
-        for (node, _) in up {
-            self.output.packets.push((*node, liveness::beat(self.cluster, self.me, epoch)));
+        let live_members = self.members.iter().filter(|(_, liveness)| liveness.state != LivenessState::Down);
+        for (node, _) in live_members {
+            self.output.packets.push((*node, liveness::encode_beacon(self.cluster, self.local_id, epoch)));
         }
-        self.set_timer(now.mono.saturating_add(self.config.beat_period), Due::Beat);
+        self.set_timer(now.mono.saturating_add(self.config.beacon_period), LivenessTimer::Beacon);
     }
 
     /// Lets the timer rest if it would do nothing now; else gives it back.
-    pub(super) fn unless_resting(&mut self, now: Now, due: Due) -> Option<Due> {
-        if self.may_rest(now, &due) {
-            self.idle.resting.push(due);
+    pub(super) fn suspend_if_idle(&mut self, now: Now, timer: LivenessTimer) -> Option<LivenessTimer> {
+        if self.can_suspend(now, &timer) {
+            self.idle.suspended_timers.push(timer);
             return None;
         }
-        Some(due)
+        Some(timer)
     }
 
     /// Sets the timers again that have something to do by now.
-    pub(super) fn stir(&mut self, now: Now) {
-        for due in std::mem::take(&mut self.idle.resting) {
-            if let Some(due) = self.unless_resting(now, due) {
+    pub(super) fn resume_timers(&mut self, now: Now) {
+        for timer in std::mem::take(&mut self.idle.suspended_timers) {
+            if let Some(timer) = self.suspend_if_idle(now, timer) {
                 // Who is down has just been told so.
-                let after =
-                    if matches!(due, Due::Announce) { self.config.announce_period } else { Duration::ZERO };
-                self.set_timer(now.mono.saturating_add(after), due);
+                let delay = if matches!(timer, LivenessTimer::Announce) {
+                    self.config.announce_period
+                } else {
+                    Duration::ZERO
+                };
+                self.set_timer(now.mono.saturating_add(delay), timer);
             }
         }
     }
 
     /// When a timer that rests has something to do if nobody is heard of until then.
-    pub(super) fn stirs_at(&self) -> Option<Duration> {
-        if self.idle.rests_probing() { self.idle_until() } else { None }
+    pub(super) fn resume_deadline(&self) -> Option<Duration> {
+        if self.idle.is_probing_suspended() { self.idle_until() } else { None }
     }
 
-    fn may_rest(&self, now: Now, due: &Due) -> bool {
-        match due {
-            Due::Announce => self.down == 0,
-            Due::Beat => !self.is_small() || self.down == self.members.len(),
-            Due::Probing(Timer::PeriodicGossip(_)) => self.inner.updates_backlog() == 0,
-            Due::Probing(Timer::ProbeRandomMember(_)) => {
+    fn can_suspend(&self, now: Now, timer: &LivenessTimer) -> bool {
+        match timer {
+            LivenessTimer::Announce => self.down_count == 0,
+            LivenessTimer::Beacon => !self.is_small_cluster() || self.down_count == self.members.len(),
+            LivenessTimer::Foca(Timer::PeriodicGossip(_)) => self.foca.updates_backlog() == 0,
+            LivenessTimer::Foca(Timer::ProbeRandomMember(_)) => {
                 self.idle_until().is_some_and(|until| now.mono < until)
             }
-            Due::Probing(_) => false,
+            LivenessTimer::Foca(_) => false,
         }
     }
 
-    fn is_small(&self) -> bool {
-        self.members.len() < self.config.small_cluster
+    fn is_small_cluster(&self) -> bool {
+        self.members.len() < self.config.small_cluster_max
     }
 
     /// Until when nobody needs to be probed in a small cluster in which everyone answers; none if it is not that.
     fn idle_until(&self) -> Option<Duration> {
-        if !self.is_small() || self.idle.probing.is_some() {
+        if !self.is_small_cluster() || self.idle.pending_probe.is_some() {
             return None;
         }
-        let silent_at = |(node, seen): (&NodeId, &super::Seen)| {
-            let heard = self.idle.heard.get(node).filter(|_| seen.state == LivenessState::Alive)?;
-            Some(heard.saturating_add(self.config.silence))
+        let silence_deadline = |(node, liveness): (&NodeId, &super::MemberLiveness)| {
+            let last_seen =
+                self.idle.last_seen.get(node).filter(|_| liveness.state == LivenessState::Alive)?;
+            Some(last_seen.saturating_add(self.config.silence_timeout))
         };
-        self.members.iter().map(silent_at).collect::<Option<Vec<Duration>>>()?.into_iter().min()
+        self.members.iter().map(silence_deadline).collect::<Option<Vec<Duration>>>()?.into_iter().min()
     }
 }

@@ -4,50 +4,50 @@ mod net;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use self::net::Net;
+use self::net::TestNetwork;
 use super::*;
 
 const MS: Duration = Duration::from_millis(1);
 const SECOND: Duration = Duration::from_secs(1);
 
 /// A net of `count` nodes in which all see each other.
-fn settled(count: u64, seed: u64) -> Net {
-    let mut net = Net::new(count, seed);
+fn converged_net(count: u64, seed: u64) -> TestNetwork {
+    let mut net = TestNetwork::new(count, seed);
     net.run(3 * SECOND);
-    assert!(net.all_agree(LivenessState::Alive), "{count} nodes, seed {seed}");
+    assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, seed {seed}");
     net.changes.clear();
     net
 }
 
 #[test]
-fn all_find_each_other_at_once() {
+fn members_discover_each_other_immediately() {
     for count in [2, 3, 7, 32] {
-        let mut net = Net::new(count, 1);
+        let mut net = TestNetwork::new(count, 1);
         net.run(50 * MS);
-        assert!(net.all_agree(LivenessState::Alive), "{count} nodes");
+        assert!(net.all_in_state(LivenessState::Alive), "{count} nodes");
     }
 }
 
 /// How long until all others see the last node as down after it was killed.
-fn detection(count: u64, seed: u64) -> Duration {
-    let mut net = settled(count, seed);
+fn detection_time(count: u64, seed: u64) -> Duration {
+    let mut net = converged_net(count, seed);
     // Until there are no news left to send, each of which would show that its sender is there.
     net.run(10 * SECOND);
     net.run(seed as u32 * 37 % 1_000 * MS);
-    let killed = net.now;
+    let killed_at = net.now;
     net.kill(count - 1);
     net.run(10 * SECOND);
-    let last =
+    let last_detection =
         net.changes.iter().filter(|(_, _, state)| *state == LivenessState::Down).map(|(at, ..)| *at).max();
     assert!(net.all_see(count - 1, LivenessState::Down), "{count} nodes, seed {seed}");
     assert_eq!(net.goodbyes, []);
-    last.unwrap() - killed
+    last_detection.unwrap() - killed_at
 }
 
 #[test]
-fn a_killed_member_is_down_everywhere_within_five_seconds() {
+fn detects_killed_member_within_five_seconds() {
     for (count, seeds) in [(2, 40), (3, 60), (4, 40), (5, 40), (7, 40), (16, 10), (32, 6)] {
-        let mut times: Vec<Duration> = (0..seeds).map(|seed| detection(count, seed)).collect();
+        let mut times: Vec<Duration> = (0..seeds).map(|seed| detection_time(count, seed)).collect();
         times.sort_unstable();
         let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
         println!("{count} nodes: detected in {median:?}, at worst {worst:?} of {seeds}");
@@ -56,119 +56,120 @@ fn a_killed_member_is_down_everywhere_within_five_seconds() {
 }
 
 #[test]
-fn nobody_flaps_on_a_lossy_network() {
-    for (count, percent) in [(2, 10), (3, 10), (5, 10), (7, 10), (3, 25)] {
-        let mut net = settled(count, 5);
-        net.loss_percent = percent;
+fn no_false_failures_on_lossy_network() {
+    for (count, loss_percent) in [(2, 10), (3, 10), (5, 10), (7, 10), (3, 25)] {
+        let mut net = converged_net(count, 5);
+        net.loss_percent = loss_percent;
         net.run(300 * SECOND);
-        let of = |state| net.changes.iter().filter(|(_, _, seen)| *seen == state).count();
-        let (suspected, down) = (of(LivenessState::Suspect), of(LivenessState::Down));
-        println!("{count} nodes, {percent}% loss, 5 min: {suspected} suspicions, {down} taken for down");
+        let count_changes =
+            |state| net.changes.iter().filter(|(_, _, new_state)| *new_state == state).count();
+        let (suspected, down) = (count_changes(LivenessState::Suspect), count_changes(LivenessState::Down));
+        println!("{count} nodes, {loss_percent}% loss, 5 min: {suspected} suspicions, {down} taken for down");
         assert_eq!(down, 0, "{count} nodes");
-        assert!(net.all_agree(LivenessState::Alive) || suspected > 0);
+        assert!(net.all_in_state(LivenessState::Alive) || suspected > 0);
     }
 }
 
 #[test]
-fn two_halves_that_were_cut_apart_find_each_other_again() {
+fn recovers_after_partition_heals() {
     for (count, cut) in [(2, 1), (3, 1), (5, 2), (7, 3)] {
         for seed in 0..5 {
-            let mut net = settled(count, seed);
-            net.cut(cut);
+            let mut net = converged_net(count, seed);
+            net.partition(cut);
             net.run(30 * SECOND);
             for node in 0..count {
-                let far = (0..count).filter(|other| (*other < cut) != (node < cut));
-                assert!(far.into_iter().all(|other| net.state(node, other) == LivenessState::Down));
+                let other_side = (0..count).filter(|other| (*other < cut) != (node < cut));
+                assert!(other_side.into_iter().all(|other| net.state(node, other) == LivenessState::Down));
             }
             net.heal();
-            let healed = net.now;
+            let healed_at = net.now;
             net.run(10 * SECOND);
-            assert!(net.all_agree(LivenessState::Alive), "{count} nodes, seed {seed}");
-            let took = net.changes.last().unwrap().0 - healed;
-            assert!(took <= 3 * SECOND, "{count} nodes, seed {seed}: {took:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, seed {seed}");
+            let elapsed = net.changes.last().unwrap().0 - healed_at;
+            assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
         }
     }
 }
 
 #[test]
-fn a_restarted_member_is_alive_at_once() {
+fn restarted_member_is_alive_immediately() {
     for count in [2, 3, 7] {
         // Before the others have noticed, and long after.
-        for away in [100 * MS, 20 * SECOND] {
-            let mut net = settled(count, 3);
+        for downtime in [100 * MS, 20 * SECOND] {
+            let mut net = converged_net(count, 3);
             net.kill(0);
-            net.run(away);
+            net.run(downtime);
             net.start(0, 2 << 32);
             net.run(30 * MS);
-            assert!(net.all_agree(LivenessState::Alive), "{count} nodes, away {away:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, away {downtime:?}");
             net.run(20 * SECOND);
-            assert!(net.all_agree(LivenessState::Alive), "{count} nodes, away {away:?}");
+            assert!(net.all_in_state(LivenessState::Alive), "{count} nodes, away {downtime:?}");
         }
     }
 }
 
 #[test]
-fn a_restart_with_an_epoch_that_did_not_rise_is_caught_up() {
-    for away in [100 * MS, 20 * SECOND] {
+fn recovers_from_restart_with_stale_epoch() {
+    for downtime in [100 * MS, 20 * SECOND] {
         for epoch in [0, 1 << 32] {
-            let mut net = settled(3, 4);
+            let mut net = converged_net(3, 4);
             net.kill(0);
-            net.run(away);
+            net.run(downtime);
             net.start(0, epoch);
             net.run(3 * SECOND);
-            assert!(net.all_agree(LivenessState::Alive), "away {away:?}, epoch {epoch}");
+            assert!(net.all_in_state(LivenessState::Alive), "away {downtime:?}, epoch {epoch}");
             net.changes.clear();
             net.run(20 * SECOND);
-            assert_eq!(net.changes, [], "away {away:?}, epoch {epoch}");
+            assert_eq!(net.changes, [], "away {downtime:?}, epoch {epoch}");
         }
     }
 }
 
 #[test]
-fn a_goodbye_is_down_at_once() {
+fn goodbye_marks_member_down_immediately() {
     for count in [2, 3, 7, 32] {
-        let mut net = settled(count, 6);
+        let mut net = converged_net(count, 6);
         net.goodbye(1);
         net.run(600 * MS);
         assert!(net.all_see(1, LivenessState::Down), "{count} nodes");
         // In a large cluster some hear it from others alone.
         let at_least = if count > 3 { count / 3 } else { count - 1 };
-        let heard_by: BTreeSet<u64> = net.goodbyes.iter().map(|(by, _)| *by).collect();
-        assert!(heard_by.len() as u64 >= at_least, "{heard_by:?} of {count}");
-        assert!(net.goodbyes.iter().all(|(_, gone)| *gone == 1));
+        let observers: BTreeSet<u64> = net.goodbyes.iter().map(|(observer, _)| *observer).collect();
+        assert!(observers.len() as u64 >= at_least, "{observers:?} of {count}");
+        assert!(net.goodbyes.iter().all(|(_, departed)| *departed == 1));
         net.start(1, 2 << 32);
         net.run(100 * MS);
-        assert!(net.all_agree(LivenessState::Alive), "{count} nodes");
+        assert!(net.all_in_state(LivenessState::Alive), "{count} nodes");
     }
 }
 
 #[test]
-fn a_goodbye_that_was_old_news_is_corrected() {
-    let mut net = settled(3, 6);
+fn member_refutes_stale_goodbye() {
+    let mut net = converged_net(3, 6);
     let now = net.now();
     net.node(0).declare_down(now, NodeId(2));
-    net.collect(0);
+    net.collect_output(0);
     assert_eq!(net.state(0, 2), LivenessState::Down);
     net.run(2 * SECOND);
-    assert!(net.all_agree(LivenessState::Alive));
+    assert!(net.all_in_state(LivenessState::Alive));
 }
 
 #[test]
-fn a_process_that_was_stopped_does_not_take_the_others_for_down() {
-    let mut net = settled(3, 8);
+fn paused_process_does_not_mark_peers_down() {
+    let mut net = converged_net(3, 8);
     net.pause(0, 60 * SECOND);
     net.run(60 * SECOND);
     assert!(net.all_see(0, LivenessState::Down));
     net.changes.clear();
     net.run(10 * SECOND);
-    assert!(net.all_agree(LivenessState::Alive));
-    let by_paused = net.changes.iter().any(|(_, node, state)| *node != 0 && *state == LivenessState::Down);
-    assert!(!by_paused, "{:?}", net.changes);
+    assert!(net.all_in_state(LivenessState::Alive));
+    let falsely_down = net.changes.iter().any(|(_, node, state)| *node != 0 && *state == LivenessState::Down);
+    assert!(!falsely_down, "{:?}", net.changes);
 }
 
 #[test]
-fn a_removed_member_is_forgotten_and_refused() {
-    let mut net = settled(3, 9);
+fn removed_member_is_dropped_and_its_packets_rejected() {
+    let mut net = converged_net(3, 9);
     let now = net.now();
     for node in [0, 1] {
         net.node(node).remove_member(now, NodeId(2));
@@ -182,8 +183,8 @@ fn a_removed_member_is_forgotten_and_refused() {
 }
 
 #[test]
-fn a_member_unknown_to_one_is_not_spread_by_the_others() {
-    let mut net = Net::new(3, 10);
+fn gossip_does_not_introduce_unknown_member() {
+    let mut net = TestNetwork::new(3, 10);
     let now = net.now();
     net.node(0).remove_member(now, NodeId(2));
     net.run(20 * SECOND);
@@ -192,64 +193,64 @@ fn a_member_unknown_to_one_is_not_spread_by_the_others() {
     net.changes.clear();
     let now = net.now();
     net.node(0).add_member(now, NodeId(2));
-    net.collect(0);
+    net.collect_output(0);
     net.run(3 * SECOND);
-    assert!(net.all_agree(LivenessState::Alive));
+    assert!(net.all_in_state(LivenessState::Alive));
 }
 
 #[test]
-fn the_same_seed_gives_the_same_bytes() {
+fn same_seed_produces_same_packets() {
     let run = || {
-        let mut net = Net::new(5, 77);
+        let mut net = TestNetwork::new(5, 77);
         net.loss_percent = 5;
         net.run(20 * SECOND);
         net.kill(3);
         net.run(10 * SECOND);
-        (net.trace, net.changes)
+        (net.trace_hash, net.changes)
     };
     assert_eq!(run(), run());
 }
 
 #[test]
-fn packets_stay_small_in_a_full_cluster() {
-    let mut net = Net::new(64, 2);
+fn packets_stay_within_size_limit_in_large_cluster() {
+    let mut net = TestNetwork::new(64, 2);
     net.run(2 * SECOND);
-    net.cut(32);
+    net.partition(32);
     net.run(8 * SECOND);
-    assert!(net.longest <= PACKET_BYTES_MADE_MAX, "{}", net.longest);
-    println!("longest packet of 64 nodes: {} bytes", net.longest);
+    assert!(net.max_packet_bytes <= SENT_PACKET_BYTES_MAX, "{}", net.max_packet_bytes);
+    println!("longest packet of 64 nodes: {} bytes", net.max_packet_bytes);
 }
 
 #[test]
-fn a_packet_as_long_as_earlier_versions_made_them_is_taken_whole() {
+fn accepts_full_size_packet_from_earlier_versions() {
     let (cluster, now) = (ClusterId([7; 16]), Now { mono: Duration::ZERO, wall_ms: 0 });
     let mut node = Liveness::new(NodeId(0), cluster, 1 << 32, 1, LivenessConfig::default());
     let others: Vec<Identity> = (1..200).map(|id| Identity { node: NodeId(id), epoch: 1 << 40 }).collect();
     others.iter().for_each(|other| node.add_member(now, other.node));
     let dst = Identity { node: NodeId(0), epoch: 1 << 32 };
     let header = Header { src: others[0], src_incarnation: 0, dst, message: Message::Gossip };
-    let (mut body, mut news, mut told) = (Vec::new(), Vec::new(), 0_u16);
+    let (mut body, mut updates, mut update_count) = (Vec::new(), Vec::new(), 0_u16);
     PostcardCodec.encode_header(&header, &mut body).unwrap();
     for other in &others {
-        PostcardCodec.encode_member(&Member::alive(*other), &mut news).unwrap();
-        told += 1;
-        if 9 + body.len() + 2 + news.len() > PACKET_BYTES_MAX - 20 {
+        PostcardCodec.encode_member(&Member::alive(*other), &mut updates).unwrap();
+        update_count += 1;
+        if 9 + body.len() + 2 + updates.len() > PACKET_BYTES_MAX - 20 {
             break;
         }
     }
-    body.extend(told.to_be_bytes());
-    body.extend(news);
-    let packet = seal(cluster, &body);
-    assert!(packet.len() > PACKET_BYTES_MADE_MAX + 100 && usize::from(told) < others.len());
-    node.heartbeat(now, &packet).unwrap();
-    let alive = node.members().filter(|(_, seen)| seen.state == LivenessState::Alive).count();
-    assert_eq!(alive, usize::from(told));
+    body.extend(update_count.to_be_bytes());
+    body.extend(updates);
+    let packet = encode_packet(cluster, &body);
+    assert!(packet.len() > SENT_PACKET_BYTES_MAX + 100 && usize::from(update_count) < others.len());
+    node.handle_packet(now, &packet).unwrap();
+    let alive = node.members().filter(|(_, liveness)| liveness.state == LivenessState::Alive).count();
+    assert_eq!(alive, usize::from(update_count));
 }
 
 #[test]
-fn what_a_quiet_cluster_sends() {
+fn idle_cluster_traffic_is_bounded() {
     for count in [3, 32] {
-        let mut net = settled(count, 2);
+        let mut net = converged_net(count, 2);
         net.run(10 * SECOND);
         let before = (net.sent, net.sent_bytes);
         net.run(60 * SECOND);
@@ -263,17 +264,17 @@ fn what_a_quiet_cluster_sends() {
 
 /// Packets a minute of a cluster in which nothing happens, and how often its nodes wake.
 #[test]
-fn a_quiet_small_cluster_sends_beats_alone_and_wakes_for_nothing_else() {
-    let mut net = settled(3, 2);
+fn idle_small_cluster_sends_and_wakes_only_for_beacons() {
+    let mut net = converged_net(3, 2);
     net.run(20 * SECOND);
-    let (sent, woken) = (net.sent, net.woken);
-    net.keep_packets = true;
+    let (sent, wakeups) = (net.sent, net.wakeups);
+    net.capture_packets = true;
     net.run(60 * SECOND);
-    let beats = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beat_period.as_millis();
-    assert_eq!((net.sent - sent) as u128, beats);
-    assert_eq!((net.woken - woken) as u128, beats / 2, "each wake sends to both others");
-    let all_beats = net.kept.iter().all(|bytes| beat_from(&bytes[9..]).is_some());
-    assert!(all_beats, "something else was sent");
+    let beacons = 3 * 2 * (60 * SECOND).as_millis() / LivenessConfig::default().beacon_period.as_millis();
+    assert_eq!((net.sent - sent) as u128, beacons);
+    assert_eq!((net.wakeups - wakeups) as u128, beacons / 2, "each wake sends to both others");
+    let only_beacons = net.captured.iter().all(|bytes| decode_beacon(&bytes[9..]).is_some());
+    assert!(only_beacons, "something else was sent");
     // Where one is missing all are probed again, and once it is back nobody is.
     net.kill(2);
     net.run(10 * SECOND);
@@ -281,86 +282,86 @@ fn a_quiet_small_cluster_sends_beats_alone_and_wakes_for_nothing_else() {
     net.run(20 * SECOND);
     let sent = net.sent;
     net.run(60 * SECOND);
-    assert_eq!((net.sent - sent) as u128, beats);
+    assert_eq!((net.sent - sent) as u128, beacons);
 }
 
 #[test]
-fn a_member_in_doubt_is_found_out_sooner() {
+fn probe_soon_speeds_up_failure_detection() {
     for count in [2, 3] {
         for seed in 0..20 {
-            let mut net = settled(count, seed);
+            let mut net = converged_net(count, seed);
             net.run(10 * SECOND + seed as u32 * 37 * MS);
-            let killed = net.now;
+            let killed_at = net.now;
             net.kill(0);
             let now = net.now();
             for node in 1..count {
-                net.node(node).doubt(now, NodeId(0));
+                net.node(node).probe_soon(now, NodeId(0));
             }
             net.changes.clear();
             net.run(5 * SECOND);
             assert!(net.all_see(0, LivenessState::Down));
-            let took = net.changes.last().unwrap().0 - killed;
-            assert!(took <= 3 * SECOND, "{count} nodes, seed {seed}: {took:?}");
+            let elapsed = net.changes.last().unwrap().0 - killed_at;
+            assert!(elapsed <= 3 * SECOND, "{count} nodes, seed {seed}: {elapsed:?}");
         }
     }
-    let mut net = settled(3, 1);
+    let mut net = converged_net(3, 1);
     let now = net.now();
-    net.node(0).doubt(now, NodeId(1));
+    net.node(0).probe_soon(now, NodeId(1));
     net.run(10 * SECOND);
     assert_eq!(net.changes, [], "one that answers is not in doubt any more");
 }
 
 #[test]
-fn beats_of_strangers_and_of_this_node_are_refused() {
-    let mut net = settled(3, 2);
+fn rejects_beacons_from_non_members_and_own_id() {
+    let mut net = converged_net(3, 2);
     let (now, cluster) = (net.now(), ClusterId([7; 16]));
-    let beat = |node, epoch| beat(cluster, NodeId(node), epoch);
-    assert_eq!(net.node(0).heartbeat(now, &beat(1, 1 << 32)), Ok(()));
-    assert_eq!(net.node(0).heartbeat(now, &beat(0, 1 << 32)), Err(PacketRefused::OurOwnId));
-    assert_eq!(net.node(0).heartbeat(now, &beat(9, 1)), Err(PacketRefused::NotAMember(NodeId(9))));
-    let elsewhere = super::beat(ClusterId([8; 16]), NodeId(1), 1 << 32);
-    assert_eq!(net.node(0).heartbeat(now, &elsewhere), Err(PacketRefused::Cluster));
-    net.node(0).goodbye(now);
-    assert_eq!(net.node(0).heartbeat(now, &beat(1, 1 << 32)), Err(PacketRefused::Stopped));
+    let beacon = |node, epoch| encode_beacon(cluster, NodeId(node), epoch);
+    assert_eq!(net.node(0).handle_packet(now, &beacon(1, 1 << 32)), Ok(()));
+    assert_eq!(net.node(0).handle_packet(now, &beacon(0, 1 << 32)), Err(PacketError::DuplicateNodeId));
+    assert_eq!(net.node(0).handle_packet(now, &beacon(9, 1)), Err(PacketError::NotAMember(NodeId(9))));
+    let other_cluster = super::encode_beacon(ClusterId([8; 16]), NodeId(1), 1 << 32);
+    assert_eq!(net.node(0).handle_packet(now, &other_cluster), Err(PacketError::Cluster));
+    net.node(0).send_goodbye(now);
+    assert_eq!(net.node(0).handle_packet(now, &beacon(1, 1 << 32)), Err(PacketError::Stopped));
 }
 
 #[test]
-fn foreign_packets_are_refused_with_the_reason() {
-    let mut net = settled(2, 11);
+fn rejects_invalid_packets_with_specific_error() {
+    let mut net = converged_net(2, 11);
     let now = net.now();
-    let good = net.packet(1, 0);
-    let mut other_cluster = good.clone();
+    let valid = net.build_packet(1, 0);
+    let mut other_cluster = valid.clone();
     other_cluster[3] ^= 1;
-    let mut other_version = good.clone();
+    let mut other_version = valid.clone();
     other_version[0] = 9;
-    let long = vec![HEARTBEAT_VERSION; PACKET_BYTES_MAX + 1];
-    let mut trailing = good.clone();
+    let oversized = vec![HEARTBEAT_VERSION; PACKET_BYTES_MAX + 1];
+    let mut trailing = valid.clone();
     trailing.extend([0; 5]);
-    let back = net.packet(0, 1);
+    let own_packet = net.build_packet(0, 1);
     let node = net.node(0);
-    assert_eq!(node.heartbeat(now, &[]), Err(PacketRefused::Size(0)));
-    assert_eq!(node.heartbeat(now, &long), Err(PacketRefused::Size(PACKET_BYTES_MAX + 1)));
-    assert_eq!(node.heartbeat(now, &good[..4]), Err(PacketRefused::Size(4)));
-    assert_eq!(node.heartbeat(now, &other_version), Err(PacketRefused::Version(9)));
-    assert_eq!(node.heartbeat(now, &other_cluster), Err(PacketRefused::Cluster));
-    assert_eq!(node.heartbeat(now, &good[..9]), Err(PacketRefused::Malformed));
-    assert_eq!(node.heartbeat(now, &trailing), Err(PacketRefused::Malformed));
-    assert_eq!(node.heartbeat(now, &back), Err(PacketRefused::OurOwnId));
-    assert_eq!(node.heartbeat(now, &good), Ok(()));
-    node.goodbye(now);
-    assert_eq!(node.heartbeat(now, &good), Err(PacketRefused::Stopped));
-    assert_eq!(node.next_wake(), None);
+    assert_eq!(node.handle_packet(now, &[]), Err(PacketError::Size(0)));
+    assert_eq!(node.handle_packet(now, &oversized), Err(PacketError::Size(PACKET_BYTES_MAX + 1)));
+    assert_eq!(node.handle_packet(now, &valid[..4]), Err(PacketError::Size(4)));
+    assert_eq!(node.handle_packet(now, &other_version), Err(PacketError::Version(9)));
+    assert_eq!(node.handle_packet(now, &other_cluster), Err(PacketError::Cluster));
+    assert_eq!(node.handle_packet(now, &valid[..9]), Err(PacketError::Malformed));
+    assert_eq!(node.handle_packet(now, &trailing), Err(PacketError::Malformed));
+    assert_eq!(node.handle_packet(now, &own_packet), Err(PacketError::DuplicateNodeId));
+    assert_eq!(node.handle_packet(now, &valid), Ok(()));
+    node.send_goodbye(now);
+    assert_eq!(node.handle_packet(now, &valid), Err(PacketError::Stopped));
+    assert_eq!(node.next_deadline(), None);
 }
 
 #[test]
-fn damaged_packets_never_panic() {
+fn corrupted_packets_never_panic() {
     use rand::RngExt;
     let mut rng = StdRng::seed_from_u64(1);
-    let mut net = settled(5, 12);
-    net.keep_packets = true;
+    let mut net = converged_net(5, 12);
+    net.capture_packets = true;
     net.kill(4);
     net.run(6 * SECOND);
-    let packets = std::mem::take(&mut net.kept);
+    let packets = std::mem::take(&mut net.captured);
     for _ in 0..5_000 {
         let mut bytes = packets[rng.random_range(0..packets.len())].clone();
         for _ in 0..rng.random_range(1..4) {
@@ -369,60 +370,64 @@ fn damaged_packets_never_panic() {
         }
         bytes.truncate(rng.random_range(9..=bytes.len()));
         let now = net.now();
-        let _ = net.node(0).heartbeat(now, &bytes);
-        net.node(0).wake(now);
-        net.node(0).drain();
+        let _ = net.node(0).handle_packet(now, &bytes);
+        net.node(0).poll_timers(now);
+        net.node(0).take_output();
         net.now += MS;
     }
     assert!(net.node(0).timers.len() < 1_000, "{}", net.node(0).timers.len());
 }
 
-fn connect(net: &mut Net, dialed: bool, stands: bool) {
+fn set_connection(net: &mut TestNetwork, outbound: bool, is_open: bool) {
     let now = net.now();
-    match stands {
-        true => net.node(0).connected(now, NodeId(1), dialed),
-        false => net.node(0).disconnected(now, NodeId(1), dialed),
+    match is_open {
+        true => net.node(0).handle_connected(now, NodeId(1), outbound),
+        false => net.node(0).handle_disconnected(now, NodeId(1), outbound),
     }
-    net.collect(0);
+    net.collect_output(0);
 }
 
 #[test]
-fn who_is_not_heard_of_answers_while_connections_stand_both_ways() {
-    let mut net = Net::new(2, 1);
-    net.cut(1);
+fn member_without_heartbeats_is_alive_while_connected_both_ways() {
+    let mut net = TestNetwork::new(2, 1);
+    net.partition(1);
     net.run(SECOND);
     net.changes.clear();
-    connect(&mut net, true, true);
+    set_connection(&mut net, true, true);
     assert_eq!((net.state(0, 1), net.changes.len()), (LivenessState::Down, 0), "there may be no way back");
-    connect(&mut net, false, true);
+    set_connection(&mut net, false, true);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
-    assert_eq!(net.node(0).unheard_since(NodeId(1)), Some(net.now));
+    assert_eq!(net.node(0).connection_only_since(NodeId(1)), Some(net.now));
     net.run(60 * SECOND);
-    connect(&mut net, false, false);
-    let seen: Vec<LivenessState> = net.changes.iter().map(|(_, _, state)| *state).collect();
-    assert_eq!(seen, [LivenessState::Alive, LivenessState::Down]);
-    assert_eq!(net.node(0).unheard_since(NodeId(1)), None);
+    set_connection(&mut net, false, false);
+    let states: Vec<LivenessState> = net.changes.iter().map(|(_, _, state)| *state).collect();
+    assert_eq!(states, [LivenessState::Alive, LivenessState::Down]);
+    assert_eq!(net.node(0).connection_only_since(NodeId(1)), None);
 }
 
 #[test]
-fn when_heartbeats_end_connections_count_only_if_they_are_made_anew() {
-    let mut net = settled(2, 1);
-    connect(&mut net, true, true);
-    connect(&mut net, false, true);
-    assert_eq!((net.changes.len(), net.node(0).unheard_since(NodeId(1))), (0, None), "it was alive before");
-    net.cut(1);
+fn only_new_connections_count_after_heartbeats_stop() {
+    let mut net = converged_net(2, 1);
+    set_connection(&mut net, true, true);
+    set_connection(&mut net, false, true);
+    assert_eq!(
+        (net.changes.len(), net.node(0).connection_only_since(NodeId(1))),
+        (0, None),
+        "it was alive before"
+    );
+    net.partition(1);
     net.run(10 * SECOND);
     assert_eq!(net.state(0, 1), LivenessState::Down);
     // What is told of the end of the old ones comes late.
-    connect(&mut net, true, false);
-    connect(&mut net, true, true);
-    connect(&mut net, false, false);
-    connect(&mut net, false, true);
+    set_connection(&mut net, true, false);
+    set_connection(&mut net, true, true);
+    set_connection(&mut net, false, false);
+    set_connection(&mut net, false, true);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     net.heal();
     net.changes.clear();
     net.run(10 * SECOND);
-    assert_eq!(net.node(0).unheard_since(NodeId(1)), None, "heartbeats are back");
+    assert_eq!(net.node(0).connection_only_since(NodeId(1)), None, "heartbeats are back");
     assert!(
         net.changes.iter().all(|(_, node, _)| *node == 0),
         "and nothing has changed for it: {:?}",
@@ -432,17 +437,17 @@ fn when_heartbeats_end_connections_count_only_if_they_are_made_anew() {
 
 /// A node may be dialed by one that it does not know to be a member yet.
 #[test]
-fn connections_of_before_a_member_was_known_count() {
-    let mut net = Net::new(2, 1);
+fn connections_opened_before_member_is_added_count() {
+    let mut net = TestNetwork::new(2, 1);
     let now = net.now();
     net.node(0).remove_member(now, NodeId(1));
-    net.cut(1);
-    connect(&mut net, false, true);
-    connect(&mut net, true, true);
+    net.partition(1);
+    set_connection(&mut net, false, true);
+    set_connection(&mut net, true, true);
     assert_eq!(net.state(0, 1), LivenessState::Down);
     net.node(0).add_member(now, NodeId(1));
     net.changes.clear();
-    net.collect(0);
+    net.collect_output(0);
     assert_eq!(net.state(0, 1), LivenessState::Alive);
     assert_eq!(net.changes.iter().map(|(_, _, state)| *state).collect::<Vec<_>>(), [LivenessState::Alive]);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use merkle::MethodPreference;
 
 /// While all peers are identical, the interval between sessions grows up to this factor.
-pub const QUIET_MAX: u32 = 8;
+pub const IDLE_FACTOR_MAX: u32 = 8;
 
 /// How sessions are paced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,15 +18,15 @@ pub struct SessionConfig {
     /// live members were found identical.
     pub interval: Duration,
     /// An answered check ends after this long without a byte from the peer.
-    pub idle_max: Duration,
+    pub check_idle_timeout: Duration,
     /// The same for a session that repairs or waits for the answer to its opening. It must exceed the longest round trip.
-    pub repairing_idle_max: Duration,
+    pub repair_idle_timeout: Duration,
     /// A session ends if the peer sends nothing but keepalives for this long, plus the time that the bytes sent to it may take.
-    pub progress_max: Duration,
+    pub progress_timeout: Duration,
     /// A session ends after this long, plus the time that its bytes take at the lowest throughput that counts as progress.
-    pub total_max: Duration,
+    pub total_timeout: Duration,
     /// How this node searches in the sessions that it answers. The responder chooses the method.
-    pub prefer: MethodPreference,
+    pub diff_preference: MethodPreference,
     /// Sessions open at a time, begun and answered together.
     pub open_max: usize,
     /// How many of them may repair at a time.
@@ -38,11 +38,11 @@ impl Default for SessionConfig {
         Self {
             enabled: true,
             interval: Duration::from_secs(1),
-            idle_max: Duration::from_secs(30),
-            repairing_idle_max: Duration::from_secs(15),
-            progress_max: Duration::from_secs(120),
-            total_max: Duration::from_secs(300),
-            prefer: MethodPreference::Auto,
+            check_idle_timeout: Duration::from_secs(30),
+            repair_idle_timeout: Duration::from_secs(15),
+            progress_timeout: Duration::from_secs(120),
+            total_timeout: Duration::from_secs(300),
+            diff_preference: MethodPreference::Auto,
             open_max: 8,
             repairs_max: 4,
         }
@@ -53,6 +53,6 @@ impl SessionConfig {
     /// The time between two sessions begun while all is quiet, but for jitter.
     #[must_use]
     pub fn interval_max(&self) -> Duration {
-        self.interval * QUIET_MAX
+        self.interval * IDLE_FACTOR_MAX
     }
 }

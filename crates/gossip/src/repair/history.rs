@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use api::{RepairOutcome, RepairSession, RepairTotals};
 
 /// How many reports are kept.
-pub const ENDED_MAX: usize = 64;
+pub const REPORTS_MAX: usize = 64;
 
 /// The ended sessions of a node.
 #[derive(Debug, Default)]
-pub struct History {
+pub struct SessionHistory {
     /// The latest reports, the newest first.
     pub reports: VecDeque<RepairSession>,
     /// Sessions that found equal roots.
@@ -22,8 +22,8 @@ pub struct History {
     pub totals: RepairTotals,
 }
 
-impl History {
-    pub(super) fn count(&mut self, report: &RepairSession, outcome: RepairOutcome, is_check: bool) {
+impl SessionHistory {
+    pub(super) fn record_outcome(&mut self, report: &RepairSession, outcome: RepairOutcome, is_check: bool) {
         self.checks += u64::from(is_check);
         *self.outcomes.entry(outcome.name()).or_default() += 1;
         let totals = &mut self.totals;
@@ -35,12 +35,12 @@ impl History {
         totals.bytes_received += report.bytes_received;
     }
 
-    pub(super) fn count_failure(&mut self, reason: String) {
+    pub(super) fn record_failure(&mut self, reason: String) {
         *self.failures.entry(reason).or_default() += 1;
     }
 
-    pub(super) fn keep(&mut self, report: RepairSession) {
+    pub(super) fn push_report(&mut self, report: RepairSession) {
         self.reports.push_front(report);
-        self.reports.truncate(ENDED_MAX);
+        self.reports.truncate(REPORTS_MAX);
     }
 }

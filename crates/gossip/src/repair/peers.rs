@@ -10,11 +10,11 @@ const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// ... up to this limit.
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// A peer whose session was preempted is avoided for this long, or until no repair runs.
-const PREEMPTED_FOR: Duration = Duration::from_secs(60);
+const PREEMPTION_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Why a session failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LastError {
+pub struct LastSessionError {
     /// The other side of the session.
     pub peer: NodeId,
     /// The label under which metrics count the failure.
@@ -26,98 +26,98 @@ pub struct LastError {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Peer {
+struct PeerRepairState {
     /// Sessions in a row that failed through the peer's fault.
     failures: u32,
     backoff_until: Duration,
     preempted_until: Duration,
     /// Attempts in a row that ended before the roots were compared.
-    busy: u32,
-    completed: Option<Duration>,
+    busy_attempts: u32,
+    completed_at: Option<Duration>,
     /// Set while the last session with this peer is one that failed.
-    error: Option<LastError>,
+    error: Option<LastSessionError>,
     /// Sessions in a row that failed after they were answered.
-    broken: u32,
+    failures_after_open: u32,
 }
 
 /// The recent outcomes of sessions, by peer.
 #[derive(Debug)]
-pub struct Peers {
-    peers: BTreeMap<NodeId, Peer>,
+pub struct PeerRepairStates {
+    peers: BTreeMap<NodeId, PeerRepairState>,
     /// Since when this node has had peers.
-    since: Duration,
+    tracking_since: Duration,
     last_exchange: Duration,
 }
 
-impl Peers {
+impl PeerRepairStates {
     pub fn new(now: Duration) -> Self {
-        Self { peers: BTreeMap::new(), since: now, last_exchange: now }
+        Self { peers: BTreeMap::new(), tracking_since: now, last_exchange: now }
     }
 
     /// Starts measuring progress from now.
     pub fn restart(&mut self, now: Duration) {
-        (self.since, self.last_exchange) = (now, now);
+        (self.tracking_since, self.last_exchange) = (now, now);
     }
 
-    pub fn forget(&mut self, peer: NodeId) {
+    pub fn remove(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
     }
 
     /// A session has proven the peer identical.
-    pub fn completed(&mut self, peer: NodeId, now: Duration) {
-        self.exchanged(peer, now);
-        self.peers.entry(peer).or_default().completed = Some(now);
+    pub fn record_completed(&mut self, peer: NodeId, now: Duration) {
+        self.record_exchange(peer, now);
+        self.peers.entry(peer).or_default().completed_at = Some(now);
     }
 
     /// A session has exchanged all that it could.
-    pub fn exchanged(&mut self, peer: NodeId, now: Duration) {
+    pub fn record_exchange(&mut self, peer: NodeId, now: Duration) {
         self.reset_backoff(peer);
         let peer = self.peers.entry(peer).or_default();
-        (peer.error, peer.broken) = (None, 0);
+        (peer.error, peer.failures_after_open) = (None, 0);
         self.last_exchange = now;
     }
 
     /// A busy peer still takes rumors, so it counts as reached unless sessions with it fail.
-    pub fn answered_busy(&mut self, peer: NodeId, now: Duration) {
+    pub fn record_busy_response(&mut self, peer: NodeId, now: Duration) {
         if !self.is_failing(peer) {
             self.last_exchange = now;
         }
     }
 
-    pub fn failed(&mut self, error: LastError, was_answered: bool) {
+    pub fn record_failure(&mut self, error: LastSessionError, was_answered: bool) {
         let peer = self.peers.entry(error.peer).or_default();
-        peer.broken = peer.broken.saturating_add(u32::from(was_answered));
+        peer.failures_after_open = peer.failures_after_open.saturating_add(u32::from(was_answered));
         peer.error = Some(error);
     }
 
     pub fn reset_backoff(&mut self, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            (peer.failures, peer.busy) = (0, 0);
+            (peer.failures, peer.busy_attempts) = (0, 0);
             (peer.backoff_until, peer.preempted_until) = (Duration::ZERO, Duration::ZERO);
         }
     }
 
     pub fn back_off(&mut self, peer: NodeId, now: Duration, at_fault: bool) {
         let peer = self.peers.entry(peer).or_default();
-        let pause = BACKOFF_MIN.saturating_mul(1 << peer.failures.min(16)).min(BACKOFF_MAX);
+        let delay = BACKOFF_MIN.saturating_mul(1 << peer.failures.min(16)).min(BACKOFF_MAX);
         peer.failures += u32::from(at_fault);
-        peer.backoff_until = now + if at_fault { pause } else { BACKOFF_MIN };
+        peer.backoff_until = now + if at_fault { delay } else { BACKOFF_MIN };
     }
 
-    pub fn avoid(&mut self, peer: NodeId, until: Duration) {
+    pub fn back_off_until(&mut self, peer: NodeId, until: Duration) {
         self.peers.entry(peer).or_default().backoff_until = until;
     }
 
     /// A session has run to its end, although it has not completed.
-    pub fn note_contact(&mut self, now: Duration) {
+    pub fn record_contact(&mut self, now: Duration) {
         self.last_exchange = now;
     }
 
     pub fn preempt(&mut self, peer: NodeId, now: Duration) {
-        self.peers.entry(peer).or_default().preempted_until = now + PREEMPTED_FOR;
+        self.peers.entry(peer).or_default().preempted_until = now + PREEMPTION_BACKOFF;
     }
 
-    pub fn end_preemptions(&mut self) {
+    pub fn clear_preemptions(&mut self) {
         self.peers.values_mut().for_each(|peer| peer.preempted_until = Duration::ZERO);
     }
 
@@ -127,14 +127,14 @@ impl Peers {
 
     /// Whether the last two sessions with this peer broke off. One failure may be a restart or a broken connection.
     pub fn is_failing(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.broken >= 2)
+        self.peers.get(&peer).is_some_and(|peer| peer.failures_after_open >= 2)
     }
 
     /// Counts an attempt that ended before the roots were compared. Returns how many did so in a row before it.
-    pub fn count_busy(&mut self, peer: NodeId) -> u32 {
+    pub fn record_busy_attempt(&mut self, peer: NodeId) -> u32 {
         let peer = self.peers.entry(peer).or_default();
-        peer.busy = peer.busy.saturating_add(1);
-        peer.busy - 1
+        peer.busy_attempts = peer.busy_attempts.saturating_add(1);
+        peer.busy_attempts - 1
     }
 
     pub fn last_exchange(&self) -> Duration {
@@ -142,13 +142,13 @@ impl Peers {
     }
 
     /// The time since which a session has completed with each of `count` different peers.
-    pub fn completed_with(&self, count: usize) -> Duration {
-        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed).collect();
-        times.sort_unstable_by(|one, other| other.cmp(one));
-        times.get(count.saturating_sub(1)).map_or(self.since, |at| self.since.max(*at))
+    pub fn completed_with_peers_since(&self, count: usize) -> Duration {
+        let mut times: Vec<Duration> = self.peers.values().filter_map(|peer| peer.completed_at).collect();
+        times.sort_unstable_by(|a, b| b.cmp(a));
+        times.get(count.saturating_sub(1)).map_or(self.tracking_since, |at| self.tracking_since.max(*at))
     }
 
-    pub fn last_error(&self) -> Option<&LastError> {
+    pub fn last_error(&self) -> Option<&LastSessionError> {
         self.peers.values().filter_map(|peer| peer.error.as_ref()).max_by_key(|error| error.at)
     }
 }
@@ -158,30 +158,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backoff_doubles_until_a_session_succeeds() {
+    fn backoff_doubles_until_session_succeeds() {
         let (peer, now) = (NodeId(1), Duration::from_secs(1_000));
-        let mut peers = Peers::new(now);
-        let mut pauses = Vec::new();
+        let mut peers = PeerRepairStates::new(now);
+        let mut delays = Vec::new();
         for _ in 0..12 {
             peers.back_off(peer, now, true);
-            pauses.extend((0..400).find(|s| !peers.is_backed_off(peer, now + Duration::from_secs(*s))));
+            delays.extend((0..400).find(|secs| !peers.is_backed_off(peer, now + Duration::from_secs(*secs))));
         }
-        assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300, 300]);
+        assert_eq!(delays, [1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300, 300]);
         peers.back_off(peer, now, false);
         assert!(!peers.is_backed_off(peer, now + BACKOFF_MIN));
         peers.back_off(peer, now, true);
-        peers.completed(peer, now);
+        peers.record_completed(peer, now);
         assert!(!peers.is_backed_off(peer, now));
     }
 
     #[test]
-    fn sessions_with_one_peer_do_not_count_for_two() {
+    fn completed_sessions_count_distinct_peers() {
         let secs = Duration::from_secs;
-        let mut peers = Peers::new(secs(1));
-        peers.completed(NodeId(1), secs(5));
-        peers.completed(NodeId(1), secs(9));
-        assert_eq!([peers.completed_with(1), peers.completed_with(2)], [secs(9), secs(1)]);
-        peers.completed(NodeId(2), secs(20));
-        assert_eq!([peers.completed_with(1), peers.completed_with(2)], [secs(20), secs(9)]);
+        let mut peers = PeerRepairStates::new(secs(1));
+        peers.record_completed(NodeId(1), secs(5));
+        peers.record_completed(NodeId(1), secs(9));
+        assert_eq!(
+            [peers.completed_with_peers_since(1), peers.completed_with_peers_since(2)],
+            [secs(9), secs(1)]
+        );
+        peers.record_completed(NodeId(2), secs(20));
+        assert_eq!(
+            [peers.completed_with_peers_since(1), peers.completed_with_peers_since(2)],
+            [secs(20), secs(9)]
+        );
     }
 }

@@ -8,9 +8,9 @@ use model::{Hlc, NodeId};
 use serde::{Deserialize, Serialize};
 use storage::GcBounds;
 
-use super::packed::{Item, Malformed, unpack_data};
+use super::packed::{DataItem, UnpackError, unpack_data};
 use crate::membership::{Membership, MembershipVersion};
-use crate::stability::{Said, SaidVector, in_steps};
+use crate::stability::{PackedPublication, PackedVector, as_step_number};
 
 /// Which session a frame belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,37 +39,37 @@ impl fmt::Display for SessionId {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SessionFrame {
     /// The initiator's opening.
-    Open(Box<Open>),
+    Open(Box<OpenRequest>),
     /// The responder's answer.
-    Opened(Opened),
-    /// A step towards what differs; the responder's first rides right behind its [`Opened::Differ`].
-    Find(DiffMessage),
+    Opened(OpenResponse),
+    /// A step towards what differs; the responder's first rides right behind its [`Opened::Different`].
+    Diff(DiffMessage),
     /// Names of entries that differ, and what the sender holds of them.
-    Names(Names),
+    Offers(Offers),
     /// Of which names the sender lacks something: packed, see `packed`.
-    Wants(Bytes),
+    Requests(Bytes),
     /// What the receiver lacks.
-    Data(Data),
+    Data(DataFrame),
     /// A piece of a [`SessionFrame::Data`] that is too large for a frame.
-    Piece {
+    Chunk {
         /// How many bytes are still to come after these.
-        left: u64,
+        remaining: u64,
         /// The bytes.
         bytes: Bytes,
     },
     /// The receiver has taken in so much, or, with zeroes, is still there.
-    Taken {
-        /// [`SessionFrame::Names`] frames.
-        names: u32,
-        /// Bytes of [`SessionFrame::Data`] and [`SessionFrame::Piece`] frames, stored.
-        data: u64,
+    Credit {
+        /// [`SessionFrame::Offers`] frames.
+        offer_frames: u32,
+        /// Bytes of [`SessionFrame::Data`] and [`SessionFrame::Chunk`] frames, stored.
+        data_bytes: u64,
     },
     /// The sender has sent all it had to.
-    Close(Close),
+    Close(CloseFrame),
     /// Everything the sender received is on its disk.
     Done {
         /// Whether it left anything out: then neither side claims anything.
-        left_out: bool,
+        incomplete: bool,
         /// Whether it did so because nobody could say what of it was replaced long ago (H28).
         withheld: bool,
     },
@@ -79,12 +79,12 @@ pub enum SessionFrame {
 
 impl SessionFrame {
     /// A frame that only says that the sender is still there. It returns no credit.
-    pub const KEEPALIVE: Self = Self::Taken { names: 0, data: 0 };
+    pub const KEEPALIVE: Self = Self::Credit { offer_frames: 0, data_bytes: 0 };
 
     /// The bytes of data in it, which count against credit; 0 where it is no data.
     pub fn data_bytes(&self) -> u64 {
         match self {
-            Self::Data(Data { bytes, .. }) | Self::Piece { bytes, .. } => bytes.len() as u64,
+            Self::Data(DataFrame { bytes, .. }) | Self::Chunk { bytes, .. } => bytes.len() as u64,
             _ => 0,
         }
     }
@@ -93,120 +93,120 @@ impl SessionFrame {
 /// Entries as they travel: packed, see `packed`. Any thread may unpack them, which verifies each value, before the session takes them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Data {
+pub struct DataFrame {
     bytes: Bytes,
     #[serde(skip)]
-    items: Option<Result<Vec<Item>, Malformed>>,
+    items: Option<Result<Vec<DataItem>, UnpackError>>,
 }
 
-impl From<Bytes> for Data {
+impl From<Bytes> for DataFrame {
     fn from(bytes: Bytes) -> Self {
         Self { bytes, items: None }
     }
 }
 
-impl Data {
+impl DataFrame {
     /// Does the work of [`Data::into_items`] now.
     pub(crate) fn unpack(&mut self) {
         self.items = Some(unpack_data(self.bytes.clone()));
     }
 
-    pub(super) fn into_items(self) -> Result<Vec<Item>, Malformed> {
+    pub(super) fn into_items(self) -> Result<Vec<DataItem>, UnpackError> {
         self.items.unwrap_or_else(|| unpack_data(self.bytes))
     }
 }
 
 /// The initiator's opening.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Open {
+pub struct OpenRequest {
     /// The initiator's membership, by version: unequal memberships merge before anything else. The membership itself travels in a frame of its
     /// own, as each connection begins and when it changes: here it would make each check that finds nothing longer.
-    pub membership: MembershipVersion,
+    pub membership_version: MembershipVersion,
     /// Whether the initiator is behind.
     pub behind: bool,
     /// The initiator's root and what helps to find what differs.
     pub tree: TreeSummary,
     /// What deletes need to be forgotten safely.
-    pub stability: Stability,
+    pub stability: StabilityInfo,
 }
 
 /// What an opening says so that deletes can be forgotten: watermark and horizon, and what members have published.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Stability {
+pub struct StabilityInfo {
     /// The watermark; on both sides the same once data flows.
-    #[serde(with = "in_steps")]
+    #[serde(with = "as_step_number")]
     pub watermark: Hlc,
     /// The expiry horizon; the same.
-    #[serde(with = "in_steps")]
+    #[serde(with = "as_step_number")]
     pub horizon: Hlc,
     /// Whether the sender knows every member to be behind, itself too.
     pub all_behind: bool,
     /// Whether the sender's disk may be an old one: no session has shown otherwise since its start.
-    pub unproven: bool,
+    pub unvalidated: bool,
     /// When the sender published last: the time beside which all others here are told, its own component too.
-    pub published: Hlc,
+    pub published_at: Hlc,
     /// The sender's vector, read before it froze its view: merged if the session completes. None before it has published
     /// anything under this membership.
-    pub vector: Option<SaidVector>,
+    pub vector: Option<PackedVector>,
     /// Publications that the receiver may not know, of any member.
-    pub said: Vec<Said>,
+    pub publications: Vec<PackedPublication>,
 }
 
-impl Stability {
+impl StabilityInfo {
     /// Watermark and horizon together.
-    pub fn marks(&self) -> GcBounds {
+    pub fn gc_bounds(&self) -> GcBounds {
         GcBounds { watermark: self.watermark, horizon: self.horizon }
     }
 }
 
 /// The responder's answer to an opening.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Opened {
+pub enum OpenResponse {
     /// The roots are equal: the two are identical as of the session's start.
     Identical {
         /// Whether the responder is behind.
         behind: bool,
         /// The responder's own.
-        stability: Stability,
+        stability: StabilityInfo,
     },
     /// They differ; the search begins.
-    Differ {
+    Different {
         /// Whether the responder is behind.
         behind: bool,
         /// The responder's root and what helps to find what differs.
         tree: Box<TreeSummary>,
         /// The responder's own.
-        stability: Stability,
+        stability: StabilityInfo,
     },
     /// The memberships differ: here is the responder's. The initiator merges it, sends the outcome and opens
     /// again.
-    MembershipFirst(Box<Membership>),
+    MembershipMismatch(Box<Membership>),
     /// Not now.
     Busy,
     /// Watermark or horizon differ: here are the responder's, which it has raised to the initiator's. The initiator
     /// raises its own and opens again, so that roots are compared at equal marks.
-    MarksFirst(Stability),
+    GcBoundsMismatch(StabilityInfo),
 }
 
 /// Names of entries that differ, in ascending order of token and key over all such frames.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Names {
+pub struct Offers {
     /// Keys, and what the sender holds under them: packed, see `packed`.
     pub packed: Bytes,
     /// Nothing comes after these.
-    pub last: bool,
+    pub is_last: bool,
     /// The sender found more than it names; the rest is left to a next session.
-    pub cut: bool,
+    pub truncated: bool,
 }
 
 /// The end of what a side sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Close {
+pub struct CloseFrame {
     /// The frozen root less the frozen digests of all that either side named: equal on both sides if
     /// everything that differed was named.
     pub remainder: RangeDigest,
     /// Whether the sender knows of names cut off on either side: then the remainders say nothing.
-    pub cut: bool,
+    pub truncated: bool,
 }
 
 /// Why a side gave up.
@@ -215,15 +215,15 @@ pub enum AbortReason {
     /// A frame that does not belong where it came.
     Protocol,
     /// The frozen view could not be kept.
-    ViewLost,
+    SnapshotLost,
     /// Too long without a frame.
     TimedOut,
     /// It ran for as long as one may.
-    Overlong,
+    TooSlow,
     /// The store stopped.
     Stopped,
     /// Even the search at full width did not name all that differs.
-    Unequal,
+    RemainderMismatch,
     /// The other side is not a member here, or no longer.
     NotMember,
     /// The sender is repairing with somebody else by now.
@@ -235,11 +235,11 @@ impl AbortReason {
     pub fn kind(self) -> &'static str {
         match self {
             Self::Protocol => "protocol",
-            Self::ViewLost => "view_lost",
+            Self::SnapshotLost => "view_lost",
             Self::TimedOut => "timed_out",
-            Self::Overlong => "overlong",
+            Self::TooSlow => "overlong",
             Self::Stopped => "store",
-            Self::Unequal => "unequal",
+            Self::RemainderMismatch => "unequal",
             Self::NotMember => "not_member",
             Self::Busy => "busy",
         }
@@ -250,11 +250,11 @@ impl fmt::Display for AbortReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Protocol => "a frame had no place where it came",
-            Self::ViewLost => "its frozen view was lost",
+            Self::SnapshotLost => "its frozen view was lost",
             Self::TimedOut => "it heard nothing for too long",
-            Self::Overlong => "it has run for as long as a session may",
+            Self::TooSlow => "it has run for as long as a session may",
             Self::Stopped => "its store stopped",
-            Self::Unequal => "a search at full width missed something",
+            Self::RemainderMismatch => "a search at full width missed something",
             Self::NotMember => "this node is no member there",
             Self::Busy => "it is repairing with another member",
         })

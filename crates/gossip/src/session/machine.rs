@@ -14,24 +14,26 @@ use storage::{Seq, SnapshotId, Store, StoreSnapshot};
 use tracing::field::Empty;
 
 use super::exchange::Exchange;
-use super::flow::{Allowance, Flow};
-use super::frames::{Close, Data, Open, Opened, SessionFrame, SessionId, Stability};
-use super::incoming::Incoming;
-use super::report::{Account, Way};
-use super::{Ending, Failure, Found, Step, Tally};
+use super::flow::{FlowControl, RepairBudget};
+use super::frames::{
+    CloseFrame, DataFrame, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
+};
+use super::incoming::DeltaReceiver;
+use super::report::{Direction, SessionReporter};
+use super::{DiffEntry, SessionAction, SessionCounters, SessionError, SessionOutcome};
 use crate::clock::Now;
 use crate::membership::MembershipVersion;
 use crate::rules::{Rule, Rules};
-use crate::session::exchange::{Came, ExchangeEnv, Joiner, Namer, Own, Pumped};
-use crate::session::packed::unpack_wants;
-use crate::stability::{Judge, Terms, Vector};
+use crate::session::exchange::{ExchangeEnv, ExchangePoll, LocalEntries, Offerer, ReceivedDelta, Requester};
+use crate::session::packed::unpack_requests;
+use crate::stability::{MergeFilter, MergeMode, SummaryVector};
 
 #[derive(Debug)]
 enum Phase {
     /// The initiator waits for the answer to its opening.
     Opening,
     /// Looking for what differs.
-    Finding(Box<DiffSearch>),
+    Diffing(Box<DiffSearch>),
     /// Naming and streaming it.
     Exchanging(Exchange),
     /// Everything is exchanged; waiting for the flush and for the other side's.
@@ -41,23 +43,23 @@ enum Phase {
 /// What the other side said with its [`SessionFrame::Done`].
 #[derive(Clone, Copy, Debug, Default)]
 struct PeerDone {
-    left_out: bool,
+    incomplete: bool,
     withheld: bool,
 }
 
 /// What a side knows of itself when a session begins.
 #[derive(Clone, Debug)]
-pub struct Begin {
+pub struct SessionParams {
     /// The other side.
     pub peer: NodeId,
     /// This side's membership version.
-    pub membership: MembershipVersion,
+    pub membership_version: MembershipVersion,
     /// Whether this side is behind.
     pub behind: bool,
     /// How this side searches where it chooses.
-    pub prefer: MethodPreference,
+    pub diff_preference: MethodPreference,
     /// What it says so that deletes can be forgotten, as of before the view is frozen.
-    pub stability: Stability,
+    pub stability: StabilityInfo,
     /// All of them, outside of the simulator.
     pub rules: Rules,
 }
@@ -70,7 +72,7 @@ pub struct SessionEnv<'a> {
     /// The store, to read from.
     pub store: &'a Store,
     /// How much repair may be done.
-    pub allowed: Allowance,
+    pub budget: RepairBudget,
 }
 
 /// A session, one side of it.
@@ -78,42 +80,42 @@ pub struct SessionEnv<'a> {
 pub struct Session {
     id: SessionId,
     peer: NodeId,
-    prefer: MethodPreference,
+    diff_preference: MethodPreference,
     rules: Rules,
     phase: Phase,
-    view: SnapshotId,
+    snapshot_id: SnapshotId,
     /// What is told leaves once this is durable: the frozen view, and whatever newer was read since.
-    rests_on: Seq,
-    mine: TreeSummary,
-    theirs: TreeSummary,
-    found: Vec<Found>,
-    cut: bool,
+    send_after_durable: Seq,
+    local_tree: TreeSummary,
+    remote_tree: TreeSummary,
+    diff_entries: Vec<DiffEntry>,
+    truncated: bool,
     /// The search has more to do before the next frame is looked at.
-    working: bool,
-    held: VecDeque<SessionFrame>,
-    flow: Flow,
-    incoming: Incoming,
-    own_close: Option<Close>,
-    peer_close: Option<Close>,
+    diff_in_progress: bool,
+    deferred_frames: VecDeque<SessionFrame>,
+    flow: FlowControl,
+    incoming: DeltaReceiver,
+    local_close: Option<CloseFrame>,
+    peer_close: Option<CloseFrame>,
     /// The bytes of each merge that is not in the store yet. Whichever ends, the first is counted: credit needs only their sum.
-    merges: VecDeque<u64>,
-    flushing: Option<Seq>,
-    flushed: bool,
+    pending_merges: VecDeque<u64>,
+    flush_seq: Option<Seq>,
+    is_flushed: bool,
     peer_done: Option<PeerDone>,
     peer_behind: bool,
-    peer_unproven: bool,
+    peer_unvalidated: bool,
     /// Whether this side said that it is behind, and what it said of watermark and publications.
     behind: bool,
-    membership: MembershipVersion,
-    stability: Stability,
-    judge: Judge,
+    membership_version: MembershipVersion,
+    stability: StabilityInfo,
+    merge_filter: MergeFilter,
     /// The vector that the peer said, read before it froze its view.
-    peer_vector: Option<Vector>,
-    tally: Tally,
-    account: Account,
-    started: Now,
-    heard: Duration,
-    progressed: Duration,
+    peer_vector: Option<SummaryVector>,
+    counters: SessionCounters,
+    reporter: SessionReporter,
+    started_at: Now,
+    last_activity: Duration,
+    last_progress: Duration,
     span: tracing::Span,
 }
 
@@ -122,12 +124,17 @@ impl Session {
     ///
     /// # Errors
     /// When no view can be frozen.
-    pub fn open(id: SessionId, begin: Begin, env: SessionEnv<'_>) -> Result<(Self, Vec<Step>), Failure> {
-        let (session, after) = Self::frozen(id, begin, env)?;
-        let (membership, behind, stability) = (session.membership, session.behind, session.stability.clone());
-        let open = Open { membership, behind, tree: session.mine, stability };
-        let frame = SessionFrame::Open(Box::new(open));
-        Ok((session, vec![Step::Send { frame, after }]))
+    pub fn initiate(
+        id: SessionId,
+        params: SessionParams,
+        env: SessionEnv<'_>,
+    ) -> Result<(Self, Vec<SessionAction>), SessionError> {
+        let (session, snapshot_seq) = Self::with_snapshot(id, params, env)?;
+        let (membership_version, behind, stability) =
+            (session.membership_version, session.behind, session.stability.clone());
+        let request = OpenRequest { membership_version, behind, tree: session.local_tree, stability };
+        let frame = SessionFrame::Open(Box::new(request));
+        Ok((session, vec![SessionAction::Send { frame, after_durable: snapshot_seq }]))
     }
 
     /// Answers an opening: freezes a view, and either finds the roots equal or begins to repair. Where `engaged`, and
@@ -135,89 +142,100 @@ impl Session {
     ///
     /// # Errors
     /// When no view can be frozen, or it cannot be read.
-    pub fn answer(
+    pub fn respond(
         id: SessionId,
-        begin: Begin,
-        open: &Open,
-        vector: Option<Vector>,
-        engaged: bool,
+        params: SessionParams,
+        request: &OpenRequest,
+        peer_vector: Option<SummaryVector>,
+        busy: bool,
         env: SessionEnv<'_>,
-    ) -> Result<Option<(Self, Vec<Step>)>, Failure> {
-        let (mut session, after) = Self::frozen(id, begin, env)?;
-        session.theirs = open.tree;
-        if let Err(failure) = session.agree(open.behind, &open.stability) {
-            session.release(env.store);
-            return Err(failure);
+    ) -> Result<Option<(Self, Vec<SessionAction>)>, SessionError> {
+        let (mut session, snapshot_seq) = Self::with_snapshot(id, params, env)?;
+        session.remote_tree = request.tree;
+        if let Err(error) = session.negotiate_merge_mode(request.behind, &request.stability) {
+            session.release_snapshot(env.store);
+            return Err(error);
         }
-        session.peer_vector = vector;
+        session.peer_vector = peer_vector;
         let (behind, stability) = (session.behind, session.stability.clone());
-        if session.mine.root == open.tree.root {
-            let frame = SessionFrame::Opened(Opened::Identical { behind, stability });
+        if session.local_tree.root == request.tree.root {
+            let frame = SessionFrame::Opened(OpenResponse::Identical { behind, stability });
             session.phase = Phase::Closing;
             session.peer_done = Some(PeerDone::default());
-            session.flushing = Some(after);
-            return Ok(Some((session, vec![Step::Send { frame, after }, Step::Flush(after)])));
+            session.flush_seq = Some(snapshot_seq);
+            return Ok(Some((
+                session,
+                vec![
+                    SessionAction::Send { frame, after_durable: snapshot_seq },
+                    SessionAction::Flush(snapshot_seq),
+                ],
+            )));
         }
-        if engaged {
-            session.release(env.store);
+        if busy {
+            session.release_snapshot(env.store);
             return Ok(None);
         }
-        let opened = Opened::Differ { behind, tree: Box::new(session.mine), stability };
-        let mut steps = vec![Step::Send { frame: SessionFrame::Opened(opened), after }];
-        match session.repair(env) {
-            Ok(more) => steps.extend(more),
-            Err(failure) => {
-                session.release(env.store);
-                return Err(failure);
+        let response = OpenResponse::Different { behind, tree: Box::new(session.local_tree), stability };
+        let mut actions =
+            vec![SessionAction::Send { frame: SessionFrame::Opened(response), after_durable: snapshot_seq }];
+        match session.start_repair(env) {
+            Ok(repair_actions) => actions.extend(repair_actions),
+            Err(error) => {
+                session.release_snapshot(env.store);
+                return Err(error);
             }
         }
-        Ok(Some((session, steps)))
+        Ok(Some((session, actions)))
     }
 
-    fn frozen(id: SessionId, begin: Begin, env: SessionEnv<'_>) -> Result<(Self, Seq), Failure> {
-        let (view, after) = env.store.take_snapshot().map_err(Failure::Store)?;
-        let opening = merkle::SnapshotReader::tree_summary(&env.store.snapshot(view));
-        let mine = opening.map_err(|_| {
-            env.store.release_snapshot(view);
-            Failure::ViewLost
+    fn with_snapshot(
+        id: SessionId,
+        params: SessionParams,
+        env: SessionEnv<'_>,
+    ) -> Result<(Self, Seq), SessionError> {
+        let (snapshot_id, snapshot_seq) = env.store.take_snapshot().map_err(SessionError::Store)?;
+        let opening = merkle::SnapshotReader::tree_summary(&env.store.snapshot(snapshot_id));
+        let local_tree = opening.map_err(|_| {
+            env.store.release_snapshot(snapshot_id);
+            SessionError::SnapshotLost
         })?;
         let session = Self {
             id,
-            peer: begin.peer,
-            prefer: begin.prefer,
-            rules: begin.rules,
+            peer: params.peer,
+            diff_preference: params.diff_preference,
+            rules: params.rules,
             phase: Phase::Opening,
-            view,
-            rests_on: after,
-            mine,
-            theirs: TreeSummary::default(),
-            found: Vec::new(),
-            cut: false,
-            working: false,
-            held: VecDeque::new(),
-            flow: Flow::default(),
-            incoming: Incoming::default(),
-            own_close: None,
+            snapshot_id,
+            send_after_durable: snapshot_seq,
+            local_tree,
+            remote_tree: TreeSummary::default(),
+            diff_entries: Vec::new(),
+            truncated: false,
+            diff_in_progress: false,
+            deferred_frames: VecDeque::new(),
+            flow: FlowControl::default(),
+            incoming: DeltaReceiver::default(),
+            local_close: None,
             peer_close: None,
-            merges: VecDeque::new(),
-            flushing: None,
-            flushed: false,
+            pending_merges: VecDeque::new(),
+            flush_seq: None,
+            is_flushed: false,
             peer_done: None,
             peer_behind: false,
-            peer_unproven: false,
-            behind: begin.behind,
-            membership: begin.membership,
-            stability: begin.stability,
-            judge: Judge::default(),
+            peer_unvalidated: false,
+            behind: params.behind,
+            membership_version: params.membership_version,
+            stability: params.stability,
+            merge_filter: MergeFilter::default(),
             peer_vector: None,
-            tally: Tally::default(),
-            account: Account::new(id, begin.peer, env.now),
-            started: env.now,
-            heard: env.now.mono,
-            progressed: env.now.mono,
-            span: tracing::info_span!("session", peer_id = %begin.peer, method = Empty, reason = Empty, estimate = Empty),
+            counters: SessionCounters::default(),
+            reporter: SessionReporter::new(id, params.peer, env.now),
+            started_at: env.now,
+            last_activity: env.now.mono,
+            last_progress: env.now.mono,
+            span: tracing::info_span!("session", peer_id = %params.peer, method = Empty, reason = Empty, estimate = Empty),
         };
-        Ok((session, after))
+        Ok((session, snapshot_seq))
     }
 
     /// Its id.
@@ -231,33 +249,33 @@ impl Session {
     }
 
     /// Whether this side began it.
-    pub fn is_initiated(&self) -> bool {
+    pub fn is_initiator(&self) -> bool {
         self.id.initiator != self.peer
     }
 
     /// When it began.
-    pub fn started(&self) -> Now {
-        self.started
+    pub fn started_at(&self) -> Now {
+        self.started_at
     }
 
     /// When a frame last came, or something that it asked for was done.
-    pub fn heard(&self) -> Duration {
-        self.heard
+    pub fn last_activity(&self) -> Duration {
+        self.last_activity
     }
 
     /// When something last came of it: more than that the peer is still there.
-    pub fn progressed(&self) -> Duration {
-        self.progressed
+    pub fn last_progress(&self) -> Duration {
+        self.last_progress
     }
 
     /// Notes that bytes of the peer have arrived, although they do not make a whole frame yet.
-    pub fn note_progress(&mut self, now: Duration) {
-        (self.heard, self.progressed) = (now, now);
+    pub fn record_progress(&mut self, now: Duration) {
+        (self.last_activity, self.last_progress) = (now, now);
     }
 
     /// Whether entries that it received are still on their way into the store.
     pub fn has_pending_merges(&self) -> bool {
-        !self.merges.is_empty()
+        !self.pending_merges.is_empty()
     }
 
     /// Its span, for what is logged of it: peer, method, reason, estimate.
@@ -266,8 +284,8 @@ impl Session {
     }
 
     /// Notes how it finds what differs, and why in that way.
-    fn chosen(&mut self, method: RepairMethod, reason: String, estimate: u64) {
-        let report = self.account.edit();
+    fn record_method(&mut self, method: RepairMethod, reason: String, estimate: u64) {
+        let report = self.reporter.report_mut();
         if report.method == Some(method) && report.reason == reason {
             return;
         }
@@ -278,53 +296,57 @@ impl Session {
     }
 
     /// Whether this side said that it is behind.
-    pub fn behind(&self) -> bool {
+    pub fn is_behind(&self) -> bool {
         self.behind
     }
 
     /// Whether the other side said that it is behind.
-    pub fn peer_behind(&self) -> bool {
+    pub fn is_peer_behind(&self) -> bool {
         self.peer_behind
     }
 
     /// Whether the other side has said that its disk may be an old one.
-    pub fn peer_unproven(&self) -> bool {
-        self.peer_unproven
+    pub fn is_peer_unvalidated(&self) -> bool {
+        self.peer_unvalidated
     }
 
     /// The membership under which it was opened.
-    pub fn membership(&self) -> MembershipVersion {
-        self.membership
+    pub fn membership_version(&self) -> MembershipVersion {
+        self.membership_version
     }
 
     /// What the two sides are to each other, once both have opened.
-    pub fn terms(&self) -> Terms {
-        self.judge.terms
+    pub fn merge_mode(&self) -> MergeMode {
+        self.merge_filter.mode
     }
 
     /// The vector that the other side said, read before it froze its view, if it said one.
-    pub fn peer_vector(&self) -> Option<&Vector> {
+    pub fn peer_vector(&self) -> Option<&SummaryVector> {
         self.peer_vector.as_ref()
     }
 
     /// The other side's vector, known from what it published: before its answer to the opening is given to the session.
-    pub fn knows(&mut self, vector: Option<Vector>) {
-        self.peer_vector = vector;
+    pub fn set_peer_vector(&mut self, peer_vector: Option<SummaryVector>) {
+        self.peer_vector = peer_vector;
     }
 
     /// Both sides have opened: roots are compared at equal marks, and it is clear whose word counts.
-    pub(super) fn agree(&mut self, peer_behind: bool, theirs: &Stability) -> Result<(), Failure> {
-        if theirs.marks() != self.stability.marks() {
-            return Err(Failure::Protocol("a watermark or a horizon that was not agreed on"));
+    pub(super) fn negotiate_merge_mode(
+        &mut self,
+        peer_behind: bool,
+        remote: &StabilityInfo,
+    ) -> Result<(), SessionError> {
+        if remote.gc_bounds() != self.stability.gc_bounds() {
+            return Err(SessionError::Protocol("a watermark or a horizon that was not agreed on"));
         }
         self.peer_behind = peer_behind;
-        self.peer_unproven = theirs.unproven;
-        let all_behind = self.stability.all_behind && theirs.all_behind;
-        let mut terms = Terms::of(self.behind, peer_behind, all_behind);
-        if terms == Terms::NoAuthority && !self.rules.hold(Rule::H28) {
-            terms = Terms::Authority;
+        self.peer_unvalidated = remote.unvalidated;
+        let all_behind = self.stability.all_behind && remote.all_behind;
+        let mut merge_mode = MergeMode::from_flags(self.behind, peer_behind, all_behind);
+        if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::H28) {
+            merge_mode = MergeMode::Authority;
         }
-        self.judge = Judge { terms, watermark: theirs.watermark };
+        self.merge_filter = MergeFilter { mode: merge_mode, watermark: remote.watermark };
         Ok(())
     }
 
@@ -335,51 +357,57 @@ impl Session {
 
     /// The root of the other side's frozen view; none before it is known.
     pub fn peer_root(&self) -> Option<RangeDigest> {
-        (!self.is_opening()).then_some(self.theirs.root)
+        (!self.is_opening()).then_some(self.remote_tree.root)
     }
 
     /// What it did so far.
-    pub fn tally(&self) -> Tally {
-        self.tally
+    pub fn counters(&self) -> SessionCounters {
+        self.counters
     }
 
     /// Whether it has found no unequal roots so far: then nothing is repaired.
-    pub fn is_check(&self) -> bool {
-        self.tally.searches == 0
+    pub fn is_check_only(&self) -> bool {
+        self.counters.searches == 0
     }
 
     /// Puts a frame of so many bytes, with all that the transport adds, to the session's account.
-    pub fn account(&mut self, way: Way, frame: &SessionFrame, bytes: u64, now: Duration) {
-        self.account.frame(way, frame, bytes, now);
+    pub fn record_frame(&mut self, direction: Direction, frame: &SessionFrame, bytes: u64, now: Duration) {
+        self.reporter.record_frame(direction, frame, bytes, now);
     }
 
     /// What people are told of it.
     pub fn report(&self, now: Duration) -> RepairSession {
-        let (phase, left) = match &self.phase {
+        let (phase, remaining) = match &self.phase {
             Phase::Opening => (RepairPhase::Opening, None),
-            Phase::Finding(_) => (RepairPhase::Finding, None),
-            Phase::Exchanging(exchange) => (RepairPhase::Exchanging, self.left(exchange)),
+            Phase::Diffing(_) => (RepairPhase::Finding, None),
+            Phase::Exchanging(exchange) => (RepairPhase::Exchanging, self.remaining_entries(exchange)),
             Phase::Closing => (RepairPhase::Closing, None),
         };
-        let Tally { named, sent, received, ideal, .. } = self.tally;
-        let report = self.account.report(phase, left, sent + received, now);
-        RepairSession { found: named, sent, received, bytes_ideal: ideal, ..report }
+        let SessionCounters { differing_keys, sent, received, ideal_bytes, .. } = self.counters;
+        let report = self.reporter.build_report(phase, remaining, sent + received, now);
+        RepairSession { found: differing_keys, sent, received, bytes_ideal: ideal_bytes, ..report }
     }
 
     /// Entries still to be exchanged: what this side knows of, or what a side that holds nothing was told.
-    fn left(&self, exchange: &Exchange) -> Option<u64> {
-        let told =
-            self.mine.root.is_zero().then(|| self.theirs.root.count.saturating_sub(self.tally.received));
-        told.or_else(|| exchange.left())
+    fn remaining_entries(&self, exchange: &Exchange) -> Option<u64> {
+        let bulk_remaining = self
+            .local_tree
+            .root
+            .is_zero()
+            .then(|| self.remote_tree.root.count.saturating_sub(self.counters.received));
+        bulk_remaining.or_else(|| exchange.remaining_entries())
     }
 
     /// Gives the view back to the store. The last thing done with a session.
-    pub fn release(&self, store: &Store) {
-        store.release_snapshot(self.view);
+    pub fn release_snapshot(&self, store: &Store) {
+        store.release_snapshot(self.snapshot_id);
     }
 
-    fn sends(&self, frames: Vec<SessionFrame>) -> Vec<Step> {
-        frames.into_iter().map(|frame| Step::Send { frame, after: self.rests_on }).collect()
+    fn send_actions(&self, frames: Vec<SessionFrame>) -> Vec<SessionAction> {
+        frames
+            .into_iter()
+            .map(|frame| SessionAction::Send { frame, after_durable: self.send_after_durable })
+            .collect()
     }
 }
 
@@ -389,437 +417,494 @@ impl Session {
 
 /// The most keys that one side brings to an exchange; the rest is left to the next one, which begins at
 /// once. Bounds a session's memory to tens of megabytes.
-pub const NAMES_MAX: usize = 125_000;
+pub const DIFF_ENTRIES_MAX: usize = 125_000;
 /// Steps of a search taken at a time; a search goes on after what else has come was looked at.
-const STEPS_AT_A_TIME: u32 = 8;
+const DIFF_STEPS_PER_POLL: u32 = 8;
 /// Frames that may wait for the search: more than all windows together let out.
-const HELD_MAX: usize = 64;
+const DEFERRED_FRAMES_MAX: usize = 64;
 /// Nothing is searched where the other side holds so many times more, and this side no more than so many entries: it
 /// names them all, and is sent everything else.
-const FEW_IN: u64 = 64;
-const FEW_MAX: u64 = 4_096;
+const BULK_RATIO_MIN: u64 = 64;
+const BULK_SMALL_SIDE_MAX: u64 = 4_096;
 
 /// What a search goes on with.
-pub(crate) enum Search {
-    Begin,
-    Heard(DiffMessage),
+pub(crate) enum DiffInput {
+    Start,
+    Message(DiffMessage),
     Resume,
 }
 
 impl Session {
     /// Begins to repair: both openings are known, and their roots differ.
-    fn repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn start_repair(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         if self.is_bulk() {
-            self.tally.searches = 1;
+            self.counters.searches = 1;
             let reason = "one side holds next to nothing: it is sent everything in order".into();
-            self.chosen(RepairMethod::Bulk, reason, self.mine.root.count.abs_diff(self.theirs.root.count));
-            self.phase = Phase::Exchanging(self.bulk(&env.store.snapshot(self.view))?);
-            if self.mine.root.count < self.theirs.root.count {
-                env.store.release_snapshot(self.view);
-                env.store.set_expected_entries(self.theirs.root.count);
+            self.record_method(
+                RepairMethod::Bulk,
+                reason,
+                self.local_tree.root.count.abs_diff(self.remote_tree.root.count),
+            );
+            self.phase = Phase::Exchanging(self.bulk_exchange(&env.store.snapshot(self.snapshot_id))?);
+            if self.local_tree.root.count < self.remote_tree.root.count {
+                env.store.release_snapshot(self.snapshot_id);
+                env.store.set_expected_entries(self.remote_tree.root.count);
             }
-            return self.pump(env);
+            return self.poll_exchange(env);
         }
-        self.search(DigestWidth::Truncated, env)
+        self.start_diff(DigestWidth::Truncated, env)
     }
 
     /// Whether one side holds next to nothing. Both sides say the same.
     fn is_bulk(&self) -> bool {
-        let (mine, theirs) = (self.mine.root.count, self.theirs.root.count);
-        let (few, many) = (mine.min(theirs), mine.max(theirs));
-        few == 0 || (few <= FEW_MAX && few.saturating_mul(FEW_IN) <= many)
+        let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
+        let (smaller, larger) = (local_count.min(remote_count), local_count.max(remote_count));
+        smaller == 0 || (smaller <= BULK_SMALL_SIDE_MAX && smaller.saturating_mul(BULK_RATIO_MIN) <= larger)
     }
 
     /// Whether this side names: the one with far fewer entries, else the initiator, which knows what differs first.
-    fn names(&self) -> bool {
-        let (mine, theirs) = (self.mine.root.count, self.theirs.root.count);
-        let far_fewer = |one: u64, other: u64| one < other / 4;
-        far_fewer(mine, theirs) || (self.is_initiated() && !far_fewer(theirs, mine))
+    fn is_offerer(&self) -> bool {
+        let (local_count, remote_count) = (self.local_tree.root.count, self.remote_tree.root.count);
+        let far_fewer = |count: u64, other_count: u64| count < other_count / 4;
+        far_fewer(local_count, remote_count) || (self.is_initiator() && !far_fewer(remote_count, local_count))
     }
 
-    fn bulk(&self, view: &StoreSnapshot<'_>) -> Result<Exchange, Failure> {
-        let (mine, theirs) = (self.mine.root, self.theirs.root);
-        if mine.count < theirs.count {
-            let rows = view.entries(0, u64::MAX, None, FEW_MAX as usize).map_err(|_| Failure::ViewLost)?;
-            let all: Vec<Found> = rows.into_iter().map(Found::new).collect::<Result<_, _>>()?;
-            return Ok(Exchange::Namer(Box::new(Namer::of_all(all, mine, theirs.count))));
+    fn bulk_exchange(&self, snapshot: &StoreSnapshot<'_>) -> Result<Exchange, SessionError> {
+        let (local_root, remote_root) = (self.local_tree.root, self.remote_tree.root);
+        if local_root.count < remote_root.count {
+            let rows = snapshot
+                .entries(0, u64::MAX, None, BULK_SMALL_SIDE_MAX as usize)
+                .map_err(|_| SessionError::SnapshotLost)?;
+            let entries: Vec<DiffEntry> =
+                rows.into_iter().map(DiffEntry::from_snapshot_entry).collect::<Result<_, _>>()?;
+            return Ok(Exchange::Offerer(Box::new(Offerer::from_full_snapshot(
+                entries,
+                local_root,
+                remote_root.count,
+            ))));
         }
-        Ok(Exchange::Joiner(Box::new(Joiner::new(Own::all(mine.count), mine, !theirs.is_zero()))))
+        Ok(Exchange::Requester(Box::new(Requester::new(
+            LocalEntries::full_scan(local_root.count),
+            local_root,
+            !remote_root.is_zero(),
+        ))))
     }
 
     /// Begins a search; the responder speaks first.
-    fn search(&mut self, width: DigestWidth, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        self.tally.searches += 1;
-        self.found.clear();
-        (self.own_close, self.peer_close) = (None, None);
-        let finder = if self.is_initiated() {
-            DiffSearch::initiator(&self.mine, &self.theirs, width)
+    fn start_diff(
+        &mut self,
+        width: DigestWidth,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
+        self.counters.searches += 1;
+        self.diff_entries.clear();
+        (self.local_close, self.peer_close) = (None, None);
+        let search = if self.is_initiator() {
+            DiffSearch::initiator(&self.local_tree, &self.remote_tree, width)
         } else {
-            DiffSearch::responder(&self.mine, &self.theirs, width, self.prefer)
+            DiffSearch::responder(&self.local_tree, &self.remote_tree, width, self.diff_preference)
         };
-        self.phase = Phase::Finding(Box::new(finder));
-        self.account.edit().estimate = self.mine.estimate_diff(&self.theirs);
-        self.find(Search::Begin, env)
+        self.phase = Phase::Diffing(Box::new(search));
+        self.reporter.report_mut().estimate = self.local_tree.estimate_diff(&self.remote_tree);
+        self.advance_diff(DiffInput::Start, env)
     }
 
     /// Goes on searching with a message of the other side, or at the search's beginning without one, up to where it
     /// must wait or is done.
-    fn find(&mut self, message: Search, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        let view: StoreSnapshot<'_> = env.store.snapshot(self.view);
-        let Phase::Finding(finder) = &mut self.phase else {
-            return Err(Failure::Protocol("a search message outside a search"));
+    fn advance_diff(
+        &mut self,
+        input: DiffInput,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
+        let snapshot: StoreSnapshot<'_> = env.store.snapshot(self.snapshot_id);
+        let Phase::Diffing(search) = &mut self.phase else {
+            return Err(SessionError::Protocol("a search message outside a search"));
         };
-        let mut messages = Vec::new();
-        let mut step = match message {
-            Search::Heard(message) => finder.handle_message(&view, message)?,
-            Search::Begin => finder.start(&view)?,
-            Search::Resume => finder.resume(&view)?,
+        let mut frames = Vec::new();
+        let mut step = match input {
+            DiffInput::Message(message) => search.handle_message(&snapshot, message)?,
+            DiffInput::Start => search.start(&snapshot)?,
+            DiffInput::Resume => search.resume(&snapshot)?,
         };
-        let mut taken = 0;
+        let mut step_count = 0;
         let next = loop {
             for row in step.differing {
-                if self.found.len() < NAMES_MAX {
-                    self.found.push(Found::new(row)?);
+                if self.diff_entries.len() < DIFF_ENTRIES_MAX {
+                    self.diff_entries.push(DiffEntry::from_snapshot_entry(row)?);
                 } else {
-                    self.cut = true;
+                    self.truncated = true;
                 }
             }
-            messages.extend(step.message.map(SessionFrame::Find));
-            taken += 1;
+            frames.extend(step.message.map(SessionFrame::Diff));
+            step_count += 1;
             match step.next {
-                NextAction::Resume if taken < STEPS_AT_A_TIME && env.allowed.now => {
-                    step = finder.resume(&view)?
+                NextAction::Resume if step_count < DIFF_STEPS_PER_POLL && env.budget.is_ready => {
+                    step = search.resume(&snapshot)?
                 }
                 next => break next,
             }
         };
-        if let Some(choice) = finder.choice() {
+        if let Some(choice) = search.choice() {
             let method = match choice.method {
                 DiffMethod::Tree => RepairMethod::Tree,
                 DiffMethod::Sketch => RepairMethod::Sketch,
             };
-            self.chosen(method, choice.reason.to_string(), choice.estimate);
+            self.record_method(method, choice.reason.to_string(), choice.estimate);
         }
-        let mut steps = self.sends(messages);
+        let mut actions = self.send_actions(frames);
         match next {
-            NextAction::Wait => return Ok(steps),
+            NextAction::Wait => return Ok(actions),
             NextAction::Resume => {
-                steps.push(Step::Again);
-                self.working = true;
-                return Ok(steps);
+                actions.push(SessionAction::ScheduleResume);
+                self.diff_in_progress = true;
+                return Ok(actions);
             }
             NextAction::Done => {}
         }
-        let found = std::mem::take(&mut self.found);
-        let cut = std::mem::take(&mut self.cut);
-        self.phase = Phase::Exchanging(if self.names() {
-            Exchange::Namer(Box::new(Namer::new(found, cut, self.mine.root, self.theirs.root.count)))
+        let diff_entries = std::mem::take(&mut self.diff_entries);
+        let truncated = std::mem::take(&mut self.truncated);
+        self.phase = Phase::Exchanging(if self.is_offerer() {
+            Exchange::Offerer(Box::new(Offerer::new(
+                diff_entries,
+                truncated,
+                self.local_tree.root,
+                self.remote_tree.root.count,
+            )))
         } else {
-            let own = Own::Found { rest: found.into(), cut };
-            Exchange::Joiner(Box::new(Joiner::new(own, self.mine.root, true)))
+            let local_entries = LocalEntries::Diff { entries: diff_entries.into(), truncated };
+            Exchange::Requester(Box::new(Requester::new(local_entries, self.local_tree.root, true)))
         });
-        steps.extend(self.pump(env)?);
-        Ok(steps)
+        actions.extend(self.poll_exchange(env)?);
+        Ok(actions)
     }
 }
 
 // What a session does with what comes: frames, and what became of its merges and flushes.
 
 /// Credit for less is no progress: a peer that only says that it is there must not keep a session by it.
-const PROGRESS_BYTES: u64 = 4 << 10;
+const PROGRESS_BYTES_MIN: u64 = 4 << 10;
 
 impl Session {
     /// A frame of the other side.
-    pub fn frame(&mut self, frame: SessionFrame, env: SessionEnv<'_>) -> Vec<Step> {
-        self.heard = env.now.mono;
-        if !matches!(frame, SessionFrame::Taken { names: 0, data: 0..PROGRESS_BYTES }) {
-            self.progressed = env.now.mono;
+    pub fn handle_frame(&mut self, frame: SessionFrame, env: SessionEnv<'_>) -> Vec<SessionAction> {
+        self.last_activity = env.now.mono;
+        if !matches!(frame, SessionFrame::Credit { offer_frames: 0, data_bytes: 0..PROGRESS_BYTES_MIN }) {
+            self.last_progress = env.now.mono;
         }
         if frame == SessionFrame::KEEPALIVE {
             return Vec::new();
         }
-        if !self.working || matches!(frame, SessionFrame::Abort(_)) {
-            return self.take(frame, env).unwrap_or_else(|failure| self.fail(failure));
+        if !self.diff_in_progress || matches!(frame, SessionFrame::Abort(_)) {
+            return self.process_frame(frame, env).unwrap_or_else(|error| self.fail(error));
         }
-        if self.held.len() >= HELD_MAX {
-            return self.fail(Failure::Protocol("frames beyond all windows"));
+        if self.deferred_frames.len() >= DEFERRED_FRAMES_MAX {
+            return self.fail(SessionError::Protocol("frames beyond all windows"));
         }
-        self.held.push_back(frame);
+        self.deferred_frames.push_back(frame);
         Vec::new()
     }
 
-    /// A merge asked for with [`Step::Merge`] is in the store.
-    pub fn stored(&mut self, env: SessionEnv<'_>) -> Vec<Step> {
-        self.note_progress(env.now.mono);
-        let bytes = self.merges.pop_front().unwrap_or(0);
-        self.flow.data_done(bytes);
-        let credit = self.flow.credit(env.allowed).into_iter().collect();
-        let mut steps = self.sends(credit);
-        if self.flow.owes(env.allowed) {
-            steps.push(Step::Again);
+    /// A merge asked for with [`SessionAction::Merge`] is in the store.
+    pub fn handle_stored(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
+        self.record_progress(env.now.mono);
+        let bytes = self.pending_merges.pop_front().unwrap_or(0);
+        self.flow.record_data_processed(bytes);
+        let credit = self.flow.grant_credit(env.budget).into_iter().collect();
+        let mut actions = self.send_actions(credit);
+        if self.flow.should_grant_credit(env.budget) {
+            actions.push(SessionAction::ScheduleResume);
         }
-        steps.extend(self.settle(env.store));
-        steps
+        actions.extend(self.poll_finish(env.store));
+        actions
     }
 
-    /// A flush asked for with [`Step::Flush`] is done.
-    pub fn flushed(&mut self, seq: Seq, env: SessionEnv<'_>) -> Vec<Step> {
-        if self.flushing != Some(seq) {
+    /// A flush asked for with [`SessionAction::Flush`] is done.
+    pub fn handle_flushed(&mut self, seq: Seq, env: SessionEnv<'_>) -> Vec<SessionAction> {
+        if self.flush_seq != Some(seq) {
             return Vec::new();
         }
-        self.heard = env.now.mono;
-        self.flushed = true;
-        let mut steps = Vec::new();
-        if self.own_close.is_some() {
-            let (left_out, withheld) = (self.incoming.left_out > 0, self.incoming.withheld > 0);
-            let done = SessionFrame::Done { left_out, withheld };
-            steps.extend(self.sends(vec![done]));
+        self.last_activity = env.now.mono;
+        self.is_flushed = true;
+        let mut actions = Vec::new();
+        if self.local_close.is_some() {
+            let (incomplete, withheld) = (self.incoming.unresolved_keys > 0, self.incoming.withheld_keys > 0);
+            let done = SessionFrame::Done { incomplete, withheld };
+            actions.extend(self.send_actions(vec![done]));
         }
-        steps.extend(self.settle(env.store));
-        steps
+        actions.extend(self.poll_finish(env.store));
+        actions
     }
 
-    /// Goes on, after [`Step::Again`].
-    pub fn resume(&mut self, env: SessionEnv<'_>) -> Vec<Step> {
+    /// Goes on, after [`SessionAction::ScheduleResume`].
+    pub fn resume(&mut self, env: SessionEnv<'_>) -> Vec<SessionAction> {
         // What was held back on this side is not held against the other.
-        self.heard = env.now.mono;
-        let mut steps = Vec::new();
-        let searching = std::mem::take(&mut self.working);
-        let mut more = if searching { self.find(Search::Resume, env) } else { self.pump(env) };
+        self.last_activity = env.now.mono;
+        let mut actions = Vec::new();
+        let was_diffing = std::mem::take(&mut self.diff_in_progress);
+        let mut result =
+            if was_diffing { self.advance_diff(DiffInput::Resume, env) } else { self.poll_exchange(env) };
         loop {
-            match more {
-                Ok(more) => steps.extend(more),
-                Err(failure) => {
-                    steps.extend(self.fail(failure));
-                    return steps;
+            match result {
+                Ok(new_actions) => actions.extend(new_actions),
+                Err(error) => {
+                    actions.extend(self.fail(error));
+                    return actions;
                 }
             }
-            let ended = matches!(steps.last(), Some(Step::End(_)));
-            match self.held.pop_front() {
-                Some(frame) if !self.working && !ended => more = self.take(frame, env),
+            let ended = matches!(actions.last(), Some(SessionAction::End(_)));
+            match self.deferred_frames.pop_front() {
+                Some(frame) if !self.diff_in_progress && !ended => result = self.process_frame(frame, env),
                 Some(frame) => {
-                    self.held.push_front(frame);
-                    return steps;
+                    self.deferred_frames.push_front(frame);
+                    return actions;
                 }
-                None => return steps,
+                None => return actions,
             }
         }
     }
 
     /// Gives up: tells the other side and ends.
-    pub fn fail(&mut self, failure: Failure) -> Vec<Step> {
-        let mut steps = self.sends(vec![SessionFrame::Abort(failure.reason())]);
-        steps.push(Step::End(Ending::Failed(failure)));
-        steps
+    pub fn fail(&mut self, error: SessionError) -> Vec<SessionAction> {
+        let mut actions = self.send_actions(vec![SessionFrame::Abort(error.abort_reason())]);
+        actions.push(SessionAction::End(SessionOutcome::Failed(error)));
+        actions
     }
 
-    fn take(&mut self, frame: SessionFrame, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn process_frame(
+        &mut self,
+        frame: SessionFrame,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
         let length = frame.data_bytes();
         match frame {
-            SessionFrame::Open(_) => Err(Failure::Protocol("a second opening")),
-            SessionFrame::Opened(opened) => self.opened(opened, env),
-            SessionFrame::Find(message) => self.find(Search::Heard(message), env),
-            SessionFrame::Names(names) => {
+            SessionFrame::Open(_) => Err(SessionError::Protocol("a second opening")),
+            SessionFrame::Opened(response) => self.handle_opened(response, env),
+            SessionFrame::Diff(message) => self.advance_diff(DiffInput::Message(message), env),
+            SessionFrame::Offers(offers) => {
                 let Phase::Exchanging(exchange) = &mut self.phase else {
-                    return Err(Failure::Protocol("names outside an exchange"));
+                    return Err(SessionError::Protocol("names outside an exchange"));
                 };
-                exchange.names(names, &mut self.flow)?;
-                self.pump(env)
+                exchange.handle_offers(offers, &mut self.flow)?;
+                self.poll_exchange(env)
             }
-            SessionFrame::Wants(packed) => {
+            SessionFrame::Requests(packed) => {
                 let Phase::Exchanging(exchange) = &mut self.phase else {
-                    return Err(Failure::Protocol("wants outside an exchange"));
+                    return Err(SessionError::Protocol("wants outside an exchange"));
                 };
-                exchange.wants(unpack_wants(packed).map_err(Failure::Form)?)?;
-                self.pump(env)
+                exchange.handle_requests(unpack_requests(packed).map_err(SessionError::Unpack)?)?;
+                self.poll_exchange(env)
             }
-            SessionFrame::Taken { names, data } => {
-                self.flow.taken(names, data)?;
-                self.pump(env)
+            SessionFrame::Credit { offer_frames, data_bytes } => {
+                self.flow.handle_credit(offer_frames, data_bytes)?;
+                self.poll_exchange(env)
             }
             SessionFrame::Data(data) => {
-                if self.incoming.is_open() {
-                    return Err(Failure::Protocol("data between pieces"));
+                if self.incoming.is_reassembling() {
+                    return Err(SessionError::Protocol("data between pieces"));
                 }
-                self.flow.data_came(length)?;
-                self.data(data, length, env)
+                self.flow.record_data_received(length)?;
+                self.handle_data(data, length, env)
             }
-            SessionFrame::Piece { left, bytes } => {
-                self.flow.data_came(length)?;
-                match self.incoming.piece(left, &bytes)? {
-                    Some(whole) => self.data(whole.into(), length, env),
+            SessionFrame::Chunk { remaining, bytes } => {
+                self.flow.record_data_received(length)?;
+                match self.incoming.push_chunk(remaining, &bytes)? {
+                    Some(reassembled) => self.handle_data(reassembled.into(), length, env),
                     None => {
-                        self.flow.data_done(length);
-                        self.pump(env)
+                        self.flow.record_data_processed(length);
+                        self.poll_exchange(env)
                     }
                 }
             }
-            SessionFrame::Close(close) => self.closed(close, env),
-            SessionFrame::Done { left_out, withheld } => {
-                let last = self.own_close.is_some() && self.peer_close.is_some() && self.peer_done.is_none();
-                if !last {
-                    return Err(Failure::Protocol("done before both have closed, or twice"));
+            SessionFrame::Close(close) => self.handle_close(close, env),
+            SessionFrame::Done { incomplete, withheld } => {
+                let is_expected =
+                    self.local_close.is_some() && self.peer_close.is_some() && self.peer_done.is_none();
+                if !is_expected {
+                    return Err(SessionError::Protocol("done before both have closed, or twice"));
                 }
-                self.peer_done = Some(PeerDone { left_out, withheld });
-                Ok(self.settle(env.store))
+                self.peer_done = Some(PeerDone { incomplete, withheld });
+                Ok(self.poll_finish(env.store))
             }
-            SessionFrame::Abort(reason) => Ok(vec![Step::End(Ending::Aborted(reason))]),
+            SessionFrame::Abort(reason) => Ok(vec![SessionAction::End(SessionOutcome::Aborted(reason))]),
         }
     }
 
-    fn opened(&mut self, opened: Opened, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn handle_opened(
+        &mut self,
+        response: OpenResponse,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
         if !self.is_opening() {
-            return Err(Failure::Protocol("an opening answered twice"));
+            return Err(SessionError::Protocol("an opening answered twice"));
         }
-        match opened {
-            Opened::Busy => Ok(vec![Step::End(Ending::Busy)]),
-            Opened::MembershipFirst(membership) => Ok(vec![Step::End(Ending::MembershipFirst(membership))]),
-            Opened::MarksFirst(_) => Ok(vec![Step::End(Ending::MarksFirst)]),
-            Opened::Identical { behind, stability } => {
-                self.agree(behind, &stability)?;
-                self.theirs = self.mine;
+        match response {
+            OpenResponse::Busy => Ok(vec![SessionAction::End(SessionOutcome::Busy)]),
+            OpenResponse::MembershipMismatch(membership) => {
+                Ok(vec![SessionAction::End(SessionOutcome::MembershipMismatch(membership))])
+            }
+            OpenResponse::GcBoundsMismatch(_) => {
+                Ok(vec![SessionAction::End(SessionOutcome::GcBoundsMismatch)])
+            }
+            OpenResponse::Identical { behind, stability } => {
+                self.negotiate_merge_mode(behind, &stability)?;
+                self.remote_tree = self.local_tree;
                 self.phase = Phase::Closing;
                 // The opening left only once this view was durable, and so did the answer.
-                let ending = if self.is_stale(env.store) { Ending::Withheld } else { Ending::Identical };
-                Ok(vec![Step::End(ending)])
+                let outcome = if self.is_stale(env.store) {
+                    SessionOutcome::Withheld
+                } else {
+                    SessionOutcome::Identical
+                };
+                Ok(vec![SessionAction::End(outcome)])
             }
-            Opened::Differ { behind, tree, stability } => {
-                self.agree(behind, &stability)?;
-                self.theirs = *tree;
-                if self.theirs.root == self.mine.root {
-                    return Err(Failure::Protocol("equal roots that are said to differ"));
+            OpenResponse::Different { behind, tree, stability } => {
+                self.negotiate_merge_mode(behind, &stability)?;
+                self.remote_tree = *tree;
+                if self.remote_tree.root == self.local_tree.root {
+                    return Err(SessionError::Protocol("equal roots that are said to differ"));
                 }
-                self.repair(env)
+                self.start_repair(env)
             }
         }
     }
 
     /// Data of so many bytes of credit.
-    fn data(&mut self, data: Data, credit: u64, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        let view = env.store.snapshot(self.view);
+    fn handle_data(
+        &mut self,
+        data: DataFrame,
+        credit_bytes: u64,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
+        let snapshot = env.store.snapshot(self.snapshot_id);
         let Phase::Exchanging(exchange) = &mut self.phase else {
-            return Err(Failure::Protocol("data outside an exchange"));
+            return Err(SessionError::Protocol("data outside an exchange"));
         };
         if self.peer_close.is_some() {
-            return Err(Failure::Protocol("data after the close"));
+            return Err(SessionError::Protocol("data after the close"));
         }
-        let items = data.into_items().map_err(Failure::Form)?;
-        let came: Vec<Came> = exchange.data(items, &view, self.judge, &mut self.tally)?;
+        let items = data.into_items().map_err(SessionError::Unpack)?;
+        let received: Vec<ReceivedDelta> =
+            exchange.handle_data(items, &snapshot, self.merge_filter, &mut self.counters)?;
         // Who held nothing holds nothing alone: a joiner need not look.
-        let alone = match self.mine.root.is_zero() {
+        let orphans = match self.local_tree.root.is_zero() {
             true => Vec::new(),
-            false => self.incoming.alone(&came, self.judge, env.store)?,
+            false => self.incoming.find_orphans(&received, self.merge_filter, env.store)?,
         };
-        let entries: Vec<(Key, Entry)> = self.incoming.entries(came, self.judge, env.store)?;
-        self.tally.received += entries.len() as u64;
-        (self.tally.refused, self.tally.declined) = (self.incoming.refused, self.incoming.declined);
-        let mut steps = self.quarantine(alone);
-        self.merges.push_back(credit);
-        steps.push(Step::Merge(entries));
+        let entries: Vec<(Key, Entry)> = self.incoming.resolve(received, self.merge_filter, env.store)?;
+        self.counters.received += entries.len() as u64;
+        (self.counters.refused_siblings, self.counters.declined_keys) =
+            (self.incoming.refused_siblings, self.incoming.declined_keys);
+        let mut actions = self.quarantine_actions(orphans);
+        self.pending_merges.push_back(credit_bytes);
+        actions.push(SessionAction::Merge(entries));
         // What came by its key alone may have to be answered.
-        steps.extend(self.pump(env)?);
-        Ok(steps)
+        actions.extend(self.poll_exchange(env)?);
+        Ok(actions)
     }
 
     /// What the other side, whose word counts, does not hold and knows nothing of: taken out before anything is flushed.
-    fn quarantine(&mut self, alone: Vec<(Key, Entry)>) -> Vec<Step> {
-        if alone.is_empty() {
+    fn quarantine_actions(&mut self, orphans: Vec<(Key, Entry)>) -> Vec<SessionAction> {
+        if orphans.is_empty() {
             return Vec::new();
         }
-        self.merges.push_back(0);
-        vec![Step::Quarantine(alone)]
+        self.pending_merges.push_back(0);
+        vec![SessionAction::Quarantine(orphans)]
     }
 
     /// One step of the exchange.
-    fn pump(&mut self, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn poll_exchange(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
         let Phase::Exchanging(exchange) = &mut self.phase else {
-            let credit = self.flow.credit(env.allowed).into_iter().collect();
-            return Ok(self.sends(credit));
+            let credit = self.flow.grant_credit(env.budget).into_iter().collect();
+            return Ok(self.send_actions(credit));
         };
-        let view = env.store.snapshot(self.view);
+        let snapshot = env.store.snapshot(self.snapshot_id);
         let mut exchange_env = ExchangeEnv::new(
             env.store,
-            view,
+            snapshot,
             &mut self.flow,
-            &mut self.tally,
-            env.allowed.bytes(),
-            self.mine.root.count,
-            self.judge,
+            &mut self.counters,
+            env.budget.available_bytes(),
+            self.local_tree.root.count,
+            self.merge_filter,
         );
-        let pumped = exchange.pump(&mut exchange_env)?;
-        let (mut frames, alone) = (exchange_env.out, exchange_env.alone);
-        if exchange_env.newer {
+        let poll = exchange.poll(&mut exchange_env)?;
+        let (mut frames, orphans) = (exchange_env.outgoing, exchange_env.orphans);
+        if exchange_env.read_past_snapshot {
             // Asked after it was read: what is told of it leaves only once it is durable.
-            self.rests_on = env.store.last_seq();
+            self.send_after_durable = env.store.last_seq();
         }
-        let closed = exchange.close().filter(|_| self.own_close.is_none());
-        frames.extend(self.flow.credit(env.allowed));
-        frames.extend(closed.map(SessionFrame::Close));
-        let mut steps = self.quarantine(alone);
-        steps.extend(self.sends(frames));
-        if pumped == Pumped::Again || self.flow.owes(env.allowed) {
-            steps.push(Step::Again);
+        let close = exchange.close_frame().filter(|_| self.local_close.is_none());
+        frames.extend(self.flow.grant_credit(env.budget));
+        frames.extend(close.map(SessionFrame::Close));
+        let mut actions = self.quarantine_actions(orphans);
+        actions.extend(self.send_actions(frames));
+        if poll == ExchangePoll::Ready || self.flow.should_grant_credit(env.budget) {
+            actions.push(SessionAction::ScheduleResume);
         }
-        if closed.is_some() {
-            self.own_close = closed;
-            steps.extend(self.decide(env)?);
+        if close.is_some() {
+            self.local_close = close;
+            actions.extend(self.verify_remainders(env)?);
         }
-        Ok(steps)
+        Ok(actions)
     }
 
-    fn closed(&mut self, close: Close, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
+    fn handle_close(
+        &mut self,
+        close: CloseFrame,
+        env: SessionEnv<'_>,
+    ) -> Result<Vec<SessionAction>, SessionError> {
         let Phase::Exchanging(exchange) = &mut self.phase else {
-            return Err(Failure::Protocol("a close outside an exchange"));
+            return Err(SessionError::Protocol("a close outside an exchange"));
         };
-        if self.incoming.is_open() || self.peer_close.replace(close).is_some() {
-            return Err(Failure::Protocol("closed twice, or in the middle of an entry"));
+        if self.incoming.is_reassembling() || self.peer_close.replace(close).is_some() {
+            return Err(SessionError::Protocol("closed twice, or in the middle of an entry"));
         }
-        exchange.peer_closed()?;
+        exchange.handle_peer_close()?;
         // With its own close, which may come of this, the step goes on to the decision.
-        if self.own_close.is_none() { self.pump(env) } else { self.decide(env) }
+        if self.local_close.is_none() { self.poll_exchange(env) } else { self.verify_remainders(env) }
     }
 
     /// Both sides have sent all: were all differences named?
-    fn decide(&mut self, env: SessionEnv<'_>) -> Result<Vec<Step>, Failure> {
-        let (Some(own), Some(peer)) = (self.own_close, self.peer_close) else { return Ok(Vec::new()) };
-        let cut = own.cut || peer.cut;
-        if !cut && own.remainder != peer.remainder {
-            if self.tally.searches >= 2 || !self.rules.hold(Rule::H7) {
-                return Err(Failure::Unequal);
+    fn verify_remainders(&mut self, env: SessionEnv<'_>) -> Result<Vec<SessionAction>, SessionError> {
+        let (Some(local), Some(remote)) = (self.local_close, self.peer_close) else { return Ok(Vec::new()) };
+        let truncated = local.truncated || remote.truncated;
+        if !truncated && local.remainder != remote.remainder {
+            if self.counters.searches >= 2 || !self.rules.is_enabled(Rule::H7) {
+                return Err(SessionError::RemainderMismatch);
             }
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
-            self.tally.named = 0;
-            return self.search(DigestWidth::Full, env);
+            self.counters.differing_keys = 0;
+            return self.start_diff(DigestWidth::Full, env);
         }
-        self.cut = cut;
+        self.truncated = truncated;
         self.phase = Phase::Closing;
-        Ok(self.settle(env.store))
+        Ok(self.poll_finish(env.store))
     }
 
     /// Never, unless a rule is switched off: what was found on frozen roots counts, whatever is written meanwhile.
     fn is_stale(&self, store: &Store) -> bool {
-        !self.rules.hold(Rule::H6) && store.root() != self.mine.root
+        !self.rules.is_enabled(Rule::H6) && store.root() != self.local_tree.root
     }
 
     /// Once all is exchanged and stored: flush, then say so; once both have, end.
-    fn settle(&mut self, store: &Store) -> Vec<Step> {
+    fn poll_finish(&mut self, store: &Store) -> Vec<SessionAction> {
         if !matches!(self.phase, Phase::Closing) {
             return Vec::new();
         }
-        if self.flushing.is_none() && self.merges.is_empty() {
+        if self.flush_seq.is_none() && self.pending_merges.is_empty() {
             let seq = store.last_seq();
-            self.flushing = Some(seq);
-            return vec![Step::Flush(seq)];
+            self.flush_seq = Some(seq);
+            return vec![SessionAction::Flush(seq)];
         }
         match self.peer_done {
-            Some(PeerDone { left_out, withheld }) if self.flushed => {
-                let nothing = self.cut || left_out || self.incoming.left_out > 0;
-                let ending = match withheld || self.incoming.withheld > 0 || self.is_stale(store) {
-                    true => Ending::Withheld,
-                    false if nothing => Ending::More,
-                    false => Ending::Identical,
+            Some(PeerDone { incomplete, withheld }) if self.is_flushed => {
+                let is_partial = self.truncated || incomplete || self.incoming.unresolved_keys > 0;
+                let outcome = match withheld || self.incoming.withheld_keys > 0 || self.is_stale(store) {
+                    true => SessionOutcome::Withheld,
+                    false if is_partial => SessionOutcome::Partial,
+                    false => SessionOutcome::Identical,
                 };
-                vec![Step::End(ending)]
+                vec![SessionAction::End(outcome)]
             }
             _ => Vec::new(),
         }

@@ -54,15 +54,18 @@ use thiserror::Error;
 use crate::membership::Membership;
 pub use crate::repair::SessionConfig;
 
-pub use flow::Allowance;
-pub use frames::{AbortReason, Close, Data, Names, Open, Opened, SessionFrame, SessionId, Stability};
-pub use machine::{Begin, Session, SessionEnv};
+pub use flow::RepairBudget;
+pub use frames::{
+    AbortReason, CloseFrame, DataFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId,
+    StabilityInfo,
+};
+pub use machine::{Session, SessionEnv, SessionParams};
 pub use merkle::MethodPreference;
-pub use report::{Account, Way};
+pub use report::{Direction, SessionReporter};
 
 /// An entry of the frozen view that differs from the other side's, or is missing there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DiffEntry {
     /// The key's token.
     pub token: u64,
     /// The key.
@@ -71,72 +74,72 @@ pub struct Found {
     pub digest: u128,
 }
 
-impl Found {
+impl DiffEntry {
     /// An entry that a view gave.
-    fn new((token, key, digest): merkle::SnapshotEntry) -> Result<Self, Failure> {
-        let key = Key::new(Vec::from(key)).map_err(|_| Failure::Protocol("a key that is none"))?;
+    fn from_snapshot_entry((token, key, digest): merkle::SnapshotEntry) -> Result<Self, SessionError> {
+        let key = Key::new(Vec::from(key)).map_err(|_| SessionError::Protocol("a key that is none"))?;
         Ok(Self { token, key, digest })
     }
 }
 
 /// What a session wants done, in this order.
 #[derive(Debug)]
-pub enum Step {
+pub enum SessionAction {
     /// Send this to the peer once everything up to `after` is durable.
     Send {
         /// The frame.
         frame: SessionFrame,
         /// What it may depend on.
-        after: Seq,
+        after_durable: Seq,
     },
-    /// Merge these entries, and say so with [`Session::stored`].
+    /// Merge these entries, and say so with [`Session::handle_stored`].
     Merge(Vec<(Key, Entry)>),
-    /// Put these siblings into quarantine and take them out of the store, and say so with [`Session::stored`].
+    /// Put these siblings into quarantine and take them out of the store, and say so with [`Session::handle_stored`].
     Quarantine(Vec<(Key, Entry)>),
     /// There is more to do: call [`Session::resume`] soon, after what else has come, once repair may go on.
-    Again,
+    ScheduleResume,
     /// Flush, and say so with [`Session::flushed`].
     Flush(Seq),
     /// The session is over; release its view.
-    End(Ending),
+    End(SessionOutcome),
 }
 
 /// How a session ended.
 #[derive(Debug)]
-pub enum Ending {
+pub enum SessionOutcome {
     /// The two were proven identical as of the session's start.
     Identical,
     /// Data was exchanged, but nothing is claimed: there is more than one session takes. Go on at once.
-    More,
+    Partial,
     /// Something was withheld on one of the sides: nothing is claimed, and going on at once would not help.
     Withheld,
     /// The memberships differ; this is the peer's.
-    MembershipFirst(Box<Membership>),
+    MembershipMismatch(Box<Membership>),
     /// Watermark or horizon differ.
-    MarksFirst,
+    GcBoundsMismatch,
     /// The peer has no time now.
     Busy,
     /// The peer gave up.
     Aborted(AbortReason),
     /// This side gave up.
-    Failed(Failure),
+    Failed(SessionError),
 }
 
 /// Why this side gives a session up. What was merged stays; the next session finds only what is left.
 #[derive(Debug, Error)]
-pub enum Failure {
+pub enum SessionError {
     /// The peer sent what has no place here.
     #[error("the peer broke the protocol: {0}")]
     Protocol(&'static str),
     /// The peer's names, wants or data cannot be read.
     #[error("the peer sent what cannot be read: {0}")]
-    Form(packed::Malformed),
+    Unpack(packed::UnpackError),
     /// The peer's search messages do not hold together.
     #[error("the search failed: {0}")]
-    Find(#[from] merkle::DiffError),
+    Diff(#[from] merkle::DiffError),
     /// Too much changed since the view was frozen.
     #[error("the frozen view was lost")]
-    ViewLost,
+    SnapshotLost,
     /// The store failed.
     #[error("the store failed: {0}")]
     Store(StoreError),
@@ -145,10 +148,10 @@ pub enum Failure {
     TimedOut,
     /// Its throughput was too low to count as progress. The next one continues.
     #[error("it has moved too little for the time that it has run")]
-    Overlong,
+    TooSlow,
     /// Even at full width not all that differs was named.
     #[error("the roots differ, yet a search at full width did not name what differs")]
-    Unequal,
+    RemainderMismatch,
     /// This node stops, was removed, or its store failed.
     #[error("this node takes no part any more")]
     Stopping,
@@ -160,30 +163,30 @@ pub enum Failure {
     Replaced,
 }
 
-impl Failure {
-    fn reason(&self) -> AbortReason {
+impl SessionError {
+    fn abort_reason(&self) -> AbortReason {
         match self {
-            Self::ViewLost | Self::Find(merkle::DiffError::Snapshot(_)) => AbortReason::ViewLost,
-            Self::Protocol(_) | Self::Form(_) | Self::Find(_) => AbortReason::Protocol,
+            Self::SnapshotLost | Self::Diff(merkle::DiffError::Snapshot(_)) => AbortReason::SnapshotLost,
+            Self::Protocol(_) | Self::Unpack(_) | Self::Diff(_) => AbortReason::Protocol,
             Self::Store(_) | Self::Stopping => AbortReason::Stopped,
             Self::TimedOut | Self::PeerGone | Self::Replaced => AbortReason::TimedOut,
-            Self::Overlong => AbortReason::Overlong,
-            Self::Unequal => AbortReason::Unequal,
+            Self::TooSlow => AbortReason::TooSlow,
+            Self::RemainderMismatch => AbortReason::RemainderMismatch,
         }
     }
 }
 
-impl Failure {
+impl SessionError {
     /// Under which name failures of this kind are counted.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Protocol(_) | Self::Form(_) => "protocol",
-            Self::Find(merkle::DiffError::Snapshot(_)) | Self::ViewLost => "view_lost",
-            Self::Find(_) => "search",
+            Self::Protocol(_) | Self::Unpack(_) => "protocol",
+            Self::Diff(merkle::DiffError::Snapshot(_)) | Self::SnapshotLost => "view_lost",
+            Self::Diff(_) => "search",
             Self::Store(_) => "store",
             Self::TimedOut => "timed_out",
-            Self::Overlong => "overlong",
-            Self::Unequal => "unequal",
+            Self::TooSlow => "overlong",
+            Self::RemainderMismatch => "unequal",
             Self::PeerGone => "peer_gone",
             Self::Replaced => "replaced",
             Self::Stopping => "stopping",
@@ -193,19 +196,19 @@ impl Failure {
 
 /// What a session did so far, for people.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct SessionCounters {
     /// Keys named as differing by either side.
-    pub named: u64,
+    pub differing_keys: u64,
     /// Entries sent.
     pub sent: u64,
     /// Entries received.
     pub received: u64,
     /// Bytes, both directions, of the keys and the encoded siblings that the other side lacked.
-    pub ideal: u64,
+    pub ideal_bytes: u64,
     /// Searches made: 1, or 2 when the first missed something.
     pub searches: u8,
     /// Siblings that were not taken, since they were replaced long ago.
-    pub refused: u64,
+    pub refused_siblings: u64,
     /// Keys whose values were not taken for lack of disk space.
-    pub declined: u64,
+    pub declined_keys: u64,
 }

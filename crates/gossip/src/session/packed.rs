@@ -29,45 +29,45 @@ use model::{Context, Delta, DeltaSibling, Dot, EntrySummary, Expiry, Hash, Hlc, 
 use thiserror::Error;
 
 /// The most names or wants that are read from a frame.
-pub const NAMES_A_FRAME_MAX: usize = 4_096;
+pub const OFFERS_PER_FRAME_MAX: usize = 4_096;
 /// The most data items that are read from a frame.
-pub const ITEMS_A_FRAME_MAX: usize = 16_384;
+pub const ITEMS_PER_FRAME_MAX: usize = 16_384;
 
 /// Bytes that are not what they should be.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
-pub enum Malformed {
+pub enum UnpackError {
     /// They end in the middle of something.
     #[error("they are cut short")]
-    Short,
+    Truncated,
     /// A number, a place, a time or a key that cannot be.
     #[error("they hold what cannot be")]
-    Impossible,
+    Invalid,
     /// More items than a frame may have.
     #[error("there are too many items")]
-    TooMany,
+    TooManyItems,
     /// A value and its hash do not belong together.
     #[error("a value does not match its hash")]
-    Hash,
+    HashMismatch,
 }
 
 // Data: what the receiver lacks.
 
 /// Which key an item is of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum KeyRef {
     /// This one, which nobody named.
-    Key(Key),
+    Explicit(Key),
     /// One that the receiver named; so many names lie between it and the last one sent something of.
-    Name(u64),
+    Offered(u64),
     /// The next one that the receiver wanted.
-    Next,
+    NextRequested,
 }
 
 /// What the receiver lacks of one entry; a delta that is blank says that there is nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Item {
+pub struct DataItem {
     /// Whose.
-    pub place: Place,
+    pub key_ref: KeyRef,
     /// What.
     pub delta: Delta,
     /// Bytes that its full siblings take in the frame: known once it was packed or unpacked.
@@ -75,130 +75,130 @@ pub struct Item {
 }
 
 /// A frame of data, and how many of its bytes are full siblings.
-pub fn pack_data(items: &[Item]) -> (Bytes, usize) {
-    let mut out = Packer::new(items.iter().map(|item| &item.delta.context));
+pub fn pack_data(items: &[DataItem]) -> (Bytes, usize) {
+    let mut packer = Packer::new(items.iter().map(|item| &item.delta.context));
     let mut sibling_bytes = 0;
     for item in items {
-        sibling_bytes += pack_item(item, &mut out);
+        sibling_bytes += pack_item(item, &mut packer);
     }
-    (out.finish(), sibling_bytes)
+    (packer.finish(), sibling_bytes)
 }
 
 /// The items of a frame.
-pub fn unpack_data(frame: Bytes) -> Result<Vec<Item>, Malformed> {
-    let mut from = Unpacker::new(frame)?;
+pub fn unpack_data(frame: Bytes) -> Result<Vec<DataItem>, UnpackError> {
+    let mut unpacker = Unpacker::new(frame)?;
     let mut items = Vec::new();
-    while !from.is_done() {
-        if items.len() >= ITEMS_A_FRAME_MAX {
-            return Err(Malformed::TooMany);
+    while !unpacker.is_empty() {
+        if items.len() >= ITEMS_PER_FRAME_MAX {
+            return Err(UnpackError::TooManyItems);
         }
-        items.push(unpack_item(&mut from)?);
+        items.push(unpack_item(&mut unpacker)?);
     }
     Ok(items)
 }
 
-fn pack_item(item: &Item, out: &mut Packer) -> usize {
+fn pack_item(item: &DataItem, packer: &mut Packer) -> usize {
     let delta = &item.delta;
     let dots: Vec<Dot> = delta.siblings.iter().map(DeltaSibling::dot).collect();
-    let head = Head { context: &delta.context, last_expiry: delta.last_expiry };
-    let full = || delta.siblings.iter().filter_map(DeltaSibling::as_full);
-    let mut flags = head.flags(&dots);
-    if !head.is_blank(&dots) {
-        let expires = full().any(|s| s.expiry() != Expiry::NEVER);
-        flags |= u8::from(expires) * EXPIRES;
-        flags |= u8::from(full().any(|s| s.content_type().is_some())) * TYPED;
-        flags |= u8::from(delta.has_sibling_references()) * KNOWN;
+    let header = ItemHeader { context: &delta.context, last_expiry: delta.last_expiry };
+    let full_siblings = || delta.siblings.iter().filter_map(DeltaSibling::as_full);
+    let mut flags = header.flags(&dots);
+    if !header.is_blank(&dots) {
+        let expires = full_siblings().any(|s| s.expiry() != Expiry::NEVER);
+        flags |= u8::from(expires) * HAS_EXPIRY;
+        flags |= u8::from(full_siblings().any(|s| s.content_type().is_some())) * HAS_CONTENT_TYPE;
+        flags |= u8::from(delta.has_sibling_references()) * HAS_DOT_ONLY_SIBLINGS;
     }
-    let place = match &item.place {
-        Place::Key(_) => 0,
-        Place::Name(_) => 1,
-        Place::Next => 2,
+    let key_ref_tag = match &item.key_ref {
+        KeyRef::Explicit(_) => 0,
+        KeyRef::Offered(_) => 1,
+        KeyRef::NextRequested => 2,
     };
-    pack_shape(flags, place, dots.len(), out);
-    match &item.place {
-        Place::Key(key) => out.key(key),
-        Place::Name(skipped) => out.varint(*skipped),
-        Place::Next => {}
+    pack_shape(flags, key_ref_tag, dots.len(), packer);
+    match &item.key_ref {
+        KeyRef::Explicit(key) => packer.put_key(key),
+        KeyRef::Offered(skipped) => packer.put_varint(*skipped),
+        KeyRef::NextRequested => {}
     }
-    if head.is_blank(&dots) {
+    if header.is_blank(&dots) {
         return 0;
     }
-    head.pack(flags, &dots, out);
-    delta.siblings.iter().map(|sibling| pack_sibling(sibling, flags, out)).sum()
+    header.pack(flags, &dots, packer);
+    delta.siblings.iter().map(|sibling| pack_sibling(sibling, flags, packer)).sum()
 }
 
-fn pack_sibling(sibling: &DeltaSibling, flags: u8, out: &mut Packer) -> usize {
-    if flags & KNOWN != 0 {
-        out.body.push(u8::from(sibling.as_full().is_some()));
+fn pack_sibling(sibling: &DeltaSibling, flags: u8, packer: &mut Packer) -> usize {
+    if flags & HAS_DOT_ONLY_SIBLINGS != 0 {
+        packer.body.push(u8::from(sibling.as_full().is_some()));
     }
-    let before = out.body.len();
-    out.dot(sibling.dot());
+    let start = packer.body.len();
+    packer.put_dot(sibling.dot());
     let Some(full) = sibling.as_full() else { return 0 };
-    if flags & EXPIRES != 0 {
-        pack_expiry(full.expiry(), out);
+    if flags & HAS_EXPIRY != 0 {
+        pack_expiry(full.expiry(), packer);
     }
-    if flags & TYPED != 0 {
-        out.varint(full.content_type().map_or(0, |text| text.len() as u64 + 1));
-        out.bytes(full.content_type().unwrap_or_default().as_bytes());
+    if flags & HAS_CONTENT_TYPE != 0 {
+        packer.put_varint(full.content_type().map_or(0, |text| text.len() as u64 + 1));
+        packer.put_bytes(full.content_type().unwrap_or_default().as_bytes());
     }
-    out.varint(full.value().len() as u64);
-    out.bytes(full.value());
-    out.bytes(&full.hash().0);
-    out.body.len() - before
+    packer.put_varint(full.value().len() as u64);
+    packer.put_bytes(full.value());
+    packer.put_bytes(&full.hash().0);
+    packer.body.len() - start
 }
 
-fn unpack_item(from: &mut Unpacker) -> Result<Item, Malformed> {
-    let shape = unpack_shape(from)?;
-    let place = match shape.place {
-        0 => Place::Key(from.key()?),
-        1 => Place::Name(from.varint()?),
-        2 => Place::Next,
-        _ => return Err(Malformed::Impossible),
+fn unpack_item(unpacker: &mut Unpacker) -> Result<DataItem, UnpackError> {
+    let shape = unpack_shape(unpacker)?;
+    let key_ref = match shape.key_ref_tag {
+        0 => KeyRef::Explicit(unpacker.read_key()?),
+        1 => KeyRef::Offered(unpacker.read_varint()?),
+        2 => KeyRef::NextRequested,
+        _ => return Err(UnpackError::Invalid),
     };
     if shape.is_blank() {
-        return Ok(Item { place, delta: Delta::default(), sibling_bytes: 0 });
+        return Ok(DataItem { key_ref, delta: Delta::default(), sibling_bytes: 0 });
     }
-    let (context, last_expiry) = unpack_head(shape, from)?;
-    let siblings = Vec::with_capacity(shape.siblings().min(1) as usize);
+    let (context, last_expiry) = unpack_header(shape, unpacker)?;
+    let siblings = Vec::with_capacity(shape.sibling_count().min(1) as usize);
     let mut delta = Delta { context, last_expiry, siblings };
     let mut sibling_bytes = 0;
-    for _ in 0..shape.siblings() {
-        let (sibling, bytes) = unpack_sibling(shape, from)?;
+    for _ in 0..shape.sibling_count() {
+        let (sibling, bytes) = unpack_sibling(shape, unpacker)?;
         delta.context.insert(sibling.dot());
         delta.siblings.push(sibling);
         sibling_bytes += bytes;
     }
-    Ok(Item { place, delta, sibling_bytes })
+    Ok(DataItem { key_ref, delta, sibling_bytes })
 }
 
-fn unpack_sibling(shape: Shape, from: &mut Unpacker) -> Result<(DeltaSibling, usize), Malformed> {
-    let full = !shape.has(KNOWN) || from.byte()? != 0;
-    let before = from.left();
-    let dot = from.dot()?;
-    if !full {
+fn unpack_sibling(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(DeltaSibling, usize), UnpackError> {
+    let is_full = !shape.has_flag(HAS_DOT_ONLY_SIBLINGS) || unpacker.read_byte()? != 0;
+    let remaining_before = unpacker.remaining();
+    let dot = unpacker.read_dot()?;
+    if !is_full {
         return Ok((DeltaSibling::Reference(dot), 0));
     }
-    let expiry = if shape.has(EXPIRES) { unpack_expiry(from)? } else { Expiry::NEVER };
-    let content_type = match if shape.has(TYPED) { from.varint()? } else { 0 } {
+    let expiry = if shape.has_flag(HAS_EXPIRY) { unpack_expiry(unpacker)? } else { Expiry::NEVER };
+    let content_type = match if shape.has_flag(HAS_CONTENT_TYPE) { unpacker.read_varint()? } else { 0 } {
         0 => None,
-        more => {
-            let text = from.bytes(more - 1)?;
-            Some(String::from_utf8(text.to_vec()).map_err(|_| Malformed::Impossible)?)
+        len_plus_one => {
+            let text = unpacker.read_bytes(len_plus_one - 1)?;
+            Some(String::from_utf8(text.to_vec()).map_err(|_| UnpackError::Invalid)?)
         }
     };
-    let length = from.varint()?;
-    let value = from.bytes(length)?;
-    let hash = Hash(from.array()?);
-    let sibling =
-        Sibling::new_checked(dot, value, content_type, expiry, hash).map_err(|_| Malformed::Hash)?;
-    Ok((DeltaSibling::Full(sibling), before - from.left()))
+    let length = unpacker.read_varint()?;
+    let value = unpacker.read_bytes(length)?;
+    let hash = Hash(unpacker.read_array()?);
+    let sibling = Sibling::new_checked(dot, value, content_type, expiry, hash)
+        .map_err(|_| UnpackError::HashMismatch)?;
+    Ok((DeltaSibling::Full(sibling), remaining_before - unpacker.remaining()))
 }
 
 // Names: keys and what is held of them. Wants: what is lacking of what was named.
 
 /// A key that differs, and what the namer holds under it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Name {
+pub struct Offer {
     /// The key.
     pub key: Key,
     /// What is held.
@@ -207,90 +207,90 @@ pub struct Name {
 
 /// A name of which the joiner lacks something.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Want {
+pub struct EntryRequest {
     /// How many names lie between the last one wanted and this one.
     pub skipped: u64,
     /// What the joiner holds.
-    pub held: EntrySummary,
+    pub summary: EntrySummary,
 }
 
 /// A frame of names.
-pub fn pack_names(names: &[Name]) -> Bytes {
-    let mut out = Packer::new(names.iter().map(|name| &name.summary.context));
-    for name in names {
-        pack_summary(&name.summary, Some(&name.key), &mut out);
+pub fn pack_offers(offers: &[Offer]) -> Bytes {
+    let mut packer = Packer::new(offers.iter().map(|offer| &offer.summary.context));
+    for offer in offers {
+        pack_summary(&offer.summary, Some(&offer.key), &mut packer);
     }
-    out.finish()
+    packer.finish()
 }
 
 /// The names of a frame.
-pub fn unpack_names(frame: Bytes) -> Result<Vec<Name>, Malformed> {
-    let mut from = Unpacker::new(frame)?;
-    let mut names = Vec::new();
-    while !from.is_done() {
-        if names.len() >= NAMES_A_FRAME_MAX {
-            return Err(Malformed::TooMany);
+pub fn unpack_offers(frame: Bytes) -> Result<Vec<Offer>, UnpackError> {
+    let mut unpacker = Unpacker::new(frame)?;
+    let mut offers = Vec::new();
+    while !unpacker.is_empty() {
+        if offers.len() >= OFFERS_PER_FRAME_MAX {
+            return Err(UnpackError::TooManyItems);
         }
-        let shape = unpack_shape(&mut from)?;
-        let key = from.key()?;
-        names.push(Name { key, summary: unpack_summary(shape, &mut from)? });
+        let shape = unpack_shape(&mut unpacker)?;
+        let key = unpacker.read_key()?;
+        offers.push(Offer { key, summary: unpack_summary(shape, &mut unpacker)? });
     }
-    Ok(names)
+    Ok(offers)
 }
 
 /// A frame of wants.
-pub fn pack_wants(wants: &[Want]) -> Bytes {
-    let mut out = Packer::new(wants.iter().map(|want| &want.held.context));
-    for want in wants {
-        out.varint(want.skipped);
-        pack_summary(&want.held, None, &mut out);
+pub fn pack_requests(requests: &[EntryRequest]) -> Bytes {
+    let mut packer = Packer::new(requests.iter().map(|request| &request.summary.context));
+    for request in requests {
+        packer.put_varint(request.skipped);
+        pack_summary(&request.summary, None, &mut packer);
     }
-    out.finish()
+    packer.finish()
 }
 
 /// The wants of a frame.
-pub fn unpack_wants(frame: Bytes) -> Result<Vec<Want>, Malformed> {
-    let mut from = Unpacker::new(frame)?;
-    let mut wants = Vec::new();
-    while !from.is_done() {
-        if wants.len() >= NAMES_A_FRAME_MAX {
-            return Err(Malformed::TooMany);
+pub fn unpack_requests(frame: Bytes) -> Result<Vec<EntryRequest>, UnpackError> {
+    let mut unpacker = Unpacker::new(frame)?;
+    let mut requests = Vec::new();
+    while !unpacker.is_empty() {
+        if requests.len() >= OFFERS_PER_FRAME_MAX {
+            return Err(UnpackError::TooManyItems);
         }
-        let skipped = from.varint()?;
-        let shape = unpack_shape(&mut from)?;
-        wants.push(Want { skipped, held: unpack_summary(shape, &mut from)? });
+        let skipped = unpacker.read_varint()?;
+        let shape = unpack_shape(&mut unpacker)?;
+        requests.push(EntryRequest { skipped, summary: unpack_summary(shape, &mut unpacker)? });
     }
-    Ok(wants)
+    Ok(requests)
 }
 
-fn pack_summary(summary: &EntrySummary, key: Option<&Key>, out: &mut Packer) {
+fn pack_summary(summary: &EntrySummary, key: Option<&Key>, packer: &mut Packer) {
     let dots: Vec<Dot> = summary.siblings.iter().map(|(dot, _)| *dot).collect();
-    let head = Head { context: &summary.context, last_expiry: summary.last_expiry };
-    let flags = head.flags(&dots);
-    pack_shape(flags, 0, dots.len(), out);
+    let header = ItemHeader { context: &summary.context, last_expiry: summary.last_expiry };
+    let flags = header.flags(&dots);
+    pack_shape(flags, 0, dots.len(), packer);
     if let Some(key) = key {
-        out.key(key);
+        packer.put_key(key);
     }
-    if head.is_blank(&dots) {
+    if header.is_blank(&dots) {
         return;
     }
-    head.pack(flags, &dots, out);
+    header.pack(flags, &dots, packer);
     for (dot, hash) in &summary.siblings {
-        out.dot(*dot);
-        out.bytes(&hash.to_le_bytes());
+        packer.put_dot(*dot);
+        packer.put_bytes(&hash.to_le_bytes());
     }
 }
 
-fn unpack_summary(shape: Shape, from: &mut Unpacker) -> Result<EntrySummary, Malformed> {
+fn unpack_summary(shape: ItemShape, unpacker: &mut Unpacker) -> Result<EntrySummary, UnpackError> {
     if shape.is_blank() {
         return Ok(EntrySummary::default());
     }
-    let (context, last_expiry) = unpack_head(shape, from)?;
+    let (context, last_expiry) = unpack_header(shape, unpacker)?;
     let mut summary = EntrySummary { context, last_expiry, siblings: Vec::new() };
-    for _ in 0..shape.siblings() {
-        let dot = from.dot()?;
+    for _ in 0..shape.sibling_count() {
+        let dot = unpacker.read_dot()?;
         summary.context.insert(dot);
-        summary.siblings.push((dot, u32::from_le_bytes(from.array()?)));
+        summary.siblings.push((dot, u32::from_le_bytes(unpacker.read_array()?)));
     }
     Ok(summary)
 }
@@ -309,9 +309,9 @@ pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 /// Writes the items of a frame.
 #[derive(Debug)]
 pub struct Packer {
-    newest: u64,
+    newest_ms: u64,
     writers: Vec<WriterId>,
-    places: BTreeMap<WriterId, u64>,
+    writer_indexes: BTreeMap<WriterId, u64>,
     /// The items so far.
     pub body: Vec<u8>,
 }
@@ -319,47 +319,47 @@ pub struct Packer {
 impl Packer {
     /// For a frame of items with these contexts. Each dot of an item is covered by its context.
     pub fn new<'a>(contexts: impl Iterator<Item = &'a Context>) -> Self {
-        let newest = contexts.map(Context::max_timestamp).max().unwrap_or_default().millis();
-        Self { newest, writers: Vec::new(), places: BTreeMap::new(), body: Vec::new() }
+        let newest_ms = contexts.map(Context::max_timestamp).max().unwrap_or_default().millis();
+        Self { newest_ms, writers: Vec::new(), writer_indexes: BTreeMap::new(), body: Vec::new() }
     }
 
-    fn varint(&mut self, number: u64) {
+    fn put_varint(&mut self, number: u64) {
         put_varint(&mut self.body, number);
     }
 
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) {
+    pub(crate) fn put_bytes(&mut self, bytes: &[u8]) {
         self.body.extend_from_slice(bytes);
     }
 
-    pub(crate) fn key(&mut self, key: &Key) {
-        self.varint(key.as_bytes().len() as u64);
-        self.bytes(key.as_bytes());
+    pub(crate) fn put_key(&mut self, key: &Key) {
+        self.put_varint(key.as_bytes().len() as u64);
+        self.put_bytes(key.as_bytes());
     }
 
-    pub(crate) fn time(&mut self, time: Hlc) {
+    pub(crate) fn put_time(&mut self, time: Hlc) {
         // A time above the newest cannot be, and would only come out as another one.
-        let before = self.newest.saturating_sub(time.millis());
+        let age_ms = self.newest_ms.saturating_sub(time.millis());
         let counter = time.counter();
-        self.varint(before << 1 | u64::from(counter != 0));
+        self.put_varint(age_ms << 1 | u64::from(counter != 0));
         if counter != 0 {
-            self.varint(u64::from(counter));
+            self.put_varint(u64::from(counter));
         }
     }
 
-    pub(crate) fn dot(&mut self, dot: Dot) {
-        let next = self.writers.len() as u64;
-        let place = *self.places.entry(dot.writer).or_insert(next);
-        if place == next {
+    pub(crate) fn put_dot(&mut self, dot: Dot) {
+        let next_index = self.writers.len() as u64;
+        let index = *self.writer_indexes.entry(dot.writer).or_insert(next_index);
+        if index == next_index {
             self.writers.push(dot.writer);
         }
-        self.varint(place);
-        self.time(dot.hlc);
+        self.put_varint(index);
+        self.put_time(dot.hlc);
     }
 
     /// The whole frame.
     pub fn finish(self) -> Bytes {
         let mut out = Vec::with_capacity(self.body.len() + 20 + 8 * self.writers.len());
-        put_varint(&mut out, self.newest);
+        put_varint(&mut out, self.newest_ms);
         put_varint(&mut out, self.writers.len() as u64);
         for writer in &self.writers {
             out.extend_from_slice(&writer.0.to_le_bytes());
@@ -372,142 +372,142 @@ impl Packer {
 /// Reads the items of a frame.
 #[derive(Debug)]
 pub struct Unpacker {
-    newest: u64,
+    newest_ms: u64,
     writers: Vec<WriterId>,
     rest: Bytes,
 }
 
 impl Unpacker {
-    pub(crate) fn new(frame: Bytes) -> Result<Self, Malformed> {
-        let mut reader = Self { newest: 0, writers: Vec::new(), rest: frame };
-        reader.newest = reader.varint()?;
-        if reader.newest > Hlc::MILLIS_MAX {
-            return Err(Malformed::Impossible);
+    pub(crate) fn new(frame: Bytes) -> Result<Self, UnpackError> {
+        let mut unpacker = Self { newest_ms: 0, writers: Vec::new(), rest: frame };
+        unpacker.newest_ms = unpacker.read_varint()?;
+        if unpacker.newest_ms > Hlc::MILLIS_MAX {
+            return Err(UnpackError::Invalid);
         }
-        let writers = reader.varint()?;
-        if writers > reader.rest.len() as u64 / 8 {
-            return Err(Malformed::Short);
+        let writer_count = unpacker.read_varint()?;
+        if writer_count > unpacker.rest.len() as u64 / 8 {
+            return Err(UnpackError::Truncated);
         }
-        for _ in 0..writers {
-            let writer = u64::from_le_bytes(reader.array()?);
-            reader.writers.push(WriterId(writer));
+        for _ in 0..writer_count {
+            let writer = u64::from_le_bytes(unpacker.read_array()?);
+            unpacker.writers.push(WriterId(writer));
         }
-        Ok(reader)
+        Ok(unpacker)
     }
 
     /// Whether there is nothing more.
-    pub fn is_done(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
     /// How many bytes are left.
-    pub fn left(&self) -> usize {
+    pub fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    pub(crate) fn byte(&mut self) -> Result<u8, Malformed> {
-        let byte = *self.rest.first().ok_or(Malformed::Short)?;
+    pub(crate) fn read_byte(&mut self) -> Result<u8, UnpackError> {
+        let byte = *self.rest.first().ok_or(UnpackError::Truncated)?;
         self.rest.advance(1);
         Ok(byte)
     }
 
-    fn varint(&mut self) -> Result<u64, Malformed> {
+    fn read_varint(&mut self) -> Result<u64, UnpackError> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
+            let byte = self.read_byte()?;
             let part = u64::from(byte & 0x7f);
             if part << shift >> shift != part {
-                return Err(Malformed::Impossible);
+                return Err(UnpackError::Invalid);
             }
             number |= part << shift;
             if byte & 0x80 == 0 {
                 return Ok(number);
             }
         }
-        Err(Malformed::Impossible)
+        Err(UnpackError::Invalid)
     }
 
     /// So many bytes, without copying them.
-    pub fn bytes(&mut self, length: u64) -> Result<Bytes, Malformed> {
+    pub fn read_bytes(&mut self, length: u64) -> Result<Bytes, UnpackError> {
         if length > self.rest.len() as u64 {
-            return Err(Malformed::Short);
+            return Err(UnpackError::Truncated);
         }
         Ok(self.rest.split_to(length as usize))
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
-        let array = *self.rest.first_chunk().ok_or(Malformed::Short)?;
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], UnpackError> {
+        let array = *self.rest.first_chunk().ok_or(UnpackError::Truncated)?;
         self.rest.advance(N);
         Ok(array)
     }
 
-    pub(crate) fn key(&mut self) -> Result<Key, Malformed> {
-        let length = self.varint()?;
-        Key::new(self.bytes(length)?).map_err(|_| Malformed::Impossible)
+    pub(crate) fn read_key(&mut self) -> Result<Key, UnpackError> {
+        let length = self.read_varint()?;
+        Key::new(self.read_bytes(length)?).map_err(|_| UnpackError::Invalid)
     }
 
-    pub(crate) fn time(&mut self) -> Result<Hlc, Malformed> {
-        let code = self.varint()?;
-        let millis = self.newest.checked_sub(code >> 1).ok_or(Malformed::Impossible)?;
-        let counter = if code & 1 == 1 { self.varint()? } else { 0 };
-        let counter = u16::try_from(counter).map_err(|_| Malformed::Impossible)?;
+    pub(crate) fn read_time(&mut self) -> Result<Hlc, UnpackError> {
+        let encoded = self.read_varint()?;
+        let millis = self.newest_ms.checked_sub(encoded >> 1).ok_or(UnpackError::Invalid)?;
+        let counter = if encoded & 1 == 1 { self.read_varint()? } else { 0 };
+        let counter = u16::try_from(counter).map_err(|_| UnpackError::Invalid)?;
         Ok(Hlc::new(millis, counter))
     }
 
-    pub(crate) fn dot(&mut self) -> Result<Dot, Malformed> {
-        let place = usize::try_from(self.varint()?).map_err(|_| Malformed::Impossible)?;
-        let writer = *self.writers.get(place).ok_or(Malformed::Impossible)?;
-        Ok(Dot { hlc: self.time()?, writer })
+    pub(crate) fn read_dot(&mut self) -> Result<Dot, UnpackError> {
+        let index = usize::try_from(self.read_varint()?).map_err(|_| UnpackError::Invalid)?;
+        let writer = *self.writers.get(index).ok_or(UnpackError::Invalid)?;
+        Ok(Dot { hlc: self.read_time()?, writer })
     }
 }
 
 // What comes before the siblings of an item: its shape, its context, its last expiry.
 
 /// The context is what the siblings' dots make up.
-pub const PLAIN: u8 = 1;
+pub const IMPLICIT_CONTEXT: u8 = 1;
 /// Expiries follow.
-pub const EXPIRES: u8 = 2;
+pub const HAS_EXPIRY: u8 = 2;
 /// Content types follow.
-pub const TYPED: u8 = 4;
+pub const HAS_CONTENT_TYPE: u8 = 4;
 /// Siblings may be named only.
-pub const KNOWN: u8 = 8;
+pub const HAS_DOT_ONLY_SIBLINGS: u8 = 8;
 /// Nothing is held; with no sibling.
-const BLANK: u8 = KNOWN;
-const FLAGS: u8 = 0x0f;
+const BLANK: u8 = HAS_DOT_ONLY_SIBLINGS;
+const FLAGS_MASK: u8 = 0x0f;
 
 /// An item's shape as it is read.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct ItemShape {
     flags: u8,
     /// Bits 6 and 7.
-    pub place: u8,
-    siblings: u64,
+    pub key_ref_tag: u8,
+    sibling_count: u64,
 }
 
-impl Shape {
-    pub(crate) fn has(self, flag: u8) -> bool {
+impl ItemShape {
+    pub(crate) fn has_flag(self, flag: u8) -> bool {
         self.flags & flag != 0
     }
 
     /// Whether nothing is held.
     pub fn is_blank(self) -> bool {
-        self.flags == BLANK && self.siblings == 0
+        self.flags == BLANK && self.sibling_count == 0
     }
 
     /// How many siblings are said to follow.
-    pub fn siblings(self) -> u64 {
-        self.siblings
+    pub fn sibling_count(self) -> u64 {
+        self.sibling_count
     }
 }
 
 /// What an item says before its siblings.
 #[derive(Clone, Copy, Debug)]
-pub struct Head<'a> {
+pub struct ItemHeader<'a> {
     pub(crate) context: &'a Context,
     pub(crate) last_expiry: Expiry,
 }
 
-impl Head<'_> {
+impl ItemHeader<'_> {
     /// Whether nothing is held, `dots` being those of the siblings.
     pub fn is_blank(&self, dots: &[Dot]) -> bool {
         dots.is_empty() && self.context.is_empty() && self.last_expiry == Expiry::UNSET
@@ -518,82 +518,83 @@ impl Head<'_> {
         if self.is_blank(dots) {
             return BLANK;
         }
-        let plain = self.context.floor() == Hlc::ZERO && extra(self.context, dots).next().is_none();
+        let is_implicit =
+            self.context.floor() == Hlc::ZERO && extra_components(self.context, dots).next().is_none();
         let expires = self.last_expiry != Expiry::NEVER;
-        (u8::from(plain) * PLAIN) | (u8::from(expires) * EXPIRES)
+        (u8::from(is_implicit) * IMPLICIT_CONTEXT) | (u8::from(expires) * HAS_EXPIRY)
     }
 
     /// Writes context and last expiry, in the shape `flags`.
-    pub fn pack(&self, flags: u8, dots: &[Dot], out: &mut Packer) {
-        if flags & PLAIN == 0 {
+    pub fn pack(&self, flags: u8, dots: &[Dot], packer: &mut Packer) {
+        if flags & IMPLICIT_CONTEXT == 0 {
             let floor = self.context.floor();
-            let extra: Vec<Dot> = extra(self.context, dots).collect();
-            out.varint((extra.len() as u64) << 1 | u64::from(floor != Hlc::ZERO));
+            let extra: Vec<Dot> = extra_components(self.context, dots).collect();
+            packer.put_varint((extra.len() as u64) << 1 | u64::from(floor != Hlc::ZERO));
             if floor != Hlc::ZERO {
-                out.time(floor);
+                packer.put_time(floor);
             }
-            extra.into_iter().for_each(|dot| out.dot(dot));
+            extra.into_iter().for_each(|dot| packer.put_dot(dot));
         }
-        if flags & EXPIRES != 0 {
-            pack_expiry(self.last_expiry, out);
+        if flags & HAS_EXPIRY != 0 {
+            pack_expiry(self.last_expiry, packer);
         }
     }
 }
 
 /// Writes the shape's byte and, if need be, the number of siblings.
-pub fn pack_shape(flags: u8, place: u8, siblings: usize, out: &mut Packer) {
-    out.body.push(flags & FLAGS | (siblings.min(3) as u8) << 4 | place << 6);
-    if siblings >= 3 {
-        out.varint(siblings as u64);
+pub fn pack_shape(flags: u8, key_ref_tag: u8, sibling_count: usize, packer: &mut Packer) {
+    packer.body.push(flags & FLAGS_MASK | (sibling_count.min(3) as u8) << 4 | key_ref_tag << 6);
+    if sibling_count >= 3 {
+        packer.put_varint(sibling_count as u64);
     }
 }
 
-fn unpack_shape(from: &mut Unpacker) -> Result<Shape, Malformed> {
-    let byte = from.byte()?;
-    let siblings = match byte >> 4 & 3 {
-        3 => from.varint()?,
-        few => u64::from(few),
+fn unpack_shape(unpacker: &mut Unpacker) -> Result<ItemShape, UnpackError> {
+    let byte = unpacker.read_byte()?;
+    let sibling_count = match byte >> 4 & 3 {
+        3 => unpacker.read_varint()?,
+        count => u64::from(count),
     };
     // Each takes at least two bytes: what cannot be is noticed before any is read.
-    if siblings > from.left() as u64 / 2 {
-        return Err(Malformed::Short);
+    if sibling_count > unpacker.remaining() as u64 / 2 {
+        return Err(UnpackError::Truncated);
     }
-    Ok(Shape { flags: byte & FLAGS, place: byte >> 6, siblings })
+    Ok(ItemShape { flags: byte & FLAGS_MASK, key_ref_tag: byte >> 6, sibling_count })
 }
 
 /// A context without what the siblings' dots, still to be read, will add; and the last expiry.
-pub fn unpack_head(shape: Shape, from: &mut Unpacker) -> Result<(Context, Expiry), Malformed> {
+pub fn unpack_header(shape: ItemShape, unpacker: &mut Unpacker) -> Result<(Context, Expiry), UnpackError> {
     let mut context = Context::default();
-    if !shape.has(PLAIN) {
-        let code = from.varint()?;
-        if code >> 1 > from.left() as u64 / 2 {
-            return Err(Malformed::Short);
+    if !shape.has_flag(IMPLICIT_CONTEXT) {
+        let encoded = unpacker.read_varint()?;
+        if encoded >> 1 > unpacker.remaining() as u64 / 2 {
+            return Err(UnpackError::Truncated);
         }
-        if code & 1 == 1 {
-            context.raise_floor(from.time()?);
+        if encoded & 1 == 1 {
+            context.raise_floor(unpacker.read_time()?);
         }
-        for _ in 0..code >> 1 {
-            context.insert(from.dot()?);
+        for _ in 0..encoded >> 1 {
+            context.insert(unpacker.read_dot()?);
         }
     }
-    let last_expiry = if shape.has(EXPIRES) { unpack_expiry(from)? } else { Expiry::NEVER };
+    let last_expiry = if shape.has_flag(HAS_EXPIRY) { unpack_expiry(unpacker)? } else { Expiry::NEVER };
     Ok((context, last_expiry))
 }
 
-fn pack_expiry(expiry: Expiry, out: &mut Packer) {
+fn pack_expiry(expiry: Expiry, packer: &mut Packer) {
     let time = expiry.time().unwrap_or(Hlc::MAX);
-    out.bytes(&time.as_u64().to_le_bytes());
+    packer.put_bytes(&time.as_u64().to_le_bytes());
 }
 
-fn unpack_expiry(from: &mut Unpacker) -> Result<Expiry, Malformed> {
-    Ok(Expiry::at(Hlc::from_u64(u64::from_le_bytes(from.array()?))))
+fn unpack_expiry(unpacker: &mut Unpacker) -> Result<Expiry, UnpackError> {
+    Ok(Expiry::at(Hlc::from_u64(u64::from_le_bytes(unpacker.read_array()?))))
 }
 
 /// The components that the dots alone do not make up.
-fn extra(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot> {
-    let told = |writer: WriterId| dots.iter().filter(|d| d.writer == writer).map(|d| d.hlc).max();
+fn extra_components(context: &Context, dots: &[Dot]) -> impl Iterator<Item = Dot> {
+    let newest_dot_time = |writer: WriterId| dots.iter().filter(|d| d.writer == writer).map(|d| d.hlc).max();
     let components = context.versions().iter().map(|(writer, hlc)| Dot { hlc: *hlc, writer: *writer });
-    components.filter(move |component| told(component.writer) != Some(component.hlc))
+    components.filter(move |component| newest_dot_time(component.writer) != Some(component.hlc))
 }
 
 #[cfg(test)]
@@ -626,26 +627,30 @@ mod tests {
     }
 
     fn siblings() -> impl Strategy<Value = Sibling> {
-        let kinds = prop_oneof![Just(None), Just(Some(String::new())), Just(Some("text/plain".to_owned()))];
+        let content_types =
+            prop_oneof![Just(None), Just(Some(String::new())), Just(Some("text/plain".to_owned()))];
         let expiries = prop_oneof![3 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
-        (dots(), vec(any::<u8>(), 0..200), kinds, expiries)
-            .prop_map(|(dot, value, kind, expiry)| Sibling::new(dot, value.into(), kind, expiry))
+        (dots(), vec(any::<u8>(), 0..200), content_types, expiries).prop_map(
+            |(dot, value, content_type, expiry)| Sibling::new(dot, value.into(), content_type, expiry),
+        )
     }
 
     /// Entries of all shapes, plain ones foremost.
     fn entries() -> impl Strategy<Value = Entry> {
         let floors = prop_oneof![4 => Just(Hlc::ZERO), 1 => times()];
-        let lasts = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
+        let last_expiries = prop_oneof![4 => Just(Expiry::NEVER), 1 => times().prop_map(Expiry::at)];
         let extra = prop_oneof![2 => vec(dots(), 0..1), 1 => vec(dots(), 0..4)];
-        (floors, extra, vec(siblings(), 0..5), lasts).prop_map(|(floor, extra, siblings, last)| {
-            let mut context = Context::default();
-            context.raise_floor(floor);
-            extra.into_iter().for_each(|dot| context.insert(dot));
-            let siblings: BTreeMap<Dot, Sibling> = siblings.into_iter().map(|s| (s.dot(), s)).collect();
-            siblings.keys().for_each(|dot| context.insert(*dot));
-            let last = siblings.values().map(Sibling::expiry).fold(last, Ord::max);
-            Entry::from_parts(context, siblings.into_values().collect(), last).unwrap()
-        })
+        (floors, extra, vec(siblings(), 0..5), last_expiries).prop_map(
+            |(floor, extra, siblings, last_expiry)| {
+                let mut context = Context::default();
+                context.raise_floor(floor);
+                extra.into_iter().for_each(|dot| context.insert(dot));
+                let siblings: BTreeMap<Dot, Sibling> = siblings.into_iter().map(|s| (s.dot(), s)).collect();
+                siblings.keys().for_each(|dot| context.insert(*dot));
+                let last_expiry = siblings.values().map(Sibling::expiry).fold(last_expiry, Ord::max);
+                Entry::from_parts(context, siblings.into_values().collect(), last_expiry).unwrap()
+            },
+        )
     }
 
     fn keys() -> impl Strategy<Value = Key> {
@@ -656,102 +661,102 @@ mod tests {
         prop_oneof![4 => entries().prop_map(|entry| entry.summary()), 1 => Just(EntrySummary::default())]
     }
 
-    fn items() -> impl Strategy<Value = Item> {
-        let places = prop_oneof![
-            keys().prop_map(Place::Key),
-            prop_oneof![0u64..5, any::<u64>()].prop_map(Place::Name),
-            Just(Place::Next)
+    fn items() -> impl Strategy<Value = DataItem> {
+        let key_refs = prop_oneof![
+            keys().prop_map(KeyRef::Explicit),
+            prop_oneof![0u64..5, any::<u64>()].prop_map(KeyRef::Offered),
+            Just(KeyRef::NextRequested)
         ];
-        (places, entries(), summaries(), 0..5u8).prop_map(|(place, entry, theirs, known)| {
-            let delta = if known == 0 {
+        (key_refs, entries(), summaries(), 0..5u8).prop_map(|(key_ref, entry, remote_summary, case)| {
+            let delta = if case == 0 {
                 entry.clone().into_delta_for(&entry.summary())
             } else {
-                entry.clone().into_delta_for(&theirs)
+                entry.clone().into_delta_for(&remote_summary)
             };
             let mut delta = delta.unwrap_or_default();
-            if known == 1 {
-                let named = |s: DeltaSibling| DeltaSibling::Reference(s.dot());
-                delta.siblings = delta.siblings.into_iter().map(named).collect();
+            if case == 1 {
+                let to_dot_only = |s: DeltaSibling| DeltaSibling::Reference(s.dot());
+                delta.siblings = delta.siblings.into_iter().map(to_dot_only).collect();
             }
-            Item { place, delta, sibling_bytes: 0 }
+            DataItem { key_ref, delta, sibling_bytes: 0 }
         })
     }
 
-    fn without_bytes(items: Vec<Item>) -> (Vec<Item>, usize) {
+    fn strip_sibling_bytes(items: Vec<DataItem>) -> (Vec<DataItem>, usize) {
         let bytes = items.iter().map(|item| item.sibling_bytes).sum();
-        (items.into_iter().map(|item| Item { sibling_bytes: 0, ..item }).collect(), bytes)
+        (items.into_iter().map(|item| DataItem { sibling_bytes: 0, ..item }).collect(), bytes)
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(500))]
 
         #[test]
-        fn names_and_wants_come_out_as_they_went_in(
-            names in vec((keys(), summaries()).prop_map(|(key, summary)| Name { key, summary }), 0..20),
-            wants in vec((any::<u64>(), summaries()).prop_map(|(skipped, held)| Want { skipped, held }), 0..20),
+        fn offers_and_requests_round_trip(
+            offers in vec((keys(), summaries()).prop_map(|(key, summary)| Offer { key, summary }), 0..20),
+            requests in vec((any::<u64>(), summaries()).prop_map(|(skipped, summary)| EntryRequest { skipped, summary }), 0..20),
         ) {
-            prop_assert_eq!(unpack_names(pack_names(&names)), Ok(names));
-            prop_assert_eq!(unpack_wants(pack_wants(&wants)), Ok(wants));
+            prop_assert_eq!(unpack_offers(pack_offers(&offers)), Ok(offers));
+            prop_assert_eq!(unpack_requests(pack_requests(&requests)), Ok(requests));
         }
 
         #[test]
-        fn data_comes_out_as_it_went_in(items in vec(items(), 0..20)) {
+        fn data_round_trips(items in vec(items(), 0..20)) {
             let (packed, sibling_bytes) = pack_data(&items);
-            let (unpacked, told) = without_bytes(unpack_data(packed).unwrap());
+            let (unpacked, unpacked_sibling_bytes) = strip_sibling_bytes(unpack_data(packed).unwrap());
             prop_assert_eq!(unpacked, items);
-            prop_assert_eq!(told, sibling_bytes);
+            prop_assert_eq!(unpacked_sibling_bytes, sibling_bytes);
         }
 
         #[test]
-        fn any_bytes_end_in_an_error_or_in_no_more_than_they_can_hold(bytes in vec(any::<u8>(), 0..300)) {
+        fn arbitrary_bytes_yield_error_or_bounded_output(bytes in vec(any::<u8>(), 0..300)) {
             let bytes = Bytes::from(bytes);
-            prop_assert!(unpack_names(bytes.clone()).map_or(0, |names| names.len()) <= bytes.len());
-            prop_assert!(unpack_wants(bytes.clone()).map_or(0, |wants| wants.len()) <= bytes.len());
+            prop_assert!(unpack_offers(bytes.clone()).map_or(0, |offers| offers.len()) <= bytes.len());
+            prop_assert!(unpack_requests(bytes.clone()).map_or(0, |requests| requests.len()) <= bytes.len());
             prop_assert!(unpack_data(bytes.clone()).map_or(0, |items| items.len()) <= bytes.len());
         }
 
         /// A changed byte gives an error or other items, never a panic; a changed value is noticed by its hash.
         #[test]
-        fn a_changed_or_missing_byte_is_borne(items in vec(items(), 1..6), at in any::<prop::sample::Index>(), by in 1u8..) {
+        fn corrupted_or_truncated_frame_does_not_panic(items in vec(items(), 1..6), index in any::<prop::sample::Index>(), mask in 1u8..) {
             let (packed, _) = pack_data(&items);
-            let mut changed = packed.to_vec();
-            let at = at.index(changed.len());
-            if let Some(byte) = changed.get_mut(at) {
-                *byte ^= by;
+            let mut corrupted = packed.to_vec();
+            let index = index.index(corrupted.len());
+            if let Some(byte) = corrupted.get_mut(index) {
+                *byte ^= mask;
             }
-            let _ = unpack_data(changed.into());
-            let (short, _) = without_bytes(unpack_data(packed.slice(..at)).unwrap_or_default());
-            prop_assert!(short.len() <= items.len());
+            let _ = unpack_data(corrupted.into());
+            let (truncated, _) = strip_sibling_bytes(unpack_data(packed.slice(..index)).unwrap_or_default());
+            prop_assert!(truncated.len() <= items.len());
         }
     }
 
     #[test]
-    fn what_cannot_be_is_refused() {
+    fn rejects_malformed_frames() {
         // A count of writers, of siblings, of components, and a length, each far beyond the frame.
-        let far = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
+        let huge_varint = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
         let frame = |parts: &[&[u8]]| Bytes::from(parts.concat());
-        assert_eq!(unpack_names(frame(&[&[0], &far])), Err(Malformed::Short));
-        assert_eq!(unpack_names(frame(&[&[0, 0, 0x31], &far])), Err(Malformed::Short));
-        assert_eq!(unpack_names(frame(&[&[0, 0, 0, 1, b'k'], &far])), Err(Malformed::Short));
-        assert_eq!(unpack_names(frame(&[&[0, 0, 1], &far])), Err(Malformed::Short));
+        assert_eq!(unpack_offers(frame(&[&[0], &huge_varint])), Err(UnpackError::Truncated));
+        assert_eq!(unpack_offers(frame(&[&[0, 0, 0x31], &huge_varint])), Err(UnpackError::Truncated));
+        assert_eq!(unpack_offers(frame(&[&[0, 0, 0, 1, b'k'], &huge_varint])), Err(UnpackError::Truncated));
+        assert_eq!(unpack_offers(frame(&[&[0, 0, 1], &huge_varint])), Err(UnpackError::Truncated));
         // A number of more than 64 bits, a time before 1970, a writer that is not in the table, no key, a place that is none.
-        assert_eq!(unpack_names(frame(&[&[0xff; 10]])), Err(Malformed::Impossible));
+        assert_eq!(unpack_offers(frame(&[&[0xff; 10]])), Err(UnpackError::Invalid));
         assert_eq!(
-            unpack_names(frame(&[&[1, 1], &[0; 8], &[0x11, 1, b'k', 0, 4]])),
-            Err(Malformed::Impossible)
+            unpack_offers(frame(&[&[1, 1], &[0; 8], &[0x11, 1, b'k', 0, 4]])),
+            Err(UnpackError::Invalid)
         );
-        assert_eq!(unpack_names(frame(&[&[1, 0, 0x11, 1, b'k', 0, 0]])), Err(Malformed::Impossible));
-        assert_eq!(unpack_names(frame(&[&[1, 0, 0x11, 0, 0, 0, 0]])), Err(Malformed::Impossible));
-        assert_eq!(unpack_data(frame(&[&[1, 0, 0xc1]])), Err(Malformed::Impossible));
+        assert_eq!(unpack_offers(frame(&[&[1, 0, 0x11, 1, b'k', 0, 0]])), Err(UnpackError::Invalid));
+        assert_eq!(unpack_offers(frame(&[&[1, 0, 0x11, 0, 0, 0, 0]])), Err(UnpackError::Invalid));
+        assert_eq!(unpack_data(frame(&[&[1, 0, 0xc1]])), Err(UnpackError::Invalid));
         // More items than a frame may have: a want of nothing takes two bytes.
-        let wants = [vec![0, 0], [0, 8].repeat(NAMES_A_FRAME_MAX + 1)].concat();
-        assert_eq!(unpack_wants(wants.into()), Err(Malformed::TooMany));
-        let nothing = [vec![0, 0], vec![0x88; ITEMS_A_FRAME_MAX + 1]].concat();
-        assert_eq!(unpack_data(nothing.into()), Err(Malformed::TooMany));
+        let requests = [vec![0, 0], [0, 8].repeat(OFFERS_PER_FRAME_MAX + 1)].concat();
+        assert_eq!(unpack_requests(requests.into()), Err(UnpackError::TooManyItems));
+        let blank_items = [vec![0, 0], vec![0x88; ITEMS_PER_FRAME_MAX + 1]].concat();
+        assert_eq!(unpack_data(blank_items.into()), Err(UnpackError::TooManyItems));
     }
 
     #[test]
-    fn a_value_that_is_not_its_hash_is_refused() {
+    fn rejects_value_with_wrong_hash() {
         let dot = Dot { hlc: Hlc::new(NOW_MS, 0), writer: WriterId(1) };
         let entry = {
             let mut entry = Entry::default();
@@ -760,25 +765,25 @@ mod tests {
             entry
         };
         let delta: Delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
-        let (packed, _) = pack_data(&[Item { place: Place::Next, delta, sibling_bytes: 0 }]);
-        let at = packed.windows(5).position(|w| w == b"value").unwrap();
-        let mut changed = packed.to_vec();
-        changed.get_mut(at).into_iter().for_each(|byte| *byte ^= 1);
-        assert_eq!(unpack_data(changed.into()), Err(Malformed::Hash));
+        let (packed, _) = pack_data(&[DataItem { key_ref: KeyRef::NextRequested, delta, sibling_bytes: 0 }]);
+        let index = packed.windows(5).position(|w| w == b"value").unwrap();
+        let mut corrupted = packed.to_vec();
+        corrupted.get_mut(index).into_iter().for_each(|byte| *byte ^= 1);
+        assert_eq!(unpack_data(corrupted.into()), Err(UnpackError::HashMismatch));
     }
 
     /// The most common row of all: 20 bytes of key, 64 of value, one writer, one hour.
     #[test]
-    fn a_plain_row_costs_forty_bytes_beside_key_and_value() {
+    fn plain_row_has_forty_bytes_of_overhead() {
         let row = |n: u64| {
             let dot = Dot { hlc: Hlc::new(NOW_MS + n * 37_337 % 3_600_000, 0), writer: WriterId(1) };
             let mut entry = Entry::default();
             let sibling = Sibling::new(dot, Bytes::from(vec![7; 64]), None, Expiry::NEVER);
             entry.write(&Context::default(), dot, Some(sibling));
             let delta = entry.clone().into_delta_for(&EntrySummary::default()).unwrap();
-            Item { place: Place::Key(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
+            DataItem { key_ref: KeyRef::Explicit(Key::new(vec![1; 20]).unwrap()), delta, sibling_bytes: 0 }
         };
-        let items: Vec<Item> = (0..1_000).map(row).collect();
+        let items: Vec<DataItem> = (0..1_000).map(row).collect();
         let (packed, _) = pack_data(&items);
         assert!(packed.len() <= 124_100, "{} bytes", packed.len());
     }

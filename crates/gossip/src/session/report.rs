@@ -10,13 +10,13 @@ use super::frames::{SessionFrame, SessionId};
 use crate::clock::Now;
 
 /// Rates are taken over this long.
-const RATE_OVER: Duration = Duration::from_secs(4);
-/// Counts of bytes within [`RATE_OVER`] are kept for slots of this length.
+const RATE_WINDOW: Duration = Duration::from_secs(4);
+/// Counts of bytes within [`RATE_WINDOW`] are kept for slots of this length.
 const RATE_SLOT: Duration = Duration::from_millis(250);
 
 /// Which way a frame went.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// To the peer.
     Sent,
     /// From the peer.
@@ -25,16 +25,16 @@ pub enum Way {
 
 /// Keeps a session's account while it runs.
 #[derive(Debug)]
-pub struct Account {
+pub struct SessionReporter {
     report: RepairSession,
-    began: Duration,
-    last_way: Option<Way>,
-    crossings: u32,
+    started_at: Duration,
+    last_direction: Option<Direction>,
+    direction_changes: u32,
     /// Slots of time and the bytes that went in each, the latest last.
-    recent: VecDeque<(Duration, u64)>,
+    recent_bytes: VecDeque<(Duration, u64)>,
 }
 
-impl Account {
+impl SessionReporter {
     /// Of a session that begins now.
     pub fn new(id: SessionId, peer: NodeId, now: Now) -> Self {
         let report = RepairSession {
@@ -65,72 +65,85 @@ impl Account {
             remaining_ms: None,
             frames: 0,
         };
-        Self { report, began: now.mono, last_way: None, crossings: 0, recent: VecDeque::new() }
+        Self {
+            report,
+            started_at: now.mono,
+            last_direction: None,
+            direction_changes: 0,
+            recent_bytes: VecDeque::new(),
+        }
     }
 
     /// A frame went, of so many bytes with all that the transport adds.
-    pub fn frame(&mut self, way: Way, frame: &SessionFrame, bytes: u64, now: Duration) {
+    pub fn record_frame(&mut self, direction: Direction, frame: &SessionFrame, bytes: u64, now: Duration) {
         let report = &mut self.report;
         report.frames = report.frames.saturating_add(1);
-        match way {
-            Way::Sent => report.bytes_sent += bytes,
-            Way::Received => report.bytes_received += bytes,
+        match direction {
+            Direction::Sent => report.bytes_sent += bytes,
+            Direction::Received => report.bytes_received += bytes,
         }
         match frame {
-            SessionFrame::Open(_) | SessionFrame::Opened(_) | SessionFrame::Find(_) => {
+            SessionFrame::Open(_) | SessionFrame::Opened(_) | SessionFrame::Diff(_) => {
                 report.bytes_find += bytes;
-                if self.last_way.replace(way) != Some(way) {
-                    self.crossings += 1;
-                    report.round_trips = self.crossings.div_ceil(2);
+                if self.last_direction.replace(direction) != Some(direction) {
+                    self.direction_changes += 1;
+                    report.round_trips = self.direction_changes.div_ceil(2);
                 }
             }
-            SessionFrame::Names(_) | SessionFrame::Wants(_) => report.bytes_names += bytes,
+            SessionFrame::Offers(_) | SessionFrame::Requests(_) => report.bytes_names += bytes,
             _ => {}
         }
-        match self.recent.back_mut() {
-            Some((slot, sum)) if now < *slot + RATE_SLOT => *sum += bytes,
-            _ => self.recent.push_back((now, bytes)),
+        match self.recent_bytes.back_mut() {
+            Some((slot_start, sum)) if now < *slot_start + RATE_SLOT => *sum += bytes,
+            _ => self.recent_bytes.push_back((now, bytes)),
         }
-        while self.recent.front().is_some_and(|(slot, _)| now > *slot + RATE_OVER) {
-            self.recent.pop_front();
+        while self.recent_bytes.front().is_some_and(|(slot_start, _)| now > *slot_start + RATE_WINDOW) {
+            self.recent_bytes.pop_front();
         }
     }
 
     /// What stands so far, to be changed.
-    pub fn edit(&mut self) -> &mut RepairSession {
+    pub fn report_mut(&mut self) -> &mut RepairSession {
         &mut self.report
     }
 
     /// The report as of now. `left` is how many entries are still to be exchanged, where that is known, `done` how many
     /// were. A side that cannot know goes by the estimate, until that is used up.
-    pub fn report(&self, phase: RepairPhase, left: Option<u64>, done: u64, now: Duration) -> RepairSession {
-        let ran = now.saturating_sub(self.began);
-        let (bytes, over) = self.lately(now);
-        let estimated = self.report.estimate.checked_sub(done).filter(|left| *left > 0);
-        let left = left.or(estimated);
-        let remaining_ms = match (phase, left) {
-            (RepairPhase::Exchanging, Some(left)) if done > 0 && bytes > 0 => {
-                let each = (self.report.bytes_sent + self.report.bytes_received) as f64 / done as f64;
-                let rate = bytes as f64 / over.as_secs_f64();
-                Some((left as f64 * each / rate * 1000.0) as u64)
+    pub fn build_report(
+        &self,
+        phase: RepairPhase,
+        remaining: Option<u64>,
+        exchanged: u64,
+        now: Duration,
+    ) -> RepairSession {
+        let elapsed = now.saturating_sub(self.started_at);
+        let (bytes, window) = self.recent_traffic(now);
+        let estimated = self.report.estimate.checked_sub(exchanged).filter(|remaining| *remaining > 0);
+        let remaining = remaining.or(estimated);
+        let remaining_ms = match (phase, remaining) {
+            (RepairPhase::Exchanging, Some(remaining)) if exchanged > 0 && bytes > 0 => {
+                let bytes_per_entry =
+                    (self.report.bytes_sent + self.report.bytes_received) as f64 / exchanged as f64;
+                let rate = bytes as f64 / window.as_secs_f64();
+                Some((remaining as f64 * bytes_per_entry / rate * 1000.0) as u64)
             }
             _ => None,
         };
         RepairSession {
             phase,
-            elapsed_ms: ran.as_millis() as u64,
-            elapsed_us: ran.as_micros() as u64,
-            rate_bytes_per_second: (bytes as f64 / over.as_secs_f64()) as u64,
+            elapsed_ms: elapsed.as_millis() as u64,
+            elapsed_us: elapsed.as_micros() as u64,
+            rate_bytes_per_second: (bytes as f64 / window.as_secs_f64()) as u64,
             remaining_ms,
             ..self.report.clone()
         }
     }
 
     /// Bytes that went lately, and over how long.
-    fn lately(&self, now: Duration) -> (u64, Duration) {
-        let recent = self.recent.iter().filter(|(slot, _)| *slot + RATE_OVER >= now);
-        let bytes = recent.clone().map(|(_, bytes)| bytes).sum();
-        let since = recent.map(|(slot, _)| *slot).next().unwrap_or(now);
+    fn recent_traffic(&self, now: Duration) -> (u64, Duration) {
+        let slots = self.recent_bytes.iter().filter(|(slot_start, _)| *slot_start + RATE_WINDOW >= now);
+        let bytes = slots.clone().map(|(_, bytes)| bytes).sum();
+        let since = slots.map(|(slot_start, _)| *slot_start).next().unwrap_or(now);
         (bytes, now.saturating_sub(since).max(Duration::from_millis(1)))
     }
 }

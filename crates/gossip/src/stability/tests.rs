@@ -5,9 +5,9 @@ use model::{Context, Dot, Entry, EntrySummary, Expiry, Hlc, Sibling, WriterId};
 use proptest::prelude::*;
 
 use super::*;
-use crate::membership::{Add, Membership, MembershipVersion, Removal};
+use crate::membership::{Addition, Membership, MembershipVersion, Removal};
 
-mod judging;
+mod filtering;
 mod random;
 
 fn id(n: u64) -> NodeId {
@@ -22,236 +22,306 @@ fn dot(seconds: u64, writer: u64) -> Dot {
     Dot { hlc: at(seconds), writer: WriterId(writer) }
 }
 
-fn membership(members: u64) -> Membership {
+fn membership(member_count: u64) -> Membership {
     let mut membership = Membership::default();
-    for n in 1..=members {
-        let add = Add { at: Hlc::new(n, 0), introducer: id(1), name: format!("n{n}") };
-        membership.add(id(n), add).unwrap();
+    for n in 1..=member_count {
+        let addition = Addition { at: Hlc::new(n, 0), introducer: id(1), name: format!("n{n}") };
+        membership.add(id(n), addition).unwrap();
     }
     membership
 }
 
-fn vector(components: &[(u64, u64)]) -> Vector {
+fn vector(components: &[(u64, u64)]) -> SummaryVector {
     components.iter().map(|(member, seconds)| (id(*member), at(*seconds))).collect()
 }
 
 /// What a member has to say of itself.
 #[derive(Clone)]
 struct Member {
-    own: Own,
-    vector: Vector,
+    state: PublisherState,
+    vector: SummaryVector,
 }
 
-fn member(membership: &Membership, adopted: u64, components: &[(u64, u64)]) -> Member {
-    let own = Own { membership: membership.version(), adopted: at(adopted), unproven: false };
-    Member { own, vector: vector(components) }
+fn member(membership: &Membership, reconfigured_at: u64, components: &[(u64, u64)]) -> Member {
+    let state = PublisherState {
+        membership_version: membership.version(),
+        reconfigured_at: at(reconfigured_at),
+        unvalidated: false,
+    };
+    Member { state, vector: vector(components) }
 }
 
 /// What these members publish, where each has heard of all.
-fn known(of: &[(u64, Member)]) -> Publications {
-    let mut before = Publications::default();
+fn publication_table(members: &[(u64, Member)]) -> PublicationTable {
+    let mut previous = PublicationTable::default();
     for _ in 0..2 {
-        let mut known = Publications::default();
-        for (n, Member { own, vector }) in of {
-            known.take(id(*n), Published::new(id(*n), *own, vector, &before), id(*n));
+        let mut table = PublicationTable::default();
+        for (n, Member { state, vector }) in members {
+            table.insert(id(*n), Publication::new(id(*n), *state, vector, &previous), id(*n));
         }
-        before = known;
+        previous = table;
     }
-    before
+    previous
 }
 
 /// An entry of these siblings, each seen by all later ones or concurrent to them; the context covers `seen` too.
 fn entry(siblings: &[Dot], seen: &[Dot]) -> Entry {
     let mut context = Context::default();
     siblings.iter().chain(seen).for_each(|dot| context.insert(*dot));
-    let mut made: Vec<Sibling> = siblings
+    let mut values: Vec<Sibling> = siblings
         .iter()
         .map(|dot| Sibling::new(*dot, Bytes::from(format!("{dot}")), None, Expiry::NEVER))
         .collect();
-    made.sort_by_key(Sibling::dot);
-    Entry::from_parts(context, made, Expiry::NEVER).unwrap()
+    values.sort_by_key(Sibling::dot);
+    Entry::from_parts(context, values, Expiry::NEVER).unwrap()
 }
 
-fn all_of(entry: &Entry) -> model::Delta {
+fn full_delta(entry: &Entry) -> model::Delta {
     entry.to_complete_delta_for(&EntrySummary::default())
 }
 
 #[test]
-fn time_goes_in_steps_of_ten_seconds() {
-    assert_eq!(step(Hlc::new(29_999, 7)), at(20));
-    assert_eq!(step(at(30)), at(30));
-    assert_eq!(step(Hlc::new(9_999, u16::MAX)), Hlc::ZERO);
+fn times_round_down_to_ten_second_steps() {
+    assert_eq!(floor_to_step(Hlc::new(29_999, 7)), at(20));
+    assert_eq!(floor_to_step(at(30)), at(30));
+    assert_eq!(floor_to_step(Hlc::new(9_999, u16::MAX)), Hlc::ZERO);
 }
 
 #[test]
-fn components_begin_with_the_add_and_only_rise() {
+fn components_start_at_add_time_and_never_decrease() {
     let membership = membership(3);
-    let mut own = Vector::default();
-    assert_eq!(own.of(id(3), &membership), Hlc::new(3, 0), "H11: a joiner does not put anybody behind");
-    own.merge(&vector(&[(1, 50), (2, 60), (9, 70)]), &membership);
-    own.merge(&vector(&[(1, 40), (2, 65)]), &membership);
-    assert_eq!((own.get(id(1)), own.get(id(2)), own.get(id(9))), (at(50), at(65), Hlc::ZERO));
-    let complete = own.complete(id(1), at(99), &membership);
-    assert_eq!(complete.iter().map(|(_, at)| at).collect::<Vec<_>>(), [at(99), at(65), Hlc::new(3, 0)]);
-    assert_eq!(complete.least(), Hlc::new(3, 0));
+    let mut local_vector = SummaryVector::default();
+    assert_eq!(
+        local_vector.get_or_add_time(id(3), &membership),
+        Hlc::new(3, 0),
+        "H11: a joiner does not put anybody behind"
+    );
+    local_vector.merge(&vector(&[(1, 50), (2, 60), (9, 70)]), &membership);
+    local_vector.merge(&vector(&[(1, 40), (2, 65)]), &membership);
+    assert_eq!(
+        (local_vector.get(id(1)), local_vector.get(id(2)), local_vector.get(id(9))),
+        (at(50), at(65), Hlc::ZERO)
+    );
+    let full_vector = local_vector.to_full(id(1), at(99), &membership);
+    assert_eq!(full_vector.iter().map(|(_, at)| at).collect::<Vec<_>>(), [at(99), at(65), Hlc::new(3, 0)]);
+    assert_eq!(full_vector.min_component(), Hlc::new(3, 0));
 }
 
 /// Another introducer has let member 3 in before, and the earlier add stands once memberships have merged: a component that comes
 /// from the later one alone must not stay.
 #[test]
-fn the_time_of_an_add_is_no_claim() {
+fn add_time_is_not_merged_into_vector() {
     let mut membership = membership(2);
-    let add = |seconds| Add { at: at(seconds), introducer: id(1), name: "n3".into() };
-    membership.add(id(3), add(30)).unwrap();
-    let theirs = Vector::default().complete(id(2), at(40), &membership);
-    assert_eq!(theirs.get(id(3)), at(30), "H11");
-    let mut own = Vector::default();
-    own.merge(&theirs, &membership);
-    assert_eq!((own.get(id(2)), own.get(id(3))), (at(40), Hlc::ZERO));
-    own.merge(&vector(&[(3, 31)]), &membership);
-    assert_eq!(own.get(id(3)), at(31));
+    let addition = |seconds| Addition { at: at(seconds), introducer: id(1), name: "n3".into() };
+    membership.add(id(3), addition(30)).unwrap();
+    let remote_vector = SummaryVector::default().to_full(id(2), at(40), &membership);
+    assert_eq!(remote_vector.get(id(3)), at(30), "H11");
+    let mut local_vector = SummaryVector::default();
+    local_vector.merge(&remote_vector, &membership);
+    assert_eq!((local_vector.get(id(2)), local_vector.get(id(3))), (at(40), Hlc::ZERO));
+    local_vector.merge(&vector(&[(3, 31)]), &membership);
+    assert_eq!(local_vector.get(id(3)), at(31));
 }
 
 #[test]
-fn the_later_publication_stands() {
+fn later_publication_wins() {
     let membership = membership(2);
-    let mut known = Publications::default();
-    let mut take = |adopted, components: &[(u64, u64)]| {
-        let Member { own, vector } = member(&membership, adopted, components);
-        let published = Published::new(id(1), own, &vector, &known);
-        known.take(id(1), published, id(1))
+    let mut table = PublicationTable::default();
+    let mut insert = |reconfigured_at, components: &[(u64, u64)]| {
+        let Member { state, vector } = member(&membership, reconfigured_at, components);
+        let publication = Publication::new(id(1), state, &vector, &table);
+        table.insert(id(1), publication, id(1))
     };
-    assert!(take(10, &[(1, 20), (2, 5)]));
-    assert!(!take(10, &[(1, 20), (2, 9)]));
-    assert!(take(30, &[(1, 40), (2, 5)]));
-    assert_eq!(known.get(id(1)).unwrap().adopted, at(30));
+    assert!(insert(10, &[(1, 20), (2, 5)]));
+    assert!(!insert(10, &[(1, 20), (2, 9)]));
+    assert!(insert(30, &[(1, 40), (2, 5)]));
+    assert_eq!(table.get(id(1)).unwrap().reconfigured_at, at(30));
 }
 
-fn members(membership: &Membership) -> Vec<NodeId> {
+fn member_ids(membership: &Membership) -> Vec<NodeId> {
     membership.members().collect()
 }
 
 #[test]
-fn what_is_said_is_heard_under_the_same_membership_and_no_other() {
+fn publication_round_trips_only_under_same_membership() {
     let (three, four) = (membership(3), membership(4));
-    let (ids, more) = (members(&three), members(&four));
-    let places = Places { members: &ids, version: three.version() };
-    let other = Places { members: &more, version: four.version() };
-    let of = Member {
-        own: Own { unproven: true, ..member(&three, 35, &[]).own },
+    let (ids, more_ids) = (member_ids(&three), member_ids(&four));
+    let member_index = MemberIndex { members: &ids, version: three.version() };
+    let other_index = MemberIndex { members: &more_ids, version: four.version() };
+    let publisher = Member {
+        state: PublisherState { unvalidated: true, ..member(&three, 35, &[]).state },
         ..member(&three, 35, &[(1, 30), (2, 40), (3, 1)])
     };
-    let of = Published {
-        meets: Adoptions::of([]),
-        ..Published::new(id(2), of.own, &of.vector, &Publications::default())
+    let publication = Publication {
+        covered_reconfigurations: ReconfigurationHash::from_times([]),
+        ..Publication::new(id(2), publisher.state, &publisher.vector, &PublicationTable::default())
     };
-    assert_eq!((of.at, of.least, of.least_of), (at(40), at(1), id(3)));
+    assert_eq!(
+        (publication.published_at, publication.min_component, publication.min_member),
+        (at(40), at(1), id(3))
+    );
     for base in [at(40), at(1_000), Hlc::ZERO] {
-        let said = Said::of(places, base, id(2), &of).unwrap();
-        assert_eq!(said.hear(places, base), Some((id(2), of.clone())));
+        let packed = PackedPublication::pack(member_index, base, id(2), &publication).unwrap();
+        assert_eq!(packed.unpack(member_index, base), Some((id(2), publication.clone())));
     }
-    assert_eq!(Said::of(other, at(40), id(2), &of), None);
-    assert_eq!(Said::of(places, at(40), id(9), &of), None, "a stranger");
+    assert_eq!(PackedPublication::pack(other_index, at(40), id(2), &publication), None);
+    assert_eq!(PackedPublication::pack(member_index, at(40), id(9), &publication), None, "a stranger");
     // Places that nobody has, an adoption and a component in the time to come.
-    let said =
-        Said::of(other, at(40), id(4), &Published { membership: four.version(), ..of.clone() }).unwrap();
-    assert_eq!(said.hear(places, at(40)), None);
-    for wrong in [Published { adopted: at(45), ..of.clone() }, Published { least: at(45), ..of.clone() }] {
-        assert_eq!(Said::of(places, at(40), id(2), &wrong).unwrap().hear(places, at(40)), None);
+    let packed = PackedPublication::pack(
+        other_index,
+        at(40),
+        id(4),
+        &Publication { membership_version: four.version(), ..publication.clone() },
+    )
+    .unwrap();
+    assert_eq!(packed.unpack(member_index, at(40)), None);
+    for invalid in [
+        Publication { reconfigured_at: at(45), ..publication.clone() },
+        Publication { min_component: at(45), ..publication.clone() },
+    ] {
+        assert_eq!(
+            PackedPublication::pack(member_index, at(40), id(2), &invalid)
+                .unwrap()
+                .unpack(member_index, at(40)),
+            None
+        );
     }
     let vector = vector(&[(1, 30), (2, 40), (3, 1_000_000)]);
-    let said = SaidVector::of(places, at(40), &vector);
-    assert_eq!(said.hear(places, at(40)), Some(vector));
-    assert_eq!(said.hear(other, at(40)), None);
+    let packed = PackedVector::pack(member_index, at(40), &vector);
+    assert_eq!(packed.unpack(member_index, at(40)), Some(vector));
+    assert_eq!(packed.unpack(other_index, at(40)), None);
 }
 
 /// An opening tells what is new to a peer; where that is too much the newest, and of all a part.
 #[test]
-fn an_opening_tells_what_is_new_and_in_time_all() {
+fn updates_prefer_newest_and_eventually_cover_all_members() {
     let membership = membership(30);
-    let mut known = Publications::default();
-    let publish = |known: &mut Publications, of: u64, now: u64, from: u64| {
-        let Member { own, vector } = member(&membership, 1, &[(of, now)]);
-        assert!(known.take(id(of), Published::new(id(of), own, &vector, &Publications::default()), id(from)));
+    let mut table = PublicationTable::default();
+    let publish = |table: &mut PublicationTable, publisher: u64, now: u64, source: u64| {
+        let Member { state, vector } = member(&membership, 1, &[(publisher, now)]);
+        assert!(table.insert(
+            id(publisher),
+            Publication::new(id(publisher), state, &vector, &PublicationTable::default()),
+            id(source)
+        ));
     };
-    (1..=30).for_each(|of| publish(&mut known, of, 10, of % 2));
-    let told = |known: &Publications, learned, peer, max, from| {
-        let (news, all) = known.news((learned, id(peer)), max, id(from));
-        (news.into_iter().map(|(of, _)| of.0).collect::<Vec<_>>(), all)
+    (1..=30).for_each(|publisher| publish(&mut table, publisher, 10, publisher % 2));
+    let updates_for = |table: &PublicationTable, sent_seq, peer, limit, sample_start| {
+        let (updates, is_complete) = table.updates_for_peer((sent_seq, id(peer)), limit, id(sample_start));
+        (updates.into_iter().map(|(publisher, _)| publisher.0).collect::<Vec<_>>(), is_complete)
     };
-    let (all, is_all) = told(&known, 0, 99, 30, 1);
-    assert_eq!((all.len(), all.first(), is_all), (30, Some(&30), true), "the latest first");
-    assert_eq!(told(&known, 0, 1, 30, 1).0.len(), 15, "not what the peer itself told, nor of it");
-    assert_eq!(told(&known, known.learned(), 99, 30, 1), (Vec::new(), true));
-    let before = known.learned();
-    publish(&mut known, 7, 20, 7);
-    assert_eq!(told(&known, before, 99, 30, 1), (vec![7], true));
-    assert_eq!(told(&known, 0, 99, 6, 28), (vec![7, 30, 29, 28, 1, 2], false));
-    let mut heard: std::collections::BTreeSet<u64> = std::collections::BTreeSet::new();
-    (1..=30).for_each(|from| heard.extend(told(&known, 0, 99, 6, from).0));
-    assert_eq!(heard.len(), 30, "nobody is left out for ever");
+    let (updates, is_complete) = updates_for(&table, 0, 99, 30, 1);
+    assert_eq!((updates.len(), updates.first(), is_complete), (30, Some(&30), true), "the latest first");
+    assert_eq!(updates_for(&table, 0, 1, 30, 1).0.len(), 15, "not what the peer itself told, nor of it");
+    assert_eq!(updates_for(&table, table.last_seq(), 99, 30, 1), (Vec::new(), true));
+    let sent_seq = table.last_seq();
+    publish(&mut table, 7, 20, 7);
+    assert_eq!(updates_for(&table, sent_seq, 99, 30, 1), (vec![7], true));
+    assert_eq!(updates_for(&table, 0, 99, 6, 28), (vec![7, 30, 29, 28, 1, 2], false));
+    let mut received: std::collections::BTreeSet<u64> = std::collections::BTreeSet::new();
+    (1..=30).for_each(|sample_start| received.extend(updates_for(&table, 0, 99, 6, sample_start).0));
+    assert_eq!(received.len(), 30, "nobody is left out for ever");
 }
 
 #[test]
-fn the_watermark_is_the_least_component_of_all() {
+fn watermark_is_minimum_of_all_components() {
     let membership = membership(3);
-    let full = [
+    let members = [
         (1, member(&membership, 5, &[(1, 95), (2, 80), (3, 70)])),
         (2, member(&membership, 6, &[(1, 90), (2, 91), (3, 66)])),
         (3, member(&membership, 7, &[(1, 71), (2, 72), (3, 99)])),
     ];
-    let own = Vector::default();
-    let reckoned = reckon(&membership, membership.version(), &known(&full), &own);
-    assert_eq!(reckoned.watermark, Some(at(60)));
-    assert_eq!(reckoned.waits, Some(Waits { member: id(2), since: at(66) }), "2 has not met 3 since");
-    let silent = reckon(&membership, membership.version(), &known(&full[..2]), &vector(&[(3, 66)]));
+    let local_vector = SummaryVector::default();
+    let result =
+        compute_watermark(&membership, membership.version(), &publication_table(&members), &local_vector);
+    assert_eq!(result.watermark, Some(at(60)));
     assert_eq!(
-        silent,
-        Reckoned { watermark: None, unmet: None, waits: Some(Waits { member: id(3), since: at(66) }) }
+        result.blocker,
+        Some(WatermarkBlocker { member: id(2), since: at(66) }),
+        "2 has not met 3 since"
+    );
+    let with_unpublished = compute_watermark(
+        &membership,
+        membership.version(),
+        &publication_table(&members[..2]),
+        &vector(&[(3, 66)]),
+    );
+    assert_eq!(
+        with_unpublished,
+        WatermarkResult {
+            watermark: None,
+            candidate: None,
+            blocker: Some(WatermarkBlocker { member: id(3), since: at(66) })
+        }
     );
 }
 
 #[test]
-fn a_member_that_is_down_is_the_one_that_is_waited_for() {
+fn down_member_is_reported_as_blocker() {
     let membership = membership(3);
-    let full = [
+    let members = [
         (1, member(&membership, 5, &[(1, 950), (2, 940), (3, 70)])),
         (2, member(&membership, 6, &[(1, 940), (2, 950), (3, 66)])),
         (3, member(&membership, 7, &[(1, 71), (2, 72), (3, 73)])),
     ];
-    let reckoned = reckon(&membership, membership.version(), &known(&full), &Vector::default());
-    assert_eq!(reckoned.waits.unwrap().member, id(3));
-    assert_eq!(reckoned.watermark, Some(at(60)));
+    let result = compute_watermark(
+        &membership,
+        membership.version(),
+        &publication_table(&members),
+        &SummaryVector::default(),
+    );
+    assert_eq!(result.blocker.unwrap().member, id(3));
+    assert_eq!(result.watermark, Some(at(60)));
 }
 
 /// H12: a publication under another membership does not count, however late it is.
 #[test]
-fn all_must_have_published_under_one_membership() {
+fn watermark_requires_publications_under_same_membership() {
     let (two, three) = (membership(2), membership(3));
     let mixed = [
         (1, member(&three, 5, &[(1, 95), (2, 80), (3, 70)])),
         (2, member(&two, 6, &[(1, 90), (2, 91)])),
         (3, member(&three, 7, &[(1, 71), (2, 72), (3, 99)])),
     ];
-    let reckoned = reckon(&three, three.version(), &known(&mixed), &Vector::default());
-    assert_eq!((reckoned.watermark, reckoned.waits.unwrap().member), (None, id(2)));
-    assert_eq!(reckon(&two, two.version(), &known(&mixed), &Vector::default()).watermark, None);
+    let result =
+        compute_watermark(&three, three.version(), &publication_table(&mixed), &SummaryVector::default());
+    assert_eq!((result.watermark, result.blocker.unwrap().member), (None, id(2)));
+    assert_eq!(
+        compute_watermark(&two, two.version(), &publication_table(&mixed), &SummaryVector::default())
+            .watermark,
+        None
+    );
 }
 
 /// H13: C's delete reached only B, then C was removed. A has adopted that membership at 70, B at 75: the watermark counts
 /// once A holds what B held then, and B what A held.
 #[test]
-fn the_watermark_counts_once_all_have_exchanged_whole_states_since_the_last_adoption() {
+fn watermark_requires_full_sync_after_reconfiguration() {
     let mut membership = membership(3);
-    membership.remove(id(3), Removal { at: at(65), by: id(1) }).unwrap();
-    let mut of = [
+    membership.remove(id(3), Removal { at: at(65), removed_by: id(1) }).unwrap();
+    let mut members = [
         (1, member(&membership, 70, &[(1, 95), (2, 74)])),
         (2, member(&membership, 75, &[(1, 90), (2, 91)])),
     ];
-    assert_eq!(reckon(&membership, membership.version(), &known(&of), &Vector::default()).watermark, None);
-    of[0].1.vector = vector(&[(1, 95), (2, 75)]);
     assert_eq!(
-        reckon(&membership, membership.version(), &known(&of), &Vector::default()).watermark,
+        compute_watermark(
+            &membership,
+            membership.version(),
+            &publication_table(&members),
+            &SummaryVector::default()
+        )
+        .watermark,
+        None
+    );
+    members[0].1.vector = vector(&[(1, 95), (2, 75)]);
+    assert_eq!(
+        compute_watermark(
+            &membership,
+            membership.version(),
+            &publication_table(&members),
+            &SummaryVector::default()
+        )
+        .watermark,
         Some(at(70))
     );
 }
@@ -259,202 +329,250 @@ fn the_watermark_counts_once_all_have_exchanged_whole_states_since_the_last_adop
 /// H26: B's clock is minutes fast, C begins an incarnation at its own 90. That V[B] is far above 90 says nothing: each clock is
 /// compared with itself alone.
 #[test]
-fn a_fast_clock_does_not_stand_for_a_meeting() {
+fn fast_clock_does_not_substitute_for_sync() {
     let membership = membership(3);
-    let mut of = [
+    let mut members = [
         (1, member(&membership, 5, &[(1, 100), (2, 1_140), (3, 85)])),
         (2, member(&membership, 1_000, &[(1, 100), (2, 1_150), (3, 100)])),
         (3, member(&membership, 90, &[(1, 100), (2, 1_140), (3, 100)])),
     ];
-    assert_eq!(reckon(&membership, membership.version(), &known(&of), &Vector::default()).watermark, None);
-    of[0].1.vector = vector(&[(1, 100), (2, 1_140), (3, 90)]);
     assert_eq!(
-        reckon(&membership, membership.version(), &known(&of), &Vector::default()).watermark,
+        compute_watermark(
+            &membership,
+            membership.version(),
+            &publication_table(&members),
+            &SummaryVector::default()
+        )
+        .watermark,
+        None
+    );
+    members[0].1.vector = vector(&[(1, 100), (2, 1_140), (3, 90)]);
+    assert_eq!(
+        compute_watermark(
+            &membership,
+            membership.version(),
+            &publication_table(&members),
+            &SummaryVector::default()
+        )
+        .watermark,
         Some(at(90))
     );
     // B lost a record and lives on: what the others hold of its time before does not count.
-    of[1].1.own.adopted = at(1_145);
-    assert_eq!(reckon(&membership, membership.version(), &known(&of), &Vector::default()).watermark, None);
+    members[1].1.state.reconfigured_at = at(1_145);
+    assert_eq!(
+        compute_watermark(
+            &membership,
+            membership.version(),
+            &publication_table(&members),
+            &SummaryVector::default()
+        )
+        .watermark,
+        None
+    );
 }
 
 /// H37, and the rest of the horizon.
 #[test]
-fn the_horizon_is_what_a_majority_has_published() {
+fn horizon_is_latest_time_published_by_majority() {
     let day = 86_400;
-    assert_eq!(majority([at(100), at(100 + day), at(99)], 3), Some(at(100)));
-    assert_eq!(majority([at(100), at(100 + day)], 2), Some(at(100)), "of two the lesser");
-    assert_eq!(majority([at(100 + day)], 2), None);
-    assert_eq!(majority([at(100), at(90), at(80)], 4), Some(at(80)));
-    assert_eq!(majority([at(105)], 1), Some(at(100)));
-    assert_eq!(majority([], 0), None);
+    assert_eq!(majority_time([at(100), at(100 + day), at(99)], 3), Some(at(100)));
+    assert_eq!(majority_time([at(100), at(100 + day)], 2), Some(at(100)), "of two the lesser");
+    assert_eq!(majority_time([at(100 + day)], 2), None);
+    assert_eq!(majority_time([at(100), at(90), at(80)], 4), Some(at(80)));
+    assert_eq!(majority_time([at(105)], 1), Some(at(100)));
+    assert_eq!(majority_time([], 0), None);
 }
 
 #[test]
-fn the_one_of_two_that_is_left_counts_the_time_that_passes() {
+fn survivor_of_two_advances_horizon_by_elapsed_time() {
     let secs = Duration::from_secs;
-    let mut elapsed = Elapsed::default();
-    assert_eq!(elapsed.horizon(false, secs(5), at(100)), None);
-    assert_eq!(elapsed.horizon(true, secs(10), at(100)), Some(at(100)));
+    let mut survivor = SurvivorHorizon::default();
+    assert_eq!(survivor.advance(false, secs(5), at(100)), None);
+    assert_eq!(survivor.advance(true, secs(10), at(100)), Some(at(100)));
     assert_eq!(
-        elapsed.horizon(true, secs(41), at(120)),
+        survivor.advance(true, secs(41), at(120)),
         Some(at(130)),
         "from where it stood when it was left"
     );
-    assert_eq!(elapsed.horizon(false, secs(50), at(130)), None);
-    assert_eq!(elapsed.horizon(true, secs(60), at(150)), Some(at(150)));
-    assert_eq!(Elapsed::default().horizon(true, secs(60), Hlc::ZERO), None);
+    assert_eq!(survivor.advance(false, secs(50), at(130)), None);
+    assert_eq!(survivor.advance(true, secs(60), at(150)), Some(at(150)));
+    assert_eq!(SurvivorHorizon::default().advance(true, secs(60), Hlc::ZERO), None);
 }
 
-fn kept(watermark: u64, published: u64, components: &[(u64, u64)]) -> Kept {
-    Kept { watermark: at(watermark), published: at(published), vector: vector(components), ..Kept::default() }
+fn stability_state(watermark: u64, published_at: u64, components: &[(u64, u64)]) -> StabilityState {
+    StabilityState {
+        watermark: at(watermark),
+        published_at: at(published_at),
+        vector: vector(components),
+        ..StabilityState::default()
+    }
 }
 
 /// H25: B is restored to its time 355 and its clock says 500; its vector has 470 and 521 for the others.
 #[test]
-fn a_restored_disk_is_not_believed_by_what_the_clock_says() {
+fn restored_node_uses_disk_time_instead_of_clock() {
     let membership = membership(3);
-    let mut restored = kept(300, 355, &[(1, 470), (3, 521)]);
-    restored.begin_incarnation(at(500));
-    assert!(!restored.holds_too_little(id(2), &membership));
-    restored.published = at(500);
+    let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
+    restored.start_incarnation(at(500));
+    assert!(!restored.lags_watermark(id(2), &membership));
+    restored.published_at = at(500);
     restored.watermark = at(450);
-    assert!(restored.holds_too_little(id(2), &membership));
+    assert!(restored.lags_watermark(id(2), &membership));
     // Another incarnation before any session has completed: still what the disk said at first.
-    restored.begin_incarnation(at(600));
-    assert!(restored.holds_too_little(id(2), &membership));
-    assert!(!restored.completed(id(2), &membership, true, Hlc::ZERO));
-    assert_eq!((restored.unproven, restored.behind), (None, None));
+    restored.start_incarnation(at(600));
+    assert!(restored.lags_watermark(id(2), &membership));
+    assert!(!restored.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
+    assert_eq!((restored.unvalidated_limit, restored.behind_reason), (None, None));
 }
 
 /// H30, H17: lost records reset the vector, and the watermark that is held is above what is held.
 #[test]
-fn lost_records_put_a_node_behind_its_own_watermark() {
+fn lost_records_put_node_behind_its_watermark() {
     let membership = membership(3);
-    let mut own = kept(450, 500, &[(1, 470), (3, 521)]);
-    assert!(!own.holds_too_little(id(2), &membership));
-    own.lost_records(Rules::default());
-    assert!(own.lost && own.holds_too_little(id(2), &membership));
+    let mut state = stability_state(450, 500, &[(1, 470), (3, 521)]);
+    assert!(!state.lags_watermark(id(2), &membership));
+    state.handle_lost_records(Rules::default());
+    assert!(state.lost_own_writes && state.lags_watermark(id(2), &membership));
     assert!(
-        own.completed(id(2), &membership, true, Hlc::ZERO),
+        state.handle_session_completed(id(2), &membership, true, Hlc::ZERO),
         "a session that brought no vector is not enough"
     );
-    own.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
-    assert!(!own.completed(id(2), &membership, true, Hlc::ZERO));
+    state.vector.merge(&vector(&[(1, 480), (3, 490)]), &membership);
+    assert!(!state.handle_session_completed(id(2), &membership, true, Hlc::ZERO));
 }
 
 #[test]
-fn the_only_member_is_never_behind() {
-    let mut own = kept(450, 0, &[]);
-    own.lost_records(Rules::default());
-    assert!(!own.holds_too_little(id(1), &membership(1)));
-    assert!(own.holds_too_little(id(1), &membership(2)));
+fn sole_member_is_never_behind() {
+    let mut state = stability_state(450, 0, &[]);
+    state.handle_lost_records(Rules::default());
+    assert!(!state.lags_watermark(id(1), &membership(1)));
+    assert!(state.lags_watermark(id(1), &membership(2)));
 }
 
 /// A member's disk and clock were put back: what was held of its later times says nothing of those that come again.
 #[test]
-fn what_was_held_of_times_that_come_again_is_forgotten() {
-    let mut kept = Kept { watermark: at(60), ..Kept::default() };
-    kept.vector = vector(&[(2, 125), (3, 90)]);
-    kept.incarnation_began(id(2), at(101));
-    assert_eq!((kept.vector.get(id(2)), kept.vector.get(id(3))), (at(101), at(90)));
-    kept.incarnation_began(id(3), at(95));
-    assert_eq!(kept.vector.get(id(3)), at(90), "an incarnation that begins later changes nothing");
-    kept.incarnation_began(id(2), at(50));
-    assert_eq!(kept.vector.get(id(2)), at(60), "what everybody knows stays so: this node is not behind");
-    let mut known = Publications::default();
-    let of = |seconds, membership| {
-        let own = Own { membership: MembershipVersion([membership; 16]), adopted: at(1), unproven: false };
-        Published::new(id(2), own, &vector(&[(2, seconds)]), &Publications::default())
+fn peer_restart_with_earlier_clock_lowers_its_component() {
+    let mut state = StabilityState { watermark: at(60), ..StabilityState::default() };
+    state.vector = vector(&[(2, 125), (3, 90)]);
+    state.handle_peer_restart(id(2), at(101));
+    assert_eq!((state.vector.get(id(2)), state.vector.get(id(3))), (at(101), at(90)));
+    state.handle_peer_restart(id(3), at(95));
+    assert_eq!(state.vector.get(id(3)), at(90), "an incarnation that begins later changes nothing");
+    state.handle_peer_restart(id(2), at(50));
+    assert_eq!(state.vector.get(id(2)), at(60), "what everybody knows stays so: this node is not behind");
+    let mut table = PublicationTable::default();
+    let publication = |seconds, membership| {
+        let publisher = PublisherState {
+            membership_version: MembershipVersion([membership; 16]),
+            reconfigured_at: at(1),
+            unvalidated: false,
+        };
+        Publication::new(id(2), publisher, &vector(&[(2, seconds)]), &PublicationTable::default())
     };
-    assert!(known.take(id(2), of(125, 1), id(2)) && !known.take(id(2), of(101, 1), id(2)));
-    assert!(known.take(id(2), of(101, 2), id(2)), "under a new roster an earlier time counts");
+    assert!(
+        table.insert(id(2), publication(125, 1), id(2)) && !table.insert(id(2), publication(101, 1), id(2))
+    );
+    assert!(table.insert(id(2), publication(101, 2), id(2)), "under a new roster an earlier time counts");
 }
 
 /// Two disks that were put back do not prove each other. What the other one held of this one's times it holds again.
 #[test]
-fn who_is_unproven_proves_nobody() {
+fn unvalidated_peer_does_not_validate_disk() {
     let membership = membership(3);
-    let mut restored = kept(300, 355, &[(1, 470), (3, 521)]);
-    restored.begin_incarnation(at(500));
-    restored.alone = Some(at(500));
+    let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
+    restored.start_incarnation(at(500));
+    restored.maybe_solo_since = Some(at(500));
     restored.watermark = at(450);
-    assert!(restored.holds_too_little(id(2), &membership));
-    assert!(restored.completed(id(2), &membership, false, at(400)));
-    assert_eq!((restored.unproven, restored.behind), (Some(at(400)), Some(Cause::Restored)));
+    assert!(restored.lags_watermark(id(2), &membership));
+    assert!(restored.handle_session_completed(id(2), &membership, false, at(400)));
+    assert_eq!(
+        (restored.unvalidated_limit, restored.behind_reason),
+        (Some(at(400)), Some(BehindReason::Restored))
+    );
     assert!(
-        !restored.completed(id(2), &membership, false, at(450)),
+        !restored.handle_session_completed(id(2), &membership, false, at(450)),
         "an authority held all up to its watermark"
     );
-    assert_eq!((restored.unproven, restored.alone, restored.behind), (Some(at(450)), Some(at(500)), None));
+    assert_eq!(
+        (restored.unvalidated_limit, restored.maybe_solo_since, restored.behind_reason),
+        (Some(at(450)), Some(at(500)), None)
+    );
     restored.watermark = at(460);
-    assert!(restored.holds_too_little(id(2), &membership), "another watermark, another test");
-    assert!(!restored.completed(id(2), &membership, true, at(465)));
-    assert_eq!((restored.unproven, restored.alone, restored.published), (None, None, at(460)));
+    assert!(restored.lags_watermark(id(2), &membership), "another watermark, another test");
+    assert!(!restored.handle_session_completed(id(2), &membership, true, at(465)));
+    assert_eq!(
+        (restored.unvalidated_limit, restored.maybe_solo_since, restored.published_at),
+        (None, None, at(460))
+    );
 }
 
 /// What a node did in times that its disk has forgotten it does not hold.
 #[test]
-fn who_is_unproven_vouches_for_no_more_than_its_disk() {
-    let mut restored = kept(300, 355, &[(1, 470), (3, 521)]);
-    assert_eq!(restored.vouched(at(600)), at(600));
-    restored.begin_incarnation(at(500));
-    restored.published = at(600);
-    assert_eq!((restored.vouched(at(600)), restored.vouched(at(350))), (at(355), at(350)));
-    assert!(!restored.completed(id(2), &membership(3), false, at(420)));
-    assert_eq!(restored.vouched(at(600)), at(420), "a peer has held so much, and so does this node again");
-    restored.be_proven();
-    assert_eq!(restored.vouched(at(600)), at(600));
+fn unvalidated_node_claims_no_more_than_its_disk() {
+    let mut restored = stability_state(300, 355, &[(1, 470), (3, 521)]);
+    assert_eq!(restored.own_component_at(at(600)), at(600));
+    restored.start_incarnation(at(500));
+    restored.published_at = at(600);
+    assert_eq!((restored.own_component_at(at(600)), restored.own_component_at(at(350))), (at(355), at(350)));
+    assert!(!restored.handle_session_completed(id(2), &membership(3), false, at(420)));
+    assert_eq!(
+        restored.own_component_at(at(600)),
+        at(420),
+        "a peer has held so much, and so does this node again"
+    );
+    restored.mark_validated();
+    assert_eq!(restored.own_component_at(at(600)), at(600));
 }
 
 /// What a peer held of a node up to the watermark is vouched for, too, where nothing can be published yet.
 #[test]
-fn what_everybody_counts_on_is_vouched_for() {
-    let mut restored = kept(300, 200, &[(1, 470), (3, 521)]);
-    restored.begin_incarnation(at(500));
-    assert!(!restored.completed(id(2), &membership(3), false, at(320)));
-    assert_eq!((restored.published, restored.vouched(restored.published)), (at(300), at(300)));
+fn peer_component_counts_as_published_up_to_watermark() {
+    let mut restored = stability_state(300, 200, &[(1, 470), (3, 521)]);
+    restored.start_incarnation(at(500));
+    assert!(!restored.handle_session_completed(id(2), &membership(3), false, at(320)));
+    assert_eq!((restored.published_at, restored.own_component_at(restored.published_at)), (at(300), at(300)));
 }
 
 proptest! {
     /// Under one membership and without adoptions a watermark that counts never falls, however publications rise.
     #[test]
-    fn the_watermark_never_falls(rises in prop::collection::vec((0..3_u64, 0..3_u64, 0..60_u64), 1..80)) {
+    fn watermark_never_decreases(steps in prop::collection::vec((0..3_u64, 0..3_u64, 0..60_u64), 1..80)) {
         let membership = membership(3);
         let mut vectors = [vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)]), vector(&[(1, 1), (2, 1), (3, 1)])];
-        let mut known = Publications::default();
+        let mut table = PublicationTable::default();
         let mut last = Hlc::ZERO;
-        for (holder, of, by) in rises {
-            let own = vectors[holder as usize].get(id(holder + 1));
-            let raised = vectors[of as usize].get(id(of + 1));
-            vectors[holder as usize].raise(id(of + 1), raised);
-            let at = Hlc::new(own.millis() + by * 1_000, 0).max(own.next().unwrap());
+        for (holder, publisher, seconds) in steps {
+            let own_component = vectors[holder as usize].get(id(holder + 1));
+            let raised = vectors[publisher as usize].get(id(publisher + 1));
+            vectors[holder as usize].raise(id(publisher + 1), raised);
+            let at = Hlc::new(own_component.millis() + seconds * 1_000, 0).max(own_component.next().unwrap());
             vectors[holder as usize].raise(id(holder + 1), at);
             let vector = vectors[holder as usize].clone();
-            let own = Own { membership: membership.version(), adopted: Hlc::ZERO, unproven: false };
-            known.take(id(holder + 1), Published::new(id(holder + 1), own, &vector, &known), id(holder + 1));
-            if let Some(watermark) = reckon(&membership, membership.version(), &known, &Vector::default()).watermark {
+            let publisher = PublisherState { membership_version: membership.version(), reconfigured_at: Hlc::ZERO, unvalidated: false };
+            table.insert(id(holder + 1), Publication::new(id(holder + 1), publisher, &vector, &table), id(holder + 1));
+            if let Some(watermark) = compute_watermark(&membership, membership.version(), &table, &SummaryVector::default()).watermark {
                 prop_assert!(watermark >= last);
-                prop_assert!(known.iter().all(|(_, published)| watermark <= published.least));
+                prop_assert!(table.iter().all(|(_, publication)| watermark <= publication.min_component));
                 last = watermark;
             }
         }
     }
 
     #[test]
-    fn vectors_merge_in_any_order(parts in prop::collection::vec(prop::collection::vec((1..5_u64, 1..100_u64), 0..6), 0..5)) {
+    fn vector_merge_is_order_independent(parts in prop::collection::vec(prop::collection::vec((1..5_u64, 1..100_u64), 0..6), 0..5)) {
         let membership = membership(4);
-        let vectors: Vec<Vector> = parts.iter().map(|part| {
-            let mut vector = Vector::default();
+        let vectors: Vec<SummaryVector> = parts.iter().map(|part| {
+            let mut vector = SummaryVector::default();
             for (member, seconds) in part {
                 vector.raise(id(*member), at(*seconds));
             }
             vector
         }).collect();
-        let (mut forth, mut back) = (Vector::default(), Vector::default());
-        vectors.iter().for_each(|vector| forth.merge(vector, &membership));
-        vectors.iter().rev().for_each(|vector| back.merge(vector, &membership));
-        prop_assert_eq!(&forth, &back);
-        back.merge(&forth, &membership);
-        prop_assert_eq!(forth, back);
+        let (mut forward, mut backward) = (SummaryVector::default(), SummaryVector::default());
+        vectors.iter().for_each(|vector| forward.merge(vector, &membership));
+        vectors.iter().rev().for_each(|vector| backward.merge(vector, &membership));
+        prop_assert_eq!(&forward, &backward);
+        backward.merge(&forward, &membership);
+        prop_assert_eq!(forward, backward);
     }
 }

@@ -2,71 +2,81 @@
 
 use super::*;
 
-impl Cluster {
+impl TestCluster {
     /// A client's PUT, acknowledged.
-    pub fn put(&mut self, at: NodeId, k: &Key, value: &str, seen: Option<&Context>) {
-        self.put_unheard(at, k, value, seen);
-        self.event(at, Event::Wrote { keys: vec![k.clone()] });
+    pub fn put(&mut self, node: NodeId, key: &Key, value: &str, context: Option<&Context>) {
+        self.put_without_rumor(node, key, value, context);
+        self.handle_event(node, Event::LocalWrites { keys: vec![key.clone()] });
     }
 
     /// A client's PUT whose client went away before it was acknowledged: nobody tells the core of it.
-    pub fn put_unheard(&mut self, at: NodeId, k: &Key, value: &str, seen: Option<&Context>) {
-        self.put_to_expire(at, k, value, seen, None);
+    pub fn put_without_rumor(&mut self, node: NodeId, key: &Key, value: &str, context: Option<&Context>) {
+        self.put_with_ttl(node, key, value, context, None);
     }
 
     /// The same of a value that lives so long.
-    pub fn put_to_expire(
+    pub fn put_with_ttl(
         &mut self,
-        at: NodeId,
-        k: &Key,
+        node: NodeId,
+        key: &Key,
         value: &str,
-        seen: Option<&Context>,
+        context: Option<&Context>,
         ttl: Option<Duration>,
     ) {
-        let dot = self.dot(at);
-        let horizon = self.nodes[&at].store.gc_bounds().horizon;
-        let expiry = coordinator::expiry(ttl, dot.hlc.millis(), horizon, self.config.rules).unwrap();
-        let new = NewValue { value: Bytes::from(value.to_owned()), content_type: None, expiry };
+        let dot = self.next_dot(node);
+        let horizon = self.nodes[&node].store.gc_bounds().horizon;
+        let expiry = coordinator::compute_expiry(ttl, dot.hlc.millis(), horizon, self.config.rules).unwrap();
+        let new_value = NewValue { value: Bytes::from(value.to_owned()), content_type: None, expiry };
         let limits = WriteLimits { value_bytes_max: 16 << 20, ..WriteLimits::default() };
-        let store = &self.nodes[&at].store;
-        let watermark = self.watermark(at);
-        store.update(k, |held| coordinator::put(held, seen, dot, new, watermark, &limits).map(Some)).unwrap();
+        let store = &self.nodes[&node].store;
+        let watermark = self.watermark(node);
+        store
+            .update(key, |stored_entry| {
+                coordinator::put(stored_entry, context, dot, new_value, watermark, &limits).map(Some)
+            })
+            .unwrap();
         store.flush().unwrap();
     }
 
     /// A client's DELETE, acknowledged.
-    pub fn delete(&mut self, at: NodeId, k: &Key) {
-        let dot = self.dot(at);
-        let watermark = self.watermark(at);
-        let store = &self.nodes[&at].store;
+    pub fn delete(&mut self, node: NodeId, key: &Key) {
+        let dot = self.next_dot(node);
+        let watermark = self.watermark(node);
+        let store = &self.nodes[&node].store;
         store
-            .update(k, |held| coordinator::delete(held, None, dot, watermark, &WriteLimits::default()))
+            .update(key, |stored_entry| {
+                coordinator::delete(stored_entry, None, dot, watermark, &WriteLimits::default())
+            })
             .unwrap();
         store.flush().unwrap();
-        self.event(at, Event::Wrote { keys: vec![k.clone()] });
+        self.handle_event(node, Event::LocalWrites { keys: vec![key.clone()] });
     }
 
-    pub fn get(&self, at: NodeId, k: &Key) -> Option<Entry> {
-        self.nodes[&at].store.get(k).unwrap()
+    pub fn get(&self, node: NodeId, key: &Key) -> Option<Entry> {
+        self.nodes[&node].store.get(key).unwrap()
     }
 
-    pub fn values(&self, at: NodeId, k: &Key) -> Vec<String> {
-        let entry = self.get(at, k).unwrap_or_default();
-        entry.siblings().iter().map(|s| String::from_utf8_lossy(s.value()).into_owned()).collect()
+    pub fn values(&self, node: NodeId, key: &Key) -> Vec<String> {
+        let entry = self.get(node, key).unwrap_or_default();
+        entry.siblings().iter().map(|sibling| String::from_utf8_lossy(sibling.value()).into_owned()).collect()
     }
 
     pub fn roots_equal(&self) -> bool {
         let roots: BTreeSet<(u64, u128)> = self
             .nodes
             .values()
-            .filter(|n| n.up)
-            .map(|n| (n.store.root().count, n.store.root().sum))
+            .filter(|node| node.is_up)
+            .map(|node| (node.store.root().count, node.store.root().sum))
             .collect();
         roots.len() == 1
     }
 
-    pub fn assert_equal(&self) {
-        let roots: Vec<_> = self.nodes.iter().map(|(i, n)| (*i, n.store.root(), n.store.counts())).collect();
+    pub fn assert_converged(&self) {
+        let roots: Vec<_> = self
+            .nodes
+            .iter()
+            .map(|(node_id, node)| (*node_id, node.store.root(), node.store.counts()))
+            .collect();
         assert!(self.roots_equal(), "roots differ: {roots:?}");
     }
 }

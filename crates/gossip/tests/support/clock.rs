@@ -2,8 +2,8 @@
 
 use std::cell::RefCell;
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
-use gossip::core::Time;
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
 
@@ -17,18 +17,18 @@ impl TestClock {
     }
 }
 
-impl Time for TestClock {
+impl TimeSource for TestClock {
     fn tick(&self, wall_ms: u64) -> Option<Hlc> {
         let mut clock = self.0.borrow_mut();
-        if let Some(upto) = clock.wants_reservation(wall_ms) {
-            clock.reserved(upto);
+        if let Some(limit) = clock.next_reservation(wall_ms) {
+            clock.confirm_reservation(limit);
         }
         clock.tick(wall_ms).ok()
     }
 
-    fn stamp(&self, seen: Hlc, wall_ms: u64) -> Result<Hlc, NeedReservation> {
+    fn stamp(&self, above: Hlc, wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         let mut clock = self.0.borrow_mut();
-        clock.observe(seen, wall_ms);
+        clock.observe(above, wall_ms);
         clock.tick(wall_ms)
     }
 
@@ -36,11 +36,11 @@ impl Time for TestClock {
         self.0.borrow_mut().observe(remote, wall_ms)
     }
 
-    fn start_above(&self, at: Hlc) {
-        self.0.borrow_mut().start_above(at);
+    fn start_above(&self, timestamp: Hlc) {
+        self.0.borrow_mut().start_above(timestamp);
     }
 
-    fn expiry(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
-        self.1.borrow_mut().at(horizon, now, rules)
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+        self.1.borrow_mut().time_at(horizon, now, rules)
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! It stands by itself, for `fuzz/` takes it in without the rest of these tests.
 
-use gossip::bootstrap::{JoinAnswer, JoinRequest};
+use gossip::bootstrap::{JoinRequest, JoinResponse};
 use gossip::meta::Meta;
-use gossip::quorum::Alike;
+use gossip::quorum::DigestCheck;
 use gossip::wire;
 use model::{
     ClientContext, ClusterId, ContextTokenKey, DigestKey, ExportFormatError, ExportItem, ExportReader, Key,
@@ -13,27 +13,27 @@ use model::{
 };
 
 /// What the first byte of an input stands for: what the others are to be decoded as.
-pub const KINDS: [&str; 8] =
+pub const INPUT_KINDS: [&str; 8] =
     ["frame", "join-request", "join-answer", "record", "entry", "token", "alike", "export"];
 
 /// Any bytes: they are refused, or they are something of which the bytes say the same again.
 pub fn decoders(data: &[u8]) {
     let Some((kind, bytes)) = data.split_first() else { return };
-    match KINDS.get(usize::from(*kind)).copied() {
+    match INPUT_KINDS.get(usize::from(*kind)).copied() {
         Some("frame") => {
             let Ok(frame) = wire::decode(bytes) else { return };
             // One that is longer in our own words is not sent by anybody.
-            let Ok(again) = wire::encode(&frame) else { return };
-            assert_eq!(wire::decode(&again).as_ref(), Ok(&frame));
-            assert_eq!(wire::encode(&frame.unpacked()), Ok(again));
+            let Ok(encoded) = wire::encode(&frame) else { return };
+            assert_eq!(wire::decode(&encoded).as_ref(), Ok(&frame));
+            assert_eq!(wire::encode(&frame.into_unpacked()), Ok(encoded));
         }
         Some("join-request") => {
             let Ok(request) = JoinRequest::decode(bytes) else { return };
             assert_eq!(JoinRequest::decode(&request.encode()).as_ref(), Ok(&request));
         }
         Some("join-answer") => {
-            let Ok(answer) = JoinAnswer::decode(bytes) else { return };
-            assert_eq!(JoinAnswer::decode(&answer.encode()).as_ref(), Ok(&answer));
+            let Ok(response) = JoinResponse::decode(bytes) else { return };
+            assert_eq!(JoinResponse::decode(&response.encode()).as_ref(), Ok(&response));
         }
         Some("record") => {
             let Ok(meta) = Meta::decode(bytes) else { return };
@@ -45,32 +45,36 @@ pub fn decoders(data: &[u8]) {
         }
         Some("token") => {
             let Ok(text) = std::str::from_utf8(bytes) else { return };
-            let (with, cluster, key) = tokens();
-            let Ok(seen) = context_token::verify(&with, &cluster, &key, text) else { return };
-            assert_eq!(context_token::verify(&with, &cluster, &key, &token(&seen)).as_ref(), Ok(&seen));
+            let (mac_key, cluster, key) = context_token_params();
+            let Ok(client_context) = context_token::verify(&mac_key, &cluster, &key, text) else { return };
+            assert_eq!(
+                context_token::verify(&mac_key, &cluster, &key, &mint_context_token(&client_context))
+                    .as_ref(),
+                Ok(&client_context)
+            );
         }
         Some("export") => {
             // However it comes, it says the same.
-            assert_eq!(read(bytes, bytes.len().max(1)), read(bytes, 7));
+            assert_eq!(read_export(bytes, bytes.len().max(1)), read_export(bytes, 7));
         }
         Some("alike") => {
-            let Some(alike) = Alike::decode(bytes) else { return };
-            assert_eq!(alike.encode(), bytes);
+            let Some(check) = DigestCheck::decode(bytes) else { return };
+            assert_eq!(check.encode(), bytes);
         }
         _ => {}
     }
 }
 
 /// What of an export can be read, and what is wrong with it, if it comes in pieces of this length.
-fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
+fn read_export(bytes: &[u8], chunk_len: usize) -> (Vec<ExportItem>, Result<(), ExportFormatError>) {
     let (mut reader, mut items) = (ExportReader::default(), Vec::new());
-    for piece in bytes.chunks(piece) {
-        reader.feed(piece);
+    for chunk in bytes.chunks(chunk_len) {
+        reader.feed(chunk);
         loop {
             match reader.read() {
                 Ok(Some(item)) => items.push(item),
                 Ok(None) => break,
-                Err(damage) => return (items, Err(damage)),
+                Err(error) => return (items, Err(error)),
             }
         }
     }
@@ -78,11 +82,11 @@ fn read(bytes: &[u8], piece: usize) -> (Vec<ExportItem>, Result<(), ExportFormat
 }
 
 /// A token that `decoders` opens.
-pub fn token(seen: &ClientContext) -> String {
-    let (with, cluster, key) = tokens();
-    context_token::mint(&with, &cluster, &key, seen)
+pub fn mint_context_token(client_context: &ClientContext) -> String {
+    let (mac_key, cluster, key) = context_token_params();
+    context_token::mint(&mac_key, &cluster, &key, client_context)
 }
 
-fn tokens() -> (ContextTokenKey, ClusterId, Key) {
+fn context_token_params() -> (ContextTokenKey, ClusterId, Key) {
     (ContextTokenKey::derive(&DigestKey([3; 32])), ClusterId([1; 16]), Key::new("k").unwrap())
 }

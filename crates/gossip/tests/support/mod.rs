@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gossip::bootstrap::JoinAnswer;
+use gossip::bootstrap::JoinResponse;
 use gossip::clock::Now;
 use gossip::coordinator::{self, NewValue, WriteLimits};
-use gossip::core::{Action, Answered, Core, CoreConfig, Env, Event, Status, Time};
-use gossip::membership::{Add, Contact, Membership};
+use gossip::core::{Action, Core, CoreConfig, CoreResponse, Env, Event, Status, TimeSource};
+use gossip::membership::{Addition, Contact, Membership};
 use gossip::meta::Meta;
-use gossip::stability::{Kept, take_out};
+use gossip::stability::{StabilityState, remove_siblings};
 use gossip::wire::{self, Frame};
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Hlc, Key, NodeId, WriterId};
 use rand::rngs::StdRng;
@@ -26,7 +26,7 @@ pub use clock::TestClock;
 pub const DIGEST_KEY: DigestKey = DigestKey([7; 32]);
 const START_MS: u64 = 1_700_000_000_000;
 
-pub struct Node {
+pub struct TestNode {
     pub core: Core,
     pub store: Store,
     pub engine: Arc<MemoryEngine>,
@@ -34,18 +34,18 @@ pub struct Node {
     pub incarnation: WriterId,
     pub status: Option<Status>,
     pub meta: Meta,
-    pub up: bool,
+    pub is_up: bool,
     /// What went into quarantine.
     pub quarantine: Vec<(Key, Entry)>,
     /// What operators were answered.
-    pub answers: Vec<Answered>,
+    pub responses: Vec<CoreResponse>,
     /// What it has answered to requests to join.
-    pub joins: Vec<JoinAnswer>,
+    pub join_responses: Vec<JoinResponse>,
     /// Whether it has left, and its process might end.
-    pub left: bool,
+    pub has_left: bool,
     /// Frames that wait until something is durable.
-    gated: VecDeque<(NodeId, Frame, Seq)>,
-    awaited: Vec<(u64, Seq)>,
+    pending_frames: VecDeque<(NodeId, Frame, Seq)>,
+    durability_waiters: Vec<(u64, Seq)>,
 }
 
 #[derive(Clone, Debug)]
@@ -65,30 +65,30 @@ pub struct Traffic {
     pub heartbeat_bytes: u64,
 }
 
-pub struct Cluster {
+pub struct TestCluster {
     pub now: Duration,
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: BTreeMap<NodeId, TestNode>,
     pub rng: StdRng,
     pub config: CoreConfig,
-    pub loss: f64,
-    pub cut: BTreeSet<NodeId>,
+    pub heartbeat_loss: f64,
+    pub partitioned: BTreeSet<NodeId>,
     /// By how many milliseconds members' wall clocks are wrong.
-    pub wrong: BTreeMap<NodeId, i64>,
+    pub clock_skew_ms: BTreeMap<NodeId, i64>,
     /// A member that is to be killed before anything is in its quarantine file.
-    pub doomed: Option<NodeId>,
+    pub drop_quarantine_writes_of: Option<NodeId>,
     /// A member that a test speaks for: its core sends heartbeats alone, and what is sent to it is kept here.
-    pub hijacked: Option<NodeId>,
+    pub impersonated: Option<NodeId>,
     pub intercepted: VecDeque<(NodeId, Frame)>,
     /// Changes the bytes of session frames that this member sends.
-    pub mangled: Option<(NodeId, f64)>,
+    pub corrupt_frames_from: Option<(NodeId, f64)>,
     pub traffic: Traffic,
     /// What the cores were told.
-    pub events: u64,
+    pub event_count: u64,
     pub trace: Vec<String>,
-    pub tracing: bool,
-    packets: BTreeMap<(Duration, u64), (NodeId, Packet)>,
-    sent: u64,
-    lives: u64,
+    pub trace_enabled: bool,
+    in_flight: BTreeMap<(Duration, u64), (NodeId, Packet)>,
+    packet_seq: u64,
+    last_incarnation: u64,
 }
 
 pub fn id(n: u64) -> NodeId {
@@ -99,38 +99,38 @@ pub fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()
 }
 
-impl Cluster {
+impl TestCluster {
     /// Members 1 to `n`, one membership, empty stores, started.
-    pub fn new(n: u64, seed: u64, config: CoreConfig) -> Self {
+    pub fn new(member_count: u64, seed: u64, config: CoreConfig) -> Self {
         let mut cluster = Self {
             now: Duration::ZERO,
             nodes: BTreeMap::new(),
             rng: StdRng::seed_from_u64(seed),
             config,
-            loss: 0.0,
-            cut: BTreeSet::new(),
-            wrong: BTreeMap::new(),
-            doomed: None,
-            hijacked: None,
+            heartbeat_loss: 0.0,
+            partitioned: BTreeSet::new(),
+            clock_skew_ms: BTreeMap::new(),
+            drop_quarantine_writes_of: None,
+            impersonated: None,
             intercepted: VecDeque::new(),
-            mangled: None,
+            corrupt_frames_from: None,
             traffic: Traffic::default(),
-            events: 0,
+            event_count: 0,
             trace: Vec::new(),
-            tracing: false,
-            packets: BTreeMap::new(),
-            sent: 0,
-            lives: seed << 16,
+            trace_enabled: false,
+            in_flight: BTreeMap::new(),
+            packet_seq: 0,
+            last_incarnation: seed << 16,
         };
         let mut membership = Membership::default();
-        for i in 1..=n {
-            let add = Add { at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
-            membership.add(id(i), add).unwrap();
+        for i in 1..=member_count {
+            let addition = Addition { at: Hlc::new(i, 0), introducer: id(1), name: format!("n{i}") };
+            membership.add(id(i), addition).unwrap();
             let contact =
                 Contact { stamp: Hlc::new(i, 0), gossip: format!("n{i}:7711"), http: format!("n{i}:7710") };
             membership.set_contact(id(i), contact).unwrap();
         }
-        for i in 1..=n {
+        for i in 1..=member_count {
             let meta = Meta {
                 node: id(i),
                 name: format!("n{i}"),
@@ -139,36 +139,37 @@ impl Cluster {
                 membership: membership.clone(),
                 promises: Default::default(),
                 caught_up: true,
-                stability: Kept { founded_now: true, ..Kept::default() },
-                identical: BTreeMap::new(),
+                stability: StabilityState { just_founded: true, ..StabilityState::default() },
+                last_identical_ms: BTreeMap::new(),
                 converged_ms: 0,
-                unsearched: false,
+                quarantine_pending: false,
             };
             cluster.start(meta, Arc::new(MemoryEngine::new()));
         }
         cluster
     }
 
-    pub fn now(&self, at: NodeId) -> Now {
-        let wrong = self.wrong.get(&at).copied().unwrap_or(0);
-        let wall_ms = (START_MS + self.now.as_millis() as u64).saturating_add_signed(wrong);
+    pub fn now(&self, node_id: NodeId) -> Now {
+        let skew_ms = self.clock_skew_ms.get(&node_id).copied().unwrap_or(0);
+        let wall_ms = (START_MS + self.now.as_millis() as u64).saturating_add_signed(skew_ms);
         Now { mono: self.now, wall_ms }
     }
 
     /// Starts an incarnation of the member on what its disk holds.
     pub fn start(&mut self, meta: Meta, engine: Arc<MemoryEngine>) {
-        self.lives += 1;
-        let incarnation = WriterId(self.lives);
-        let store = Store::open(engine.clone(), DIGEST_KEY, meta.stability.marks(), &mut |_| {}).unwrap();
-        let node = meta.node;
-        let now = self.now(node);
+        self.last_incarnation += 1;
+        let incarnation = WriterId(self.last_incarnation);
+        let store = Store::open(engine.clone(), DIGEST_KEY, meta.stability.gc_bounds(), &mut |_| {}).unwrap();
+        let node_id = meta.node;
+        let now = self.now(node_id);
         let clock = TestClock::new(Hlc::new(now.wall_ms, 0));
         let stamp = clock.tick(now.wall_ms).unwrap();
         let contact =
-            Contact { stamp, gossip: format!("n{}:7711", node.0), http: format!("n{}:7710", node.0) };
-        let env = Env { now, store: &store, time: &clock };
-        let (core, actions) = Core::start(self.config.clone(), meta.clone(), contact, self.lives, env);
-        let made = Node {
+            Contact { stamp, gossip: format!("n{}:7711", node_id.0), http: format!("n{}:7710", node_id.0) };
+        let env = Env { now, store: &store, clock: &clock };
+        let (core, actions) =
+            Core::start(self.config.clone(), meta.clone(), contact, self.last_incarnation, env);
+        let node = TestNode {
             core,
             store,
             engine,
@@ -176,118 +177,132 @@ impl Cluster {
             incarnation,
             status: None,
             meta,
-            up: true,
+            is_up: true,
             quarantine: Vec::new(),
-            answers: Vec::new(),
-            joins: Vec::new(),
-            left: false,
-            gated: VecDeque::new(),
-            awaited: Vec::new(),
+            responses: Vec::new(),
+            join_responses: Vec::new(),
+            has_left: false,
+            pending_frames: VecDeque::new(),
+            durability_waiters: Vec::new(),
         };
-        self.nodes.insert(node, made);
-        self.act(node, actions);
+        self.nodes.insert(node_id, node);
+        self.execute_actions(node_id, actions);
     }
 
-    pub fn kill(&mut self, node: NodeId) {
-        let node = self.nodes.get_mut(&node).unwrap();
-        node.up = false;
+    pub fn kill(&mut self, node_id: NodeId) {
+        let node = self.nodes.get_mut(&node_id).unwrap();
+        node.is_up = false;
         node.engine.crash();
-        node.gated.clear();
-        node.awaited.clear();
+        node.pending_frames.clear();
+        node.durability_waiters.clear();
     }
 
-    pub fn restart(&mut self, node: NodeId) {
-        let old = self.nodes.remove(&node).unwrap();
-        self.start(old.meta, old.engine);
+    pub fn restart(&mut self, node_id: NodeId) {
+        let stopped = self.nodes.remove(&node_id).unwrap();
+        self.start(stopped.meta, stopped.engine);
     }
 
     /// A connection of the two stands, before any frame: each learns the other's incarnation.
-    pub fn meet(&mut self, one: NodeId, other: NodeId) {
-        for (at, peer) in [(one, other), (other, one)] {
+    pub fn connect(&mut self, a: NodeId, b: NodeId) {
+        for (node_id, peer) in [(a, b), (b, a)] {
             let incarnation = self.nodes[&peer].incarnation;
-            self.event(at, Event::Connected { peer, incarnation, address: None, forgets: true });
+            self.handle_event(
+                node_id,
+                Event::Connected { peer, incarnation, address: None, supports_gc: true },
+            );
         }
     }
 
-    pub fn stop(&mut self, node: NodeId) {
-        self.event(node, Event::Stop);
-        self.nodes.get_mut(&node).unwrap().up = false;
+    pub fn stop(&mut self, node_id: NodeId) {
+        self.handle_event(node_id, Event::Stop);
+        self.nodes.get_mut(&node_id).unwrap().is_up = false;
     }
 
-    pub fn event(&mut self, to: NodeId, event: Event) {
+    pub fn handle_event(&mut self, to: NodeId, event: Event) {
         let now = self.now(to);
-        self.events += 1;
+        self.event_count += 1;
         let node = self.nodes.get_mut(&to).unwrap();
-        if node.up {
-            let env = Env { now, store: &node.store, time: &node.clock };
+        if node.is_up {
+            let env = Env { now, store: &node.store, clock: &node.clock };
             let actions = node.core.handle(event, env);
-            self.act(to, actions);
+            self.execute_actions(to, actions);
         }
     }
 
-    fn act(&mut self, at: NodeId, actions: Vec<Action>) {
-        let mut later = Vec::new();
+    fn execute_actions(&mut self, node_id: NodeId, actions: Vec<Action>) {
+        let mut follow_up_events = Vec::new();
         for action in actions {
-            let node = self.nodes.get_mut(&at).unwrap();
+            let node = self.nodes.get_mut(&node_id).unwrap();
             match action {
-                Action::SendHeartbeat { to, bytes, .. } => self.post(at, to, Packet::Heartbeat(bytes)),
-                Action::Send { to, frame, after } => node.gated.push_back((to, frame, after)),
-                Action::Merge { op, entries, .. } => {
-                    let merged = node.store.merge(&entries).unwrap();
-                    later.push(Event::Stored { op, changed: merged.changed });
+                Action::SendHeartbeat { to, bytes, .. } => {
+                    self.enqueue_packet(node_id, to, Packet::Heartbeat(bytes))
                 }
-                Action::Quarantine { .. } if self.doomed == Some(at) => {}
+                Action::Send { to, frame, after: required_seq } => {
+                    node.pending_frames.push_back((to, frame, required_seq))
+                }
+                Action::Merge { op, entries, .. } => {
+                    let outcome = node.store.merge(&entries).unwrap();
+                    follow_up_events.push(Event::Stored { op, changed: outcome.changed });
+                }
+                Action::Quarantine { .. } if self.drop_quarantine_writes_of == Some(node_id) => {}
                 Action::Quarantine { op, entries } => {
-                    take_out(&node.store, &entries).unwrap();
+                    remove_siblings(&node.store, &entries).unwrap();
                     let changed = vec![true; entries.len()];
                     node.quarantine.extend(entries);
-                    later.push(Event::Stored { op, changed });
+                    follow_up_events.push(Event::Stored { op, changed });
                 }
-                Action::Advance { op, marks, rows } => {
-                    let done = node.store.advance_gc(marks, rows).unwrap().done;
-                    later.push(Event::Advanced { op, done });
+                Action::AdvanceGc { op, gc_bounds, rows_max } => {
+                    let done = node.store.advance_gc(gc_bounds, rows_max).unwrap().done;
+                    follow_up_events.push(Event::GcAdvanced { op, done });
                 }
-                Action::Forget { op, upto, rows } => {
-                    let done = node.store.purge_tombstones(upto, rows).unwrap().done;
-                    later.push(Event::Forgot { op, done });
+                Action::Purge { op, watermark, rows_max } => {
+                    let done = node.store.purge_tombstones(watermark, rows_max).unwrap().done;
+                    follow_up_events.push(Event::Purged { op, done });
                 }
                 Action::Maintain => drop(node.store.maintain().unwrap()),
-                Action::AwaitDurable { op, seq } => node.awaited.push((op, seq)),
-                Action::Persist(meta) | Action::Keep(meta) => node.meta = *meta,
-                Action::Publish(status) => node.status = Some(*status),
-                Action::Answer { answer, .. } => node.answers.push(answer),
-                Action::CloseWrites => later.push(Event::WritesClosed),
-                Action::Left => node.left = true,
-                Action::Reply { answer, .. } => node.joins.push(JoinAnswer::decode(&answer).unwrap()),
-                Action::Contact { .. } | Action::Disconnect { .. } => {}
+                Action::AwaitDurable { op, seq } => node.durability_waiters.push((op, seq)),
+                Action::Persist(meta) | Action::PersistBestEffort(meta) => node.meta = *meta,
+                Action::UpdateStatus(status) => node.status = Some(*status),
+                Action::Respond { response, .. } => node.responses.push(response),
+                Action::CloseWrites => follow_up_events.push(Event::WritesClosed),
+                Action::NotifyLeft => node.has_left = true,
+                Action::RespondToJoin { response, .. } => {
+                    node.join_responses.push(JoinResponse::decode(&response).unwrap())
+                }
+                Action::SetAddress { .. } | Action::Disconnect { .. } => {}
             }
         }
-        for event in later {
-            self.event(at, event);
+        for event in follow_up_events {
+            self.handle_event(node_id, event);
         }
-        self.open_gates(at);
+        self.flush_and_send(node_id);
     }
 
     /// Group commit: now and then everything written becomes durable, and what waited goes on.
-    fn open_gates(&mut self, at: NodeId) {
-        let node = self.nodes.get_mut(&at).unwrap();
-        if !node.gated.is_empty() || !node.awaited.is_empty() {
+    fn flush_and_send(&mut self, node_id: NodeId) {
+        let node = self.nodes.get_mut(&node_id).unwrap();
+        if !node.pending_frames.is_empty() || !node.durability_waiters.is_empty() {
             node.store.flush().unwrap();
         }
-        let (incarnation, gated, awaited) =
-            (node.incarnation, std::mem::take(&mut node.gated), std::mem::take(&mut node.awaited));
-        for (to, frame, after) in gated {
-            assert!(after <= self.nodes[&at].store.durable_seq());
-            if self.hijacked == Some(to) {
-                self.intercepted.push_back((at, frame));
+        let (incarnation, pending_frames, durability_waiters) = (
+            node.incarnation,
+            std::mem::take(&mut node.pending_frames),
+            std::mem::take(&mut node.durability_waiters),
+        );
+        for (to, frame, required_seq) in pending_frames {
+            assert!(required_seq <= self.nodes[&node_id].store.durable_seq());
+            if self.impersonated == Some(to) {
+                self.intercepted.push_back((node_id, frame));
                 continue;
             }
-            if self.hijacked == Some(at) {
+            if self.impersonated == Some(node_id) {
                 continue;
             }
             let mut bytes = wire::encode(&frame).unwrap();
-            if matches!(frame, Frame::Session { .. }) && self.mangled.is_some_and(|(from, _)| from == at) {
-                bytes = self.mangle(&bytes);
+            if matches!(frame, Frame::Session { .. })
+                && self.corrupt_frames_from.is_some_and(|(from, _)| from == node_id)
+            {
+                bytes = self.corrupt(&bytes);
             }
             self.traffic.frames += 1;
             self.traffic.bytes += bytes.len() as u64;
@@ -295,102 +310,110 @@ impl Cluster {
                 self.traffic.session_frames += 1;
                 self.traffic.session_bytes += bytes.len() as u64;
             }
-            if self.tracing {
-                self.trace.push(format!("{at} -> {to}: {} bytes {:.160}", bytes.len(), format!("{frame:?}")));
+            if self.trace_enabled {
+                self.trace.push(format!(
+                    "{node_id} -> {to}: {} bytes {:.160}",
+                    bytes.len(),
+                    format!("{frame:?}")
+                ));
             }
-            self.post(at, to, Packet::Frame { from: at, incarnation, bytes });
+            self.enqueue_packet(node_id, to, Packet::Frame { from: node_id, incarnation, bytes });
         }
-        for (op, _) in awaited {
-            self.event(at, Event::Durable { op });
+        for (op, _) in durability_waiters {
+            self.handle_event(node_id, Event::Durable { op });
         }
     }
 
     /// A frame of the hijacked member.
-    pub fn inject(&mut self, from: NodeId, to: NodeId, frame: Frame) {
+    pub fn inject_frame(&mut self, from: NodeId, to: NodeId, frame: Frame) {
         let bytes = wire::encode(&frame).unwrap();
-        let (incarnation, frame) = (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap().unpacked());
-        self.event(to, Event::Frame { from, incarnation, frame });
+        let (incarnation, frame) =
+            (self.nodes[&from].incarnation, wire::decode(&bytes).unwrap().into_unpacked());
+        self.handle_event(to, Event::Frame { from, incarnation, frame });
     }
 
-    fn mangle(&mut self, bytes: &Bytes) -> Bytes {
+    fn corrupt(&mut self, bytes: &Bytes) -> Bytes {
         let mut bytes = bytes.to_vec();
-        let often = self.mangled.map_or(0.0, |(_, often)| often);
+        let probability = self.corrupt_frames_from.map_or(0.0, |(_, probability)| probability);
         // The version and the id of the session stay: what is changed is what is said in it.
-        if bytes.len() > 24 && self.rng.random_bool(often) {
-            let at = self.rng.random_range(22..bytes.len());
+        if bytes.len() > 24 && self.rng.random_bool(probability) {
+            let offset = self.rng.random_range(22..bytes.len());
             match self.rng.random_range(0..4) {
-                0 => bytes[at] ^= 1 << self.rng.random_range(0..8),
-                1 => bytes[at] = self.rng.random(),
-                2 => bytes.truncate(at),
-                _ => bytes.insert(at, self.rng.random()),
+                0 => bytes[offset] ^= 1 << self.rng.random_range(0..8),
+                1 => bytes[offset] = self.rng.random(),
+                2 => bytes.truncate(offset),
+                _ => bytes.insert(offset, self.rng.random()),
             }
         }
         bytes.into()
     }
 
-    fn post(&mut self, from: NodeId, to: NodeId, packet: Packet) {
+    fn enqueue_packet(&mut self, from: NodeId, to: NodeId, packet: Packet) {
         if let Packet::Heartbeat(bytes) = &packet {
             self.traffic.heartbeats += 1;
             self.traffic.heartbeat_bytes += bytes.len() as u64;
         }
-        if self.cut.contains(&from) != self.cut.contains(&to) {
+        if self.partitioned.contains(&from) != self.partitioned.contains(&to) {
             return;
         }
         // Frames of one pair arrive in order; heartbeats may be lost.
-        if matches!(packet, Packet::Heartbeat(_)) && self.rng.random_bool(self.loss) {
+        if matches!(packet, Packet::Heartbeat(_)) && self.rng.random_bool(self.heartbeat_loss) {
             return;
         }
-        self.sent += 1;
-        let at = self.now + Duration::from_micros(500);
-        self.packets.insert((at, self.sent), (to, packet));
+        self.packet_seq += 1;
+        let deliver_at = self.now + Duration::from_micros(500);
+        self.in_flight.insert((deliver_at, self.packet_seq), (to, packet));
     }
 
     /// Runs virtual time on by this much.
-    pub fn run(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub fn run_for(&mut self, duration: Duration) {
+        let end = self.now + duration;
         loop {
-            let wake = self
+            let next_timer = self
                 .nodes
                 .iter()
-                .filter(|(_, n)| n.up)
-                .filter_map(|(i, n)| Some((n.core.next_wake()?, *i)))
+                .filter(|(_, node)| node.is_up)
+                .filter_map(|(node_id, node)| Some((node.core.next_deadline()?, *node_id)))
                 .min();
-            let packet = self.packets.keys().next().copied();
-            let next = [wake.map(|w| w.0), packet.map(|p| p.0)].into_iter().flatten().min();
-            let Some(at) = next.filter(|at| *at <= end) else { break };
-            self.now = self.now.max(at);
-            if let Some(place) = packet.filter(|p| p.0 <= at) {
-                let (to, packet) = self.packets.remove(&place).unwrap();
-                if self.nodes.get(&to).is_none_or(|n| !n.up) {
+            let next_packet = self.in_flight.keys().next().copied();
+            let next = [next_timer.map(|timer| timer.0), next_packet.map(|queued| queued.0)]
+                .into_iter()
+                .flatten()
+                .min();
+            let Some(deadline) = next.filter(|deadline| *deadline <= end) else { break };
+            self.now = self.now.max(deadline);
+            if let Some(packet_key) = next_packet.filter(|queued| queued.0 <= deadline) {
+                let (to, packet) = self.in_flight.remove(&packet_key).unwrap();
+                if self.nodes.get(&to).is_none_or(|node| !node.is_up) {
                     continue;
                 }
                 match packet {
-                    Packet::Heartbeat(bytes) => self.event(to, Event::Heartbeat { bytes }),
+                    Packet::Heartbeat(bytes) => self.handle_event(to, Event::Heartbeat { bytes }),
                     Packet::Frame { from, incarnation, bytes } => {
-                        match wire::decode(&bytes).map(wire::Frame::unpacked) {
-                            Ok(frame) => self.event(to, Event::Frame { from, incarnation, frame }),
+                        match wire::decode(&bytes).map(wire::Frame::into_unpacked) {
+                            Ok(frame) => self.handle_event(to, Event::Frame { from, incarnation, frame }),
                             // As the driver does it: the connection ends, on both sides.
                             Err(_) => {
-                                self.event(to, Event::Disconnected { peer: from, dialed: false });
-                                self.event(from, Event::Disconnected { peer: to, dialed: true });
+                                self.handle_event(to, Event::Disconnected { peer: from, dialed: false });
+                                self.handle_event(from, Event::Disconnected { peer: to, dialed: true });
                             }
                         }
                     }
                 }
-            } else if let Some((_, node)) = wake {
-                self.event(node, Event::Wake);
+            } else if let Some((_, node_id)) = next_timer {
+                self.handle_event(node_id, Event::Wake);
             }
         }
         self.now = end;
     }
 
-    fn watermark(&self, at: NodeId) -> Hlc {
-        self.nodes[&at].status.as_ref().unwrap().forgetting.watermark
+    fn watermark(&self, node_id: NodeId) -> Hlc {
+        self.nodes[&node_id].status.as_ref().unwrap().gc.watermark
     }
 
-    fn dot(&self, at: NodeId) -> Dot {
-        let node = &self.nodes[&at];
-        Dot { hlc: node.clock.tick(self.now(at).wall_ms).unwrap(), writer: node.incarnation }
+    fn next_dot(&self, node_id: NodeId) -> Dot {
+        let node = &self.nodes[&node_id];
+        Dot { hlc: node.clock.tick(self.now(node_id).wall_ms).unwrap(), writer: node.incarnation }
     }
 }
 

@@ -11,7 +11,7 @@ use model::{NodeId, WriterId};
 use transport::{Inbox, Incoming};
 
 /// Frames for another thread. A smaller one is unpacked sooner than a thread wakes; a larger one is left to its session.
-const LARGE_BYTES: RangeInclusive<usize> = 32 << 10..=wire::UNPACKED_AHEAD_BYTES_MAX;
+const LARGE_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
 /// Arrivals that are out of the inbox and not handled yet. Unpacked, a frame takes more memory than the inbox has counted for it.
 const AHEAD_MAX: usize = 3;
 
@@ -67,7 +67,7 @@ impl Arrival {
     fn of(incoming: Incoming) -> Arrival {
         match incoming {
             Incoming::Frame { peer, incarnation, bytes } => {
-                Arrival::Frame { peer, incarnation, frame: wire::decode(&bytes).map(Frame::unpacked) }
+                Arrival::Frame { peer, incarnation, frame: wire::decode(&bytes).map(Frame::into_unpacked) }
             }
             other => Arrival::Other(other),
         }
@@ -106,7 +106,7 @@ mod tests {
             let (id, body) = (SessionId { initiator: NodeId(1), number }, SessionFrame::Data(bytes.into()));
             let bytes = wire::encode(&Frame::Session { id, body }).unwrap();
             sender
-                .try_send(NodeId(2), OutFrame { bytes, after: storage::Seq(0), may_be_lost: false })
+                .try_send(NodeId(2), OutFrame { bytes, after: storage::Seq(0), best_effort: false })
                 .unwrap();
         }
         let (mut arrivals, mut numbers) = (Arrivals::new(inbox), Vec::new());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use gossip::coordinator;
-use gossip::driver::requests::Change;
+use gossip::driver::requests::WriteOp;
 use http_api::{BatchRequest, DeleteRequest, Got, Operation, Outcome, Outcomes, ServiceError};
 use model::{Entry, Key};
 use storage::Seq;
@@ -133,7 +133,7 @@ impl Done {
             }
             Operation::Delete(DeleteRequest { key, context, options }) => {
                 let applied =
-                    apply(taker, &key, context.as_deref(), &options.conditions, &Change::Delete).await;
+                    apply(taker, &key, context.as_deref(), &options.conditions, &WriteOp::Delete).await;
                 applied.map(|(_, updated)| {
                     let deleted = taker.0.deleted(&key, &updated.entry);
                     (key, updated, Outcome::Delete(deleted))
@@ -208,7 +208,7 @@ fn got(member: &ActiveMember, key: &Key) -> Result<Got, ServiceError> {
         return Ok(Got::default());
     };
     let time = member.expiry_time();
-    let shown = coordinator::shown(&entry, time.now_ms);
+    let shown = coordinator::visible_siblings(&entry, time.now_ms);
     // No token covers what is not shown.
     let is_whole = shown.len() == entry.siblings().len() && shown.len() < 2;
     Ok(Got {

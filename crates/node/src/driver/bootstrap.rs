@@ -7,10 +7,12 @@ use std::time::Duration;
 use api::WarningType;
 use bytes::Bytes;
 use gossip::bootstrap::{
-    Bootstrap, BootstrapSettings, BootstrapStep, ClusterFacts, JoinAnswer, JoinRequest, SeedResult,
+    Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
 };
 use gossip::core::Event;
-use gossip::driver::seeds::{ASKED_EVERY, ASKED_FOR, Round, Verdict, wants_seeds};
+use gossip::driver::seeds::{
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
+};
 use gossip::meta::Meta;
 use http_api::Warning;
 use model::{ClusterId, DigestKey};
@@ -38,16 +40,18 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, Fatal>
         seeds: node.settings.join.clone(),
         cluster: ClusterId(random_bytes()),
         digest_key: DigestKey(random_bytes()),
-        together: node.settings.found == Found::Together,
+        require_all_seeds: node.settings.found == Found::Together,
     };
     let mut bootstrap = Bootstrap::new(line.now(), settings, rand::random());
     let mut asked: JoinSet<(u64, SeedResult)> = JoinSet::new();
     let mut told = BTreeMap::new();
     loop {
-        let due = bootstrap.next_wake().map_or_else(|| Instant::now() + ASKED_FOR, |at| line.instant(at));
+        let due = bootstrap
+            .next_deadline()
+            .map_or_else(|| Instant::now() + SEED_REQUEST_TIMEOUT, |at| line.instant(at));
         let steps = tokio::select! {
-            () = sleep_until(due) => bootstrap.wake(line.now()),
-            Some(Ok((attempt, result))) = asked.join_next() => bootstrap.result(line.now(), attempt, result),
+            () = sleep_until(due) => bootstrap.poll(line.now()),
+            Some(Ok((attempt, result))) = asked.join_next() => bootstrap.handle_result(line.now(), attempt, result),
             incoming = inbox.recv() => { answer(incoming, &mut bootstrap, &line); Vec::new() }
         };
         for step in steps {
@@ -89,18 +93,19 @@ fn news(
 }
 
 pub(super) async fn ask(transport: &Transport, seed: &str, request: Bytes) -> SeedResult {
-    match timeout(ASKED_FOR, transport.join(seed, request)).await {
+    match timeout(SEED_REQUEST_TIMEOUT, transport.join(seed, request)).await {
         Err(_) => SeedResult::Unreachable("no answer in time".into()),
-        Ok(Err(error)) if error.is_by_a_node() => SeedResult::Unwilling(error.to_string()),
+        Ok(Err(error)) if error.is_by_a_node() => SeedResult::Declined(error.to_string()),
         Ok(Err(error)) => SeedResult::Unreachable(error.to_string()),
-        Ok(Ok(answer)) => SeedResult::of(&answer),
+        Ok(Ok(answer)) => SeedResult::from_bytes(&answer),
     }
 }
 
 /// Another node asks this one, which has no cluster either.
 fn answer(incoming: Option<Incoming>, bootstrap: &mut Bootstrap, line: &Timeline) {
     let Some(Incoming::JoinAsked { request, reply, .. }) = incoming else { return };
-    let answer = JoinAnswer::to(&request, |request| bootstrap.asked(line.now(), request));
+    let answer =
+        JoinResponse::for_request(&request, |request| bootstrap.handle_join_request(line.now(), request));
     reply.send(answer.encode().into());
 }
 
@@ -142,7 +147,7 @@ pub struct ForeignSeeds(Mutex<BTreeMap<String, ClusterId>>);
 
 impl ForeignSeeds {
     /// Stores the result of a round, and returns that of the round before.
-    fn replace(&self, seeds: &[(String, ClusterFacts)]) -> BTreeMap<String, ClusterId> {
+    fn replace(&self, seeds: &[(String, ClusterSummary)]) -> BTreeMap<String, ClusterId> {
         let seeds = seeds.iter().map(|(seed, theirs)| (seed.clone(), theirs.cluster)).collect();
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), seeds)
     }
@@ -160,9 +165,9 @@ impl ForeignSeeds {
     }
 }
 
-fn facts(member: &ActiveMember) -> ClusterFacts {
+fn facts(member: &ActiveMember) -> ClusterSummary {
     let members = member.status.borrow().members.len();
-    member.at_disk.run_now(|| ClusterFacts::of(member.cluster, members, &member.store))
+    member.at_disk.run_now(|| ClusterSummary::from_store(member.cluster, members, &member.store))
 }
 
 /// Asks the seeds for as long as the node lives; returns when the node's cluster has given way to theirs (H16): it then takes no
@@ -182,15 +187,18 @@ pub(super) async fn until_dissolved(
     }
     loop {
         // A foreign seed is asked again, so that the warning ends once the seed is corrected.
-        if started_on_data || member.foreign_seeds.warning().is_some() || wants_seeds(&member.status.borrow())
+        if started_on_data
+            || member.foreign_seeds.warning().is_some()
+            || should_poll_seeds(&member.status.borrow())
         {
-            let round = Round::new((node.request.node, member.cluster), node.ask_seeds(member.cluster).await);
+            let round =
+                SeedRound::new((node.request.node, member.cluster), node.ask_seeds(member.cluster).await);
             if heard(node, member, round, started_on_data).await? {
                 return Ok(());
             }
         }
         started_on_data = false;
-        tokio::time::sleep(ASKED_EVERY).await;
+        tokio::time::sleep(SEED_POLL_INTERVAL).await;
     }
 }
 
@@ -198,30 +206,30 @@ pub(super) async fn until_dissolved(
 async fn heard(
     node: &Node,
     member: &ActiveMember,
-    round: Round,
+    round: SeedRound,
     started_on_data: bool,
 ) -> Result<bool, Fatal> {
     let ours = member.cluster;
     match verdict(member, &round, started_on_data).await {
-        Verdict::GivesWay(theirs) => {
+        SeedDecision::Dissolve(theirs) => {
             tracing::warn!(%ours, theirs = %theirs.cluster, "this cluster of one without keys gives way to the seed's");
             node.node_state.set_starting("giving way to the cluster of the seeds".into());
             Ok(true)
         }
-        Verdict::Ends(theirs) => Err(Fatal::OtherCluster {
+        SeedDecision::Exit(theirs) => Err(Fatal::OtherCluster {
             path: node.files.path(),
             ours: ours.to_string(),
             theirs: theirs.cluster.to_string(),
         }),
-        Verdict::GoesOn => {
-            let known = member.foreign_seeds.replace(&round.strangers);
+        SeedDecision::Continue => {
+            let known = member.foreign_seeds.replace(&round.foreign_seeds);
             for (seed, theirs) in
-                round.strangers.iter().filter(|(seed, theirs)| known.get(seed) != Some(&theirs.cluster))
+                round.foreign_seeds.iter().filter(|(seed, theirs)| known.get(seed) != Some(&theirs.cluster))
             {
                 tracing::error!(%seed, %ours, theirs = %theirs.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
             }
             for membership in round.memberships {
-                let _ = member.events.try_send(Event::MembershipHeard { membership });
+                let _ = member.events.try_send(Event::SeedMembership { membership });
             }
             Ok(false)
         }
@@ -229,22 +237,22 @@ async fn heard(
 }
 
 /// A cluster gives way only if it still must once clients cannot write any more. Then they never can again.
-async fn verdict(member: &ActiveMember, round: &Round, started_on_data: bool) -> Verdict {
+async fn verdict(member: &ActiveMember, round: &SeedRound, started_on_data: bool) -> SeedDecision {
     // The facts take the store's lock, and only count beside those of another cluster.
-    if round.strangers.is_empty() {
-        return Verdict::GoesOn;
+    if round.foreign_seeds.is_empty() {
+        return SeedDecision::Continue;
     }
     let now = || {
         let own = facts(member);
-        round.verdict(own, &member.status.borrow().members, started_on_data)
+        round.decide(own, &member.status.borrow().members, started_on_data)
     };
     let first = now();
-    if !matches!(first, Verdict::GivesWay(_)) {
+    if !matches!(first, SeedDecision::Dissolve(_)) {
         return first;
     }
     member.writes.close().await;
     let second = now();
-    if !matches!(second, Verdict::GivesWay(_)) {
+    if !matches!(second, SeedDecision::Dissolve(_)) {
         member.writes.open();
     }
     second

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::thread::{self, Thread};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use gossip::clock::{Clock, ExpiryClock, ExpiryTime, NeedReservation, Now, Skew};
-use gossip::core::Time;
+use gossip::clock::{Clock, ExpiryClock, ExpiryTime, Now, ReservationRequired, Skew};
+use gossip::core::TimeSource;
 use gossip::rules::Rules;
 use model::Hlc;
 use storage::small_file::{self, SmallFileError};
@@ -107,7 +107,7 @@ impl SharedClock {
     ///
     /// # Errors
     /// No reservation is left: call [`SharedClock::reserve`] and try again.
-    pub fn stamp(&self, seen: Hlc) -> Result<Hlc, NeedReservation> {
+    pub fn stamp(&self, seen: Hlc) -> Result<Hlc, ReservationRequired> {
         let now = wall_ms();
         self.note_use();
         let mut clock = self.lock();
@@ -125,13 +125,13 @@ impl SharedClock {
         if clock.reservation() >= at_least {
             return Ok(());
         }
-        let upto = clock.wants_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
+        let upto = clock.next_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
         drop(clock);
         let saved = small_file::save(&file, FORM, &upto.as_u64().to_be_bytes());
         let why = saved.as_ref().err().map(ToString::to_string);
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
         saved?;
-        self.lock().reserved(upto);
+        self.lock().confirm_reservation(upto);
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl SharedClock {
     }
 
     fn renew(&self) -> Result<(), SmallFileError> {
-        let wanted = self.lock().wants_reservation(wall_ms());
+        let wanted = self.lock().next_reservation(wall_ms());
         wanted.map_or(Ok(()), |upto| self.reserve(upto))
     }
 }
@@ -183,12 +183,12 @@ impl Deref for IncarnationClock {
     }
 }
 
-impl Time for IncarnationClock {
+impl TimeSource for IncarnationClock {
     fn tick(&self, _wall_ms: u64) -> Option<Hlc> {
         self.clock.tick()
     }
 
-    fn stamp(&self, seen: Hlc, _wall_ms: u64) -> Result<Hlc, NeedReservation> {
+    fn stamp(&self, seen: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
         self.clock.stamp(seen)
     }
 
@@ -200,8 +200,8 @@ impl Time for IncarnationClock {
         self.clock.start_above(at);
     }
 
-    fn expiry(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
-        self.expiry.lock().unwrap_or_else(PoisonError::into_inner).at(horizon, now, rules)
+    fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
+        self.expiry.lock().unwrap_or_else(PoisonError::into_inner).time_at(horizon, now, rules)
     }
 }
 

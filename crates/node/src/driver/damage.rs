@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use api::ScrubView;
-use gossip::core::{Event, Serving};
+use gossip::core::{Event, ServingState};
 use http_api::{DamageView, Moment};
 use jiff::Timestamp;
 use model::Key;
@@ -122,7 +122,7 @@ impl Damage {
         let (node_state, mut status, member) =
             (Arc::clone(node_state), member.status.clone(), Arc::downgrade(member));
         tokio::spawn(async move {
-            let serves = status.wait_for(|status| status.serving == Serving::Yes).await.is_ok();
+            let serves = status.wait_for(|status| status.serving == ServingState::Ready).await.is_ok();
             let Some(member) = member.upgrade().filter(|_| serves) else { return };
             let looked = tokio::task::spawn_blocking(move || node_state.damage.look(&member)).await;
             if let Err(error) = looked {
@@ -152,8 +152,8 @@ impl Damage {
         let status = member.status.borrow();
         let alone = status.members.len() == 1;
         // Who has met nobody who held what was lost does not know what that was.
-        found.healed = !(status.together || (alone && found.at_large));
-        let what = match (alone, status.together) {
+        found.healed = !(status.recovered_from_all_behind || (alone && found.at_large));
+        let what = match (alone, status.recovered_from_all_behind) {
             (true, _) => "going on with what is left: there is no other member",
             (_, true) => {
                 "going on with what is left: every member has lost records, or was put back to a backup"

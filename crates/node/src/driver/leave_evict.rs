@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use api::{Leave, LeaveState};
 use gossip::core::{
-    Answered, Event, EvictRefusal, Evicted, Known, LeaveRefusal, LeavingStatus, RemovedStatus, Serving,
-    Status,
+    CoreResponse, Event, EvictError, EvictionResult, LeaveError, LeavingStatus, RemovedStatus,
+    ReplicatedBound, ServingState, Status,
 };
 use gossip::liveness::LivenessState;
 use http_api::{Moment, ProblemKind, ServiceError};
@@ -30,50 +30,51 @@ impl ActiveMember {
     /// How far this node is that leaves, or what it would leave behind. Changes nothing.
     pub async fn leaving(&self) -> Result<Leave, ServiceError> {
         let status = self.status.borrow().clone();
-        if status.leaving.is_none() && status.serving == Serving::Removed {
-            return Err(self.leave_refused(LeaveRefusal::NotAMember));
+        if status.leaving.is_none() && status.serving == ServingState::Removed {
+            return Err(self.leave_refused(LeaveError::NotAMember));
         }
-        let alone = self.keys_alone(status.known).await?;
+        let alone = self.keys_alone(status.replicated).await?;
         Ok(leave_view(&status, alone))
     }
 
     /// This node leaves its cluster, or goes on leaving. Answers once it has left, or after some seconds.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
         // Before, since nothing is known of the others afterwards.
-        let known = self.status.borrow().known;
+        let known = self.status.borrow().replicated;
         let alone = if force { self.keys_alone(known).await? } else { None };
-        let request = |reply| Event::LeaveWanted { reply, force };
+        let request = |reply| Event::LeaveRequest { reply, force };
         match self.replies.ask(&self.events, ANSWERED_WITHIN, request).await {
-            Ok(Answered::Leave(Ok(()))) => {}
-            Ok(Answered::Leave(Err(refusal))) => return Err(self.leave_refused(refusal)),
+            Ok(CoreResponse::Leave(Ok(()))) => {}
+            Ok(CoreResponse::Leave(Err(refusal))) => return Err(self.leave_refused(refusal)),
             Ok(_) => return Err(unanswered(Unanswered::Late)),
             Err(why) => return Err(unanswered(why)),
         }
         let mut status = self.status.clone();
         let is_over = |status: &Status| {
             let left = status.leaving == Some(LeavingStatus::Left);
-            (left && !status.unsearched) || (status.unsearched && status.stopped.is_some())
+            (left && !status.quarantine_pending)
+                || (status.quarantine_pending && status.store_error.is_some())
         };
         let left = status.wait_for(is_over);
         let _ = tokio::time::timeout(LEFT_WITHIN, left).await;
         let status = self.status.borrow().clone();
-        if let (true, Some(_)) = (status.unsearched, &status.stopped) {
+        if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
             return Err(ServiceError::Stopped { reason: waiting(&status).1 });
         }
         let left = status.leaving == Some(LeavingStatus::Left);
-        let alone = if left || force { alone } else { self.keys_alone(status.known).await? };
+        let alone = if left || force { alone } else { self.keys_alone(status.replicated).await? };
         Ok(leave_view(&status, alone))
     }
 
-    fn leave_refused(&self, refusal: LeaveRefusal) -> ServiceError {
+    fn leave_refused(&self, refusal: LeaveError) -> ServiceError {
         let why = match refusal {
-            LeaveRefusal::LastMember => ProblemKind::LastMember,
-            LeaveRefusal::NobodyStays => ProblemKind::NobodyStays,
-            LeaveRefusal::NotAMember => {
+            LeaveError::LastMember => ProblemKind::LastMember,
+            LeaveError::AllOthersLeaving => ProblemKind::NobodyStays,
+            LeaveError::NotAMember => {
                 let detail = sentence_of(&self.removed(&self.status.borrow()));
                 return ServiceError::ActRefused { why: ProblemKind::NotAMember, detail };
             }
-            LeaveRefusal::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
+            LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
         };
         let keys = self.at_disk.run_now(|| self.store.counts()).keys;
         let detail = format!(
@@ -84,7 +85,7 @@ impl ActiveMember {
     }
 
     /// How many keys have values that no other member is known to hold.
-    async fn keys_alone(&self, known: Known) -> Result<Option<u64>, ServiceError> {
+    async fn keys_alone(&self, known: ReplicatedBound) -> Result<Option<u64>, ServiceError> {
         let store = self.store.clone();
         let counted = tokio::task::spawn_blocking(move || keys_alone(&store, known)).await;
         let counted = counted.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
@@ -94,19 +95,21 @@ impl ActiveMember {
 
     /// Removes the member of this name or id for ever.
     pub async fn evict(&self, wanted: &str, force: bool) -> Result<http_api::Evicted, ServiceError> {
-        if self.status.borrow().serving == Serving::Removed {
-            return Err(self.leave_refused(LeaveRefusal::NotAMember));
+        if self.status.borrow().serving == ServingState::Removed {
+            return Err(self.leave_refused(LeaveError::NotAMember));
         }
         let (target, name) = self.find(wanted)?;
-        let request = |reply| Event::EvictWanted { reply, target, force };
+        let request = |reply| Event::EvictRequest { reply, target, force };
         match self.replies.ask(&self.events, ANSWERED_WITHIN, request).await {
-            Ok(Answered::Evict(Ok(evicted))) => Ok(evict_view(target, name, force, &evicted)),
-            Ok(Answered::Evict(Err(EvictRefusal::Oneself))) => Err(self.oneself_refused(&name).await?),
+            Ok(CoreResponse::Evict(Ok(evicted))) => Ok(evict_view(target, name, force, &evicted)),
+            Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
+                Err(self.oneself_refused(&name).await?)
+            }
             // Somebody else has removed it meanwhile: of this very one, whoever has its name by now.
-            Ok(Answered::Evict(Err(EvictRefusal::NotAMember))) => {
+            Ok(CoreResponse::Evict(Err(EvictError::NotAMember))) => {
                 Err(no_such_member(&self.status.borrow(), &target.to_string()))
             }
-            Ok(Answered::Evict(Err(refusal))) => Err(self.evict_refused(&name, &refusal)),
+            Ok(CoreResponse::Evict(Err(refusal))) => Err(self.evict_refused(&name, &refusal)),
             Ok(_) => Err(unanswered(Unanswered::Late)),
             Err(why) => Err(unanswered(why)),
         }
@@ -122,10 +125,10 @@ impl ActiveMember {
     async fn oneself_refused(&self, name: &str) -> Result<ServiceError, ServiceError> {
         let (is_last, known) = {
             let status = self.status.borrow();
-            (status.members.len() == 1, status.known)
+            (status.members.len() == 1, status.replicated)
         };
         if is_last {
-            return Ok(self.leave_refused(LeaveRefusal::LastMember));
+            return Ok(self.leave_refused(LeaveError::LastMember));
         }
         let lost = match self.keys_alone(known).await? {
             Some(keys) => {
@@ -141,7 +144,7 @@ impl ActiveMember {
         Ok(ServiceError::ActRefused { why: ProblemKind::Oneself, detail })
     }
 
-    fn evict_refused(&self, name: &str, refusal: &EvictRefusal) -> ServiceError {
+    fn evict_refused(&self, name: &str, refusal: &EvictError) -> ServiceError {
         let refused = |why, detail| ServiceError::ActRefused { why, detail };
         let proven = {
             let status = self.status.borrow();
@@ -158,33 +161,34 @@ impl ActiveMember {
              nothing"
         );
         match refusal {
-            EvictRefusal::NotReady
-            | EvictRefusal::Behind
-            | EvictRefusal::Oneself
-            | EvictRefusal::NotAMember => ServiceError::NotReady { reason: refusal.to_string() },
-            EvictRefusal::Answers => refused(
+            EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
+                ServiceError::NotReady { reason: refusal.to_string() }
+            }
+            EvictError::TargetNotDown => refused(
                 ProblemKind::MemberAnswers,
                 format!(
                     "{name} answers, or was not looked for long enough. Have it leave (mangrove leave), or stop it first \
                      and ask again. {forced}."
                 ),
             ),
-            EvictRefusal::NoMajority(..) | EvictRefusal::TooFew { .. } | EvictRefusal::Promised(_) => {
-                refused(
-                    ProblemKind::NoMajority,
-                    format!(
-                        "{}. More than half of all members must promise it, those that are down counted in, so that two \
+            EvictError::NoMajority(..)
+            | EvictError::TooFewPromises { .. }
+            | EvictError::PromiseConflict(_) => refused(
+                ProblemKind::NoMajority,
+                format!(
+                    "{}. More than half of all members must promise it, those that are down counted in, so that two \
                      halves of a cluster never remove each other. Bring members back, or ask again. {forced}.",
-                        self.why(refusal)
-                    ),
-                )
-            }
+                    self.why(refusal)
+                ),
+            ),
         }
     }
 
     /// The refusal, with the names of those who refused.
-    fn why(&self, refusal: &EvictRefusal) -> String {
-        let EvictRefusal::TooFew { refusals, .. } = refusal else { return refusal.to_string() };
+    fn why(&self, refusal: &EvictError) -> String {
+        let EvictError::TooFewPromises { rejections: refusals, .. } = refusal else {
+            return refusal.to_string();
+        };
         let status = self.status.borrow();
         let name = |id: &NodeId| name_of(&status, *id);
         let whys: Vec<String> = refusals.iter().map(|(id, why)| format!("{}: {why}", name(id))).collect();
@@ -217,8 +221,8 @@ pub(super) fn no_such_member(status: &Status, wanted: &str) -> ServiceError {
         name: wanted.to_owned(),
         members: status.members.iter().map(|member| member.name.clone()).collect(),
         removed: removed.map(|removed| {
-            let at = http_api::rfc3339(removed.at.millis()).unwrap_or_default();
-            let RemovedStatus { id, name, by, .. } = removed;
+            let at = http_api::rfc3339(removed.removed_at.millis()).unwrap_or_default();
+            let RemovedStatus { id, name, removed_by: by, .. } = removed;
             // Whoever leaves removes itself.
             if name == by {
                 format!("{name} ({id}) is no member any more: it left at {at}")
@@ -234,11 +238,12 @@ fn name_of(status: &Status, id: NodeId) -> String {
     member.map_or_else(|| id.to_string(), |member| member.name.clone())
 }
 
-fn keys_alone(store: &Store, known: Known) -> Result<u64, StoreError> {
+fn keys_alone(store: &Store, known: ReplicatedBound) -> Result<u64, StoreError> {
     let (mut keys, mut after) = (0, None);
     loop {
         let read = store.read_range(after.as_ref(), 0, u64::MAX, BYTES_A_STEP, ROWS_A_STEP)?;
-        let alone = |entry: &model::Entry| entry.siblings().iter().any(|sibling| !known.knows(sibling.dot()));
+        let alone =
+            |entry: &model::Entry| entry.siblings().iter().any(|sibling| !known.covers(sibling.dot()));
         keys += read.rows.iter().filter(|(_, stored)| alone(&stored.entry)).count() as u64;
         after = read.rows.into_iter().next_back().map(|(key, _)| key);
         if !read.has_more {
@@ -254,7 +259,7 @@ fn leave_view(status: &Status, keys_alone: Option<u64>) -> Leave {
         node_id: status.node,
         state: match status.leaving {
             None => LeaveState::Member,
-            Some(LeavingStatus::Left) if !status.unsearched => LeaveState::Left,
+            Some(LeavingStatus::Left) if !status.quarantine_pending => LeaveState::Left,
             Some(_) => LeaveState::Leaving,
         },
         detail,
@@ -277,7 +282,7 @@ pub(super) fn waiting(status: &Status) -> (Vec<String>, String) {
         Some(LeavingStatus::Left) => {
             (Vec::new(), format!("{node} has left the cluster.{}", unsearched(status)))
         }
-        Some(LeavingStatus::Telling) => (
+        Some(LeavingStatus::Announcing) => (
             names(),
             format!(
                 "{node} has left the cluster, and tells the others until one has heard it.{}",
@@ -285,7 +290,7 @@ pub(super) fn waiting(status: &Status) -> (Vec<String>, String) {
             ),
         ),
         Some(LeavingStatus::ClosingWrites) => (Vec::new(), format!("{still}; some are still under way.")),
-        Some(LeavingStatus::HandingOver) if matches!(status.serving, Serving::Stopped(_)) => (
+        Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::Stopped(_)) => (
             Vec::new(),
             format!(
                 "{still}; its store has stopped, so it can hand nothing over. Restart it, or use --force."
@@ -307,8 +312,8 @@ pub(super) fn waiting(status: &Status) -> (Vec<String>, String) {
     }
 }
 
-fn evict_view(target: NodeId, name: String, forced: bool, evicted: &Evicted) -> http_api::Evicted {
-    let told = evicted.promised;
+fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResult) -> http_api::Evicted {
+    let told = evicted.promise_counts;
     http_api::Evicted {
         detail: format!(
             "{name} is no member any more, for ever. What it took since it was last proven identical and told nobody is in \
@@ -319,6 +324,6 @@ fn evict_view(target: NodeId, name: String, forced: bool, evicted: &Evicted) -> 
         forced,
         promised: told.map(|tally| tally.promised as u64),
         needed: told.map(|tally| tally.needed as u64),
-        last_identical: evicted.identical_ms.map(Moment),
+        last_identical: evicted.last_identical_ms.map(Moment),
     }
 }

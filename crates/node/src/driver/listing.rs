@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
-use gossip::driver::requests::Change;
+use gossip::driver::requests::WriteOp;
 use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Entry, Hlc, Key, Preconditions};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
@@ -99,7 +99,7 @@ async fn some_deleted(
     for (row, at) in rows.iter().zip(1..) {
         let ListingRow::Key(key, _) = row else { continue };
         let (was_empty, updated) =
-            match apply(&taker, key, None, &Preconditions::default(), &Change::Delete).await {
+            match apply(&taker, key, None, &Preconditions::default(), &WriteOp::Delete).await {
                 Ok(applied) => applied,
                 Err(error) if last.is_none() => return Err(error),
                 Err(_) => {
@@ -143,7 +143,7 @@ async fn read<T: Send + 'static>(
 
 /// What a listing shows of an entry; none where all of it has expired.
 fn item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
-    let shown = coordinator::shown(entry, time.now_ms);
+    let shown = coordinator::visible_siblings(entry, time.now_ms);
     let winner = *shown.last()?;
     Some(ListItem {
         size: winner.value().len() as u64,
@@ -152,6 +152,6 @@ fn item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
         content_type: winner.content_type().map(str::to_owned),
         dot: winner.dot(),
         siblings: shown.len(),
-        expires_ms: time.shown(winner.expiry()),
+        expires_ms: time.to_wall_ms(winner.expiry()),
     })
 }

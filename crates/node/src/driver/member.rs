@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use blake3::Hash;
 use gossip::coordinator::WriteLimits;
-use gossip::core::{Event, ForgettingStatus, Known, Serving, Status};
+use gossip::core::{Event, GcStatus, ReplicatedBound, ServingState, Status};
 use gossip::governor::GovernorStatus;
 use gossip::meta::Meta;
 use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
@@ -264,14 +264,14 @@ pub fn not_yet(meta: &Meta) -> Status {
         cluster: meta.cluster,
         node: meta.node,
         name: meta.name.clone(),
-        serving: Serving::Behind,
+        serving: ServingState::Behind,
         membership: meta.membership.version(),
         members: Vec::new(),
-        met: gossip::core::Met::default(),
-        majority_repair: gossip::core::MajorityRepair::default(),
+        last_exchange: gossip::core::LastExchange::default(),
+        majority_repair: gossip::core::MajorityRepairStatus::default(),
         pairs: Vec::new(),
         converged_ms: Some(meta.converged_ms).filter(|at| *at > 0),
-        agreed_ms: None,
+        majority_synced_ms: None,
         removed: Arc::default(),
         governor: GovernorStatus::default(),
         repairs: Vec::new(),
@@ -279,13 +279,13 @@ pub fn not_yet(meta: &Meta) -> Status {
         session_outcomes: BTreeMap::new(),
         session_failures: BTreeMap::new(),
         totals: api::RepairTotals::default(),
-        forgetting: ForgettingStatus::default(),
+        gc: GcStatus::default(),
         leaving: None,
-        known: Known::default(),
-        vouches: false,
-        unsearched: meta.unsearched,
-        together: false,
-        stopped: None,
+        replicated: ReplicatedBound::default(),
+        has_complete_data: false,
+        quarantine_pending: meta.quarantine_pending,
+        recovered_from_all_behind: false,
+        store_error: None,
     }
 }
 
@@ -301,8 +301,8 @@ pub(super) fn status_of_nobody() -> Status {
         promises: Default::default(),
         caught_up: true,
         stability: Default::default(),
-        identical: Default::default(),
+        last_identical_ms: Default::default(),
         converged_ms: 0,
-        unsearched: false,
+        quarantine_pending: false,
     })
 }

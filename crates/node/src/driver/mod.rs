@@ -97,7 +97,7 @@ use files::NodeFiles;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::coordinator::WriteLimits;
 use gossip::core::{Core, CoreConfig, Env};
-use gossip::driver::opening::first_stamp;
+use gossip::driver::startup::first_timestamp;
 use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
 use gossip::session::SessionConfig;
@@ -190,8 +190,8 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         name,
         gossip,
         http: http_address,
-        wire: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-        may_found: settings.found != Found::No,
+        wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+        can_found: settings.found != Found::No,
         cluster: None,
     };
     let node = Node { settings, files, clock, transport, node_state, request };
@@ -270,7 +270,7 @@ impl Node {
         let opening::Opened { store, meta, began_ms } = opened;
         space::limit_peers(&store, &self.files.engine(), self.settings.disk_kept_free);
         let (clock, incarnation) = (IncarnationClock::begin(&self.clock), WriterId(rand::random()));
-        let stamp = first_stamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
+        let stamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable("the clock's reservation cannot be written"))?;
         let contact = self.request.contact(stamp);
         self.identify(&meta, incarnation, &contact, with_data).await?;
@@ -309,7 +309,7 @@ impl Node {
             .measuring
             .hear_flushes(&member.store, self.node_state.watchdog.operation(Operation::Flush));
         watches::begin(&member, tokens.1.clone());
-        let env = Env { now: member.line.now(), store: &member.store, time: &*member.clock };
+        let env = Env { now: member.line.now(), store: &member.store, clock: &*member.clock };
         let (core, first) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = Protocol {
             core,
@@ -381,7 +381,7 @@ impl Node {
         let sessions = SessionConfig {
             enabled: settings.anti_entropy,
             interval: settings.repair_interval,
-            prefer: settings.repair_method,
+            diff_preference: settings.repair_method,
             ..SessionConfig::default()
         };
         let fanout = if settings.rumors { settings.fanout } else { 0 };
@@ -390,7 +390,14 @@ impl Node {
             adaptive: settings.repair_governor,
         };
         let (forgets_deletes, grace) = (settings.forget_deletes, settings.forget_grace);
-        CoreConfig { fanout, sessions, governor, forgets_deletes, grace, ..CoreConfig::default() }
+        CoreConfig {
+            fanout,
+            sessions,
+            governor,
+            gc_enabled: forgets_deletes,
+            purge_grace: grace,
+            ..CoreConfig::default()
+        }
     }
 }
 

@@ -1,20 +1,20 @@
-//! [`News`] between the threads that answer clients and the protocol's.
+//! [`WrittenKeys`] between the threads that answer clients and the protocol's.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use gossip::driver::news::News;
+use gossip::driver::written_keys::WrittenKeys;
 use model::Key;
 use tokio::sync::Notify;
 
 /// The keys that clients have written, until the protocol fetches them.
 #[derive(Debug, Default)]
 pub struct SharedNews {
-    news: Mutex<News>,
+    news: Mutex<WrittenKeys>,
     bell: Notify,
 }
 
 impl SharedNews {
-    /// See [`News::push`].
+    /// See [`WrittenKeys::push`].
     pub fn tell(&self, key: Key) {
         let is_first = self.lock().push(key);
         if is_first {
@@ -27,7 +27,7 @@ impl SharedNews {
         loop {
             self.bell.notified().await;
             let mut news = self.lock();
-            let fetched = news.take();
+            let fetched = news.take_oldest();
             if !news.is_empty() {
                 self.bell.notify_one();
             }
@@ -37,12 +37,12 @@ impl SharedNews {
         }
     }
 
-    /// See [`News::take_last`].
+    /// See [`WrittenKeys::take_newest`].
     pub fn last(&self) -> Vec<Key> {
-        self.lock().take_last()
+        self.lock().take_newest()
     }
 
-    fn lock(&self) -> MutexGuard<'_, News> {
+    fn lock(&self) -> MutexGuard<'_, WrittenKeys> {
         // Nothing under this lock can leave it half changed.
         self.news.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::driver::opening;
+use gossip::driver::startup;
 use gossip::meta::Meta;
 use gossip::rules::Rules;
 use storage::{
@@ -116,14 +116,14 @@ impl Opening {
         // Noted before the engine makes its folder again: a node killed in between must not forget that it is behind.
         if !self.files.has_engine() {
             // Who has just joined, or founded, had none.
-            if self.meta.caught_up && self.meta.counts_losses() {
+            if self.meta.caught_up && self.meta.should_record_data_loss() {
                 self.node_state.damage.lost("the engine's folder was gone");
             }
             self.note_lost()?;
         }
         let mut store = self.open_folder(kind)?;
         for may_mend in [true, false] {
-            let Some(why) = unreadable(&store).filter(|_| self.meta.has_others()) else { break };
+            let Some(why) = unreadable(&store).filter(|_| self.meta.has_other_members()) else { break };
             // Where the engine reads all that it holds, and records are damaged, a copy would hold the same.
             let mend = may_mend && store.open_report().read_failure.is_some();
             // Its threads and files must be gone before the folder is; an engine in that state may panic on its way.
@@ -150,7 +150,10 @@ impl Opening {
 
     /// Only where others can fill it an empty engine may take the place of one that holds something.
     fn options(&self) -> EngineOptions {
-        EngineOptions { cache_bytes: self.cache_bytes, allow_empty_replacement: self.meta.has_others() }
+        EngineOptions {
+            cache_bytes: self.cache_bytes,
+            allow_empty_replacement: self.meta.has_other_members(),
+        }
     }
 
     fn open_folder(&mut self, kind: EngineKind) -> Result<Store, Fatal> {
@@ -183,7 +186,7 @@ impl Opening {
             }
             DataLoss::Damaged(records) => node_state.damage.set_aside(files, records),
         };
-        let opened = opening::open_store(engine, &mut self.meta, &mut progress, &mut lost, &mut set_aside);
+        let opened = startup::open_store(engine, &mut self.meta, &mut progress, &mut lost, &mut set_aside);
         let store = opened.map_err(|error| self.unusable(error))?;
         let report = store.open_report();
         if report.wrong_digest_key {
@@ -202,12 +205,12 @@ fn unusable(files: &NodeFiles, reason: impl ToString) -> Fatal {
 
 /// Notes, durably, that records are lost.
 fn note_lost(files: &NodeFiles, record: &mut Meta) -> Result<(), Fatal> {
-    if record.counts_losses() && record.caught_up && record.has_others() {
+    if record.should_record_data_loss() && record.caught_up && record.has_other_members() {
         tracing::warn!(
             "records were lost; this node is behind until a session with another member completes"
         );
     }
-    let saved = opening::note_lost(record, Rules::default(), |record| files.save_meta(record));
+    let saved = startup::persist_data_loss(record, Rules::default(), |record| files.save_meta(record));
     saved.map_err(|error| unusable(files, error))
 }
 

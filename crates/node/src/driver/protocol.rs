@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gossip::core::{Action, Answered, Core, Env, Event, ReplyId, Status};
-use gossip::driver::merges::event_waits;
-use gossip::driver::news::NEWS_EVERY;
+use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, Status};
+use gossip::driver::merges::event_waits_for_merges;
 use gossip::driver::outgoing::QueueFull;
 use gossip::driver::runtime::{self, Runtime};
 use gossip::driver::store;
+use gossip::driver::written_keys::WRITE_BATCH_INTERVAL;
 use gossip::meta::Meta;
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
@@ -92,7 +92,7 @@ impl Protocol {
         let mut arrivals = Arrivals::new(inbox);
         let mut told_unmet = Told::default();
         while !self.left {
-            let wake = self.core.next_wake().map(|at| self.member.line.instant(at));
+            let wake = self.core.next_deadline().map(|at| self.member.line.instant(at));
             // None of the sources may starve another: one that is ready is taken at random.
             let event = tokio::select! {
                 () = stop.cancelled() => break,
@@ -100,8 +100,8 @@ impl Protocol {
                 () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => Event::Wake,
                 Some(event) = events.recv() => event,
                 keys = news(&member, news_from) => {
-                    news_from = Instant::now() + NEWS_EVERY;
-                    Event::Wrote { keys }
+                    news_from = Instant::now() + WRITE_BATCH_INTERVAL;
+                    Event::LocalWrites { keys }
                 }
                 () = sleep_until(window_ends) => {
                     told_unmet.look(&self.node_state);
@@ -109,7 +109,7 @@ impl Protocol {
                     // Without clients and repair there is nothing to be quick about.
                     let quick = window.requests > 0 || self.core.is_repairing();
                     window_ends = Instant::now() + if quick { WINDOW } else { 4 * WINDOW };
-                    Event::Foreground(window)
+                    Event::ForegroundLoad(window)
                 }
                 arrival = arrivals.next() => match self.translate(arrival?) {
                     Some(event) => event,
@@ -120,22 +120,22 @@ impl Protocol {
             let gone = self.replies.iter().filter(|(_, waiting)| waiting.is_abandoned());
             for reply in gone.map(|(reply, _)| *reply).collect::<Vec<_>>() {
                 self.replies.remove(&reply);
-                self.handle(Event::NotWanted { reply }, &mut work)?;
+                self.handle(Event::Cancel { reply }, &mut work)?;
             }
             self.handle(event, &mut work)?;
         }
-        self.handle(Event::Wrote { keys: member.news.last() }, &mut work)?;
+        self.handle(Event::LocalWrites { keys: member.news.last() }, &mut work)?;
         self.handle(Event::Stop, &mut work)?;
         Ok(Back { inbox: arrivals.into_inbox(), left: self.left })
     }
 
     fn handle(&mut self, event: Event, work: &mut Work) -> Result<(), String> {
         work.turn.clone().track(|| {
-            if event_waits(&event) {
+            if event_waits_for_merges(&event) {
                 work.merges.wait()?;
             }
             let env =
-                Env { now: self.member.line.now(), store: &self.member.store, time: &*self.member.clock };
+                Env { now: self.member.line.now(), store: &self.member.store, clock: &*self.member.clock };
             let actions = self.core.handle(event, env);
             self.act(actions, work)
         })
@@ -143,7 +143,7 @@ impl Protocol {
 
     fn act(&mut self, actions: Vec<Action>, work: &mut Work) -> Result<(), String> {
         let mut machine = Machine { protocol: self, work };
-        actions.into_iter().try_for_each(|action| runtime::act(&mut machine, action))
+        actions.into_iter().try_for_each(|action| runtime::execute(&mut machine, action))
     }
 
     /// What the transport tells, in the core's terms.
@@ -167,15 +167,20 @@ impl Protocol {
         match incoming {
             Incoming::Accepted { peer, incarnation, contact, wire, .. } => {
                 let forgets = wire >= WIRE_FORGETS;
-                Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), forgets })
+                Some(Event::Connected {
+                    peer,
+                    incarnation,
+                    address: Some(contact.gossip),
+                    supports_gc: forgets,
+                })
             }
             Incoming::Dialed { peer, incarnation, wire, .. } => {
                 self.member.refusals.taken(peer);
-                Some(Event::Connected { peer, incarnation, address: None, forgets: wire >= WIRE_FORGETS })
+                Some(Event::Connected { peer, incarnation, address: None, supports_gc: wire >= WIRE_FORGETS })
             }
             // It comes as an arrival of its own.
             Incoming::Frame { .. } => None,
-            Incoming::Receiving { peer, bytes } => Some(Event::Receiving { peer, bytes }),
+            Incoming::Receiving { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
             Incoming::Disconnected { peer, way, why, .. } => {
                 tracing::debug!(%peer, ?way, %why, "connection ended");
                 Some(Event::Disconnected { peer, dialed: way == Way::Out })
@@ -192,7 +197,7 @@ impl Protocol {
             Incoming::JoinAsked { request, reply, .. } => {
                 let id = self.member.replies.number();
                 self.replies.insert(id, reply);
-                Some(Event::JoinAsked { reply: id, request })
+                Some(Event::JoinRequest { reply: id, request })
             }
             Incoming::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
         }
@@ -218,13 +223,13 @@ impl Runtime for Machine<'_> {
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
         let Protocol { member, files, .. } = &self.protocol;
         let event = match files.quarantine(member.cluster, member.line.now().wall_ms, entries) {
-            Ok(()) => store::quarantined(&member.store, op, entries),
+            Ok(()) => store::remove_quarantined(&member.store, op, entries),
             Err(error) => Event::StoreStopped { reason: error.to_string() },
         };
         let _ = self.work.tell.send(event);
     }
 
-    fn step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
+    fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
         if let Some(event) = step(&self.protocol.member.store) {
             let _ = self.work.tell.send(event);
         }
@@ -263,7 +268,7 @@ impl Runtime for Machine<'_> {
         }
     }
 
-    fn contact(&mut self, peer: NodeId, address: String) {
+    fn set_address(&mut self, peer: NodeId, address: String) {
         self.protocol.transport.set_contact(peer, &address);
     }
 
@@ -272,17 +277,17 @@ impl Runtime for Machine<'_> {
         if forget { transport.forget(peer) } else { transport.close(peer) }
     }
 
-    fn reply(&mut self, reply: ReplyId, answer: Bytes) {
+    fn respond_to_join(&mut self, reply: ReplyId, answer: Bytes) {
         if let Some(reply) = self.protocol.replies.remove(&reply) {
             reply.send(answer);
         }
     }
 
-    fn answer(&mut self, reply: ReplyId, answer: Answered) {
+    fn respond(&mut self, reply: ReplyId, answer: CoreResponse) {
         self.protocol.member.replies.answer(reply, answer);
     }
 
-    fn publish(&mut self, status: Status) {
+    fn update_status(&mut self, status: Status) {
         self.protocol.status.send_replace(status);
     }
 
@@ -295,7 +300,7 @@ impl Runtime for Machine<'_> {
         });
     }
 
-    fn left(&mut self) {
+    fn notify_left(&mut self) {
         self.protocol.left = true;
     }
 }

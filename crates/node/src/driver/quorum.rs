@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use gossip::core::{Answered, Event, ReadWanted, Serving, Status, StoreWanted};
-use gossip::driver::requests::{TooFewMembers, members_wanted};
+use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ServingState, Status};
+use gossip::driver::requests::{TooFewMembers, required_members};
 use gossip::liveness::LivenessState;
 use gossip::membership::MembershipVersion;
-use gossip::quorum::{Alike, Unmet, held_digest};
+use gossip::quorum::{DigestCheck, QuorumError, entry_digest};
 use http_api::ServiceError;
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use rand::seq::IteratorRandom;
@@ -64,14 +64,15 @@ impl ActiveMember {
         let status = self.status.borrow();
         let membership = status.membership;
         let timeout = timeout.unwrap_or(TIMEOUT);
-        let members =
-            members_wanted(&status, how_many).map_err(|TooFewMembers { wanted, live, members }| {
+        let members = required_members(&status, how_many).map_err(
+            |TooFewMembers { required: wanted, live, members }| {
                 if wanted > members {
                     ServiceError::NoSuchNumber { wanted, members }
                 } else {
                     ServiceError::TooFewMembers { wanted, live, members }
                 }
-            })?;
+            },
+        )?;
         Ok(Quorum { members, how_many, membership, since: Instant::now(), timeout, trace })
     }
 
@@ -82,12 +83,20 @@ impl ActiveMember {
     pub async fn stored_by(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
         let (members, within, trace) = (quorum.how_many, quorum.left(), quorum.trace);
         let known = key.clone();
-        let request =
-            |reply| Event::StoreWanted(Box::new(StoreWanted { reply, key, entry, members, within, trace }));
+        let request = |reply| {
+            Event::QuorumWrite(Box::new(QuorumWrite {
+                reply,
+                key,
+                entry,
+                quorum: members,
+                timeout: within,
+                trace,
+            }))
+        };
         let answered = self.replies.ask(&self.events, within + SPARE, request).await;
         let stored = match answered {
-            Ok(Answered::Stored(Ok(()))) => return Ok(()),
-            Ok(Answered::Stored(Err(Unmet::TooFew(stored)))) => stored,
+            Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
+            Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored)))) => stored,
             _ => {
                 // Nobody may have been told of it yet.
                 self.news.tell(known);
@@ -109,8 +118,8 @@ impl ActiveMember {
         held: Option<Entry>,
         seen: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let digest = held_digest(&key, held.as_ref(), &self.digest_key);
-        let alike = Alike { key: key.clone(), digest, trace: quorum.trace };
+        let digest = entry_digest(&key, held.as_ref(), &self.digest_key);
+        let alike = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
         let undecided = Notify::new();
         let agreed = async {
             let agreed = self.is_alike(quorum, alike, &undecided).await;
@@ -133,7 +142,7 @@ impl ActiveMember {
 
     /// Whether so many members hold the same of a key as this one. Not, too, where they cannot be asked in this way. Rings
     /// where that takes long.
-    async fn is_alike(&self, quorum: Quorum, alike: Alike, late: &Notify) -> bool {
+    async fn is_alike(&self, quorum: Quorum, alike: DigestCheck, late: &Notify) -> bool {
         let others = quorum.members.saturating_sub(1);
         let asked = {
             let status = self.status.borrow();
@@ -158,7 +167,7 @@ impl ActiveMember {
                 }
                 Err(ended) => Err(ended),
             };
-            if !answer.is_ok_and(|answer| Alike::is_yes(&answer)) {
+            if !answer.is_ok_and(|answer| DigestCheck::decode_response(&answer)) {
                 return false;
             }
         }
@@ -178,16 +187,24 @@ impl ActiveMember {
         seen: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
         let (members, within, trace) = (quorum.how_many, quorum.left(), quorum.trace);
-        let request =
-            |reply| Event::ReadWanted(Box::new(ReadWanted { reply, key, seen, members, within, trace }));
+        let request = |reply| {
+            Event::QuorumRead(Box::new(QuorumRead {
+                reply,
+                key,
+                client_context: seen,
+                quorum: members,
+                timeout: within,
+                trace,
+            }))
+        };
         match self.replies.ask(&self.events, within + SPARE, request).await {
-            Ok(Answered::Read(Ok(entry))) => Ok(entry),
-            Ok(Answered::Read(Err(Unmet::TooFew(answered)))) => {
+            Ok(CoreResponse::Read(Ok(entry))) => Ok(entry),
+            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(answered)))) => {
                 Err(ServiceError::TooFewAnswers { answered, wanted: quorum.members })
             }
-            Ok(Answered::Read(Err(Unmet::Unseen))) => Err(ServiceError::NotSeenYet),
+            Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => Err(ServiceError::NotSeenYet),
             Ok(_) | Err(Unanswered::NotAsked | Unanswered::Late) => {
-                Err(ServiceError::NotReady { reason: Unmet::NotAsked.to_string() })
+                Err(ServiceError::NotReady { reason: QuorumError::Unavailable.to_string() })
             }
         }
     }
@@ -205,23 +222,23 @@ pub fn answerer(node_state: &Arc<NodeState>) -> Answerer {
 fn answer(node_state: &NodeState, from: NodeId, question: &[u8]) -> Option<(Bytes, Seq)> {
     let since = Instant::now();
     let member = node_state.member()?;
-    let alike = Alike::decode(question)?;
+    let alike = DigestCheck::decode(question)?;
     let may = {
         let status = member.status.borrow();
         status.members.iter().find(|member| member.id == from)?;
         speaks_for_what_it_holds(&status)
     };
     // A store that has stopped says so itself, and a no is never wrong: it only has more asked.
-    let is_held = || member.at_disk.run_now(|| alike.is_held(&member.store, &member.digest_key).ok());
+    let is_held = || member.at_disk.run_now(|| alike.matches_store(&member.store, &member.digest_key).ok());
     let held = may.then(is_held).flatten();
     let (is_held, after) = held.unwrap_or((false, Seq::default()));
     if let (Some(traces), Some(above)) = (&node_state.traces, alike.trace) {
         traces.answered(Question { from, name: "replica read", above, since }, &member.flusher, after);
     }
-    Some((Alike::answer(is_held), after))
+    Some((DigestCheck::encode_response(is_held), after))
 }
 
 /// Who is behind does not (H22), nor does one whose store has stopped, or who has lost records.
 fn speaks_for_what_it_holds(status: &Status) -> bool {
-    status.vouches && matches!(status.serving, Serving::Yes | Serving::Leaving)
+    status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
 }

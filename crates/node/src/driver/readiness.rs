@@ -1,10 +1,10 @@
 //! How this node is, in words: why it does not serve clients, or what somebody should look into although it does.
 
 use api::WarningType;
-use gossip::core::{MemberStatus, Serving, Status};
+use gossip::core::{MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
-use gossip::stability::Cause;
+use gossip::stability::BehindReason;
 use http_api::{Moment, Warning, sentence};
 use storage::DamagedDir;
 
@@ -21,7 +21,7 @@ impl NodeState {
         let Some(member) = self.member() else { return Some(self.report()) };
         // Before its store: whoever is removed must hear what is to become of what it holds.
         let status = member.status.borrow().clone();
-        if status.serving == Serving::Removed {
+        if status.serving == ServingState::Removed {
             let left = status.leaving.is_some();
             return Some(if left { waiting(&status).1 } else { member.removed(&status) });
         }
@@ -37,32 +37,34 @@ impl NodeState {
             return Some(reason);
         }
         match &status.serving {
-            Serving::Yes => None,
-            Serving::Starting => {
+            ServingState::Ready => None,
+            ServingState::Starting => {
                 Some("starting: waiting up to 2 s for the first answer of another member".into())
             }
-            Serving::Behind => {
+            ServingState::Behind => {
                 let why = why_behind(&status, self.damage.unhealed());
                 Some(match self.unmet() {
                     Some(unmet) => format!("{why}. This node meets none: {}", unmet.why),
                     None => why,
                 })
             }
-            Serving::Leaving => Some(waiting(&status).1),
-            Serving::Removed => Some(member.removed(&status)),
-            Serving::Stopped(reason) => Some(format!("the store has stopped: {reason}")),
-            Serving::Stopping => Some("stopping".into()),
+            ServingState::Leaving => Some(waiting(&status).1),
+            ServingState::Removed => Some(member.removed(&status)),
+            ServingState::Stopped(reason) => Some(format!("the store has stopped: {reason}")),
+            ServingState::Stopping => Some("stopping".into()),
         }
     }
 }
 
 fn why_behind(status: &Status, damage: Option<String>) -> String {
-    let why = match (status.forgetting.behind, damage) {
-        (None | Some(Cause::Joined), _) => "joined, and behind".to_owned(),
-        (Some(Cause::Lost), Some(damage)) => format!("behind ({}: {damage})", Cause::Lost),
+    let why = match (status.gc.behind_reason, damage) {
+        (None | Some(BehindReason::Joined), _) => "joined, and behind".to_owned(),
+        (Some(BehindReason::LostRecords), Some(damage)) => {
+            format!("behind ({}: {damage})", BehindReason::LostRecords)
+        }
         (Some(cause), _) => format!("behind ({cause})"),
     };
-    let awaited = || status.members.iter().filter(|member| status.forgetting.unmet.contains(&member.id));
+    let awaited = || status.members.iter().filter(|member| status.gc.awaited_members.contains(&member.id));
     if awaited().next().is_none() {
         return format!("{why}: waiting for a first completed session with a member that is not behind");
     }
@@ -132,7 +134,7 @@ pub(super) fn told_again(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
         tracing::error!(
-            by = %meta.membership.shown_name(removal.by),
+            by = %meta.membership.display_name(removal.removed_by),
             at = %http_api::rfc3339(removal.at.millis()).unwrap_or_default(),
             "this node was removed from the cluster; it serves nothing any more, its data is kept: to join again it needs \
              an empty data directory"
@@ -142,7 +144,7 @@ pub(super) fn told_again(meta: Option<&Meta>) {
 
 fn removed(status: &Status, quarantine_bytes: u64) -> String {
     const REMOVED: &str = "this node was removed from the cluster, and serves nothing.";
-    if status.unsearched {
+    if status.quarantine_pending {
         return format!("{REMOVED}{}", unsearched(status));
     }
     let kept = match quarantine_bytes {
@@ -156,11 +158,11 @@ fn removed(status: &Status, quarantine_bytes: u64) -> String {
 
 /// That not everything is in the file yet that belongs there, as sentences behind others; empty once it is.
 pub(super) fn unsearched(status: &Status) -> String {
-    if !status.unsearched {
+    if !status.quarantine_pending {
         return String::new();
     }
     let more = " Values that no other member is known to have are not all in its file quarantine yet";
-    match &status.stopped {
+    match &status.store_error {
         None => {
             format!(
                 "{more}: it is still looking for them. Keep it running, and do not delete its data directory."
@@ -182,17 +184,17 @@ mod tests {
 
     #[test]
     fn nobody_is_told_that_all_is_in_the_file_before_it_is() {
-        let mut status = Status { unsearched: true, ..status_of_nobody() };
+        let mut status = Status { quarantine_pending: true, ..status_of_nobody() };
         let text = removed(&status, 600);
         assert!(text.contains("not all in its file quarantine yet: it is still looking"), "{text}");
-        status.stopped = Some("No space left on device".into());
+        status.store_error = Some("No space left on device".into());
         let text = removed(&status, 600);
         assert!(
             text.contains("stopped: No space left on device. Make room on its disk")
                 && text.contains("Do not delete"),
             "{text}"
         );
-        status.unsearched = false;
+        status.quarantine_pending = false;
         assert!(removed(&status, 600).ends_with("are in its file quarantine (mangrove quarantine list)."));
         assert!(removed(&status, 0).ends_with("start it with an empty one to join again."));
     }

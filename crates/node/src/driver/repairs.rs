@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use api::{Governor, RepairBegun, Repairs};
-use gossip::core::{Event, Serving};
+use gossip::core::{Event, ServingState};
 use gossip::governor::GovernorStatus;
 use gossip::liveness::LivenessState;
 use http_api::ServiceError;
@@ -47,7 +47,7 @@ impl ActiveMember {
     pub async fn repair_with(&self, wanted: &str) -> Result<RepairBegun, ServiceError> {
         let begun = self.peer_of(wanted)?;
         // The protocol takes what waits in its mailbox all the time: this is full under load, and for moments.
-        let asked = self.events.send(Event::RepairWanted { peer: begun.peer_id });
+        let asked = self.events.send(Event::RepairRequest { peer: begun.peer_id });
         match tokio::time::timeout(Duration::from_secs(5), asked).await {
             Ok(Ok(())) => Ok(begun),
             Ok(Err(_)) => Err(ServiceError::NotReady { reason: "stopping".into() }),
@@ -58,7 +58,7 @@ impl ActiveMember {
     /// Another member of this name or id that answers.
     pub fn peer_of(&self, wanted: &str) -> Result<RepairBegun, ServiceError> {
         let status = self.status.borrow();
-        if let Serving::Stopped(reason) = &status.serving {
+        if let ServingState::Stopped(reason) = &status.serving {
             return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
         }
         let Some(member) = named(&status.members, wanted, |member| (member.id, &member.name)) else {

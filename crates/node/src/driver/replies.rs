@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use gossip::core::{Answered, Event, ReplyId};
+use gossip::core::{CoreResponse, Event, ReplyId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -26,7 +26,7 @@ pub enum Unanswered {
 #[derive(Debug, Default)]
 pub struct Replies {
     made: AtomicU64,
-    waiting: Mutex<BTreeMap<ReplyId, oneshot::Sender<Answered>>>,
+    waiting: Mutex<BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>>,
 }
 
 /// A request that waits. Dropped before its answer has come, it tells the protocol that nobody waits any more.
@@ -49,7 +49,7 @@ impl Replies {
         events: &mpsc::Sender<Event>,
         within: Duration,
         request: impl FnOnce(ReplyId) -> Event,
-    ) -> Result<Answered, Unanswered> {
+    ) -> Result<CoreResponse, Unanswered> {
         let reply = self.number();
         let (tell, told) = oneshot::channel();
         {
@@ -68,14 +68,14 @@ impl Replies {
     }
 
     /// The protocol has answered. Whoever has gone away meanwhile is not told.
-    pub fn answer(&self, reply: ReplyId, answer: Answered) {
+    pub fn answer(&self, reply: ReplyId, answer: CoreResponse) {
         let asker = self.lock().remove(&reply);
         if let Some(asker) = asker {
             let _ = asker.send(answer);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplyId, oneshot::Sender<Answered>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>> {
         // Nothing under this lock can leave it half changed.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -85,7 +85,7 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if self.replies.lock().remove(&self.reply).is_some() {
             // Where there is no room for it the protocol gives up by itself, a little later.
-            let _ = self.events.try_send(Event::NotWanted { reply: self.reply });
+            let _ = self.events.try_send(Event::Cancel { reply: self.reply });
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use gossip::governor::Foreground;
+use gossip::governor::ForegroundLoad;
 
 /// Every so often a window ends.
 pub const WINDOW: Duration = Duration::from_millis(250);
@@ -58,7 +58,7 @@ impl Requests {
     }
 
     /// Ends the window and begins the next.
-    pub fn take(&self) -> Foreground {
+    pub fn take(&self) -> ForegroundLoad {
         let counts: Vec<u64> = self
             .ended
             .iter()
@@ -74,7 +74,7 @@ impl Requests {
             seen += count;
             seen > slower
         });
-        Foreground { requests, p99_us: at.map_or(0, greatest) }
+        ForegroundLoad { requests, p99_us: at.map_or(0, greatest) }
     }
 }
 
@@ -125,16 +125,16 @@ mod tests {
     #[test]
     fn a_window_holds_what_ended_in_it() {
         let requests = Requests::default();
-        assert_eq!(requests.take(), Foreground::default());
+        assert_eq!(requests.take(), ForegroundLoad::default());
         for n in 1..=1_000 {
             requests.ended(n * 10 * US);
         }
         let window = requests.take();
         assert_eq!(window.requests, 1_000);
         assert!((9_900..=10_600).contains(&window.p99_us), "{window:?}");
-        assert_eq!(requests.take(), Foreground::default());
+        assert_eq!(requests.take(), ForegroundLoad::default());
         requests.ended(3_600_000_000 * US);
-        assert_eq!(requests.take(), Foreground { requests: 1, p99_us: MICROS_MAX });
+        assert_eq!(requests.take(), ForegroundLoad { requests: 1, p99_us: MICROS_MAX });
     }
 
     #[test]

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs, TreeRange};
-use gossip::clock::{ExpiryTime, NeedReservation};
-use gossip::coordinator::{self, Refusal};
-use gossip::core::{Event, Serving, Time};
-use gossip::driver::requests::{self, Basis, Change, Intent, Unwritten};
+use gossip::clock::{ExpiryTime, ReservationRequired};
+use gossip::coordinator::{self, WriteLimitError};
+use gossip::core::{Event, ServingState, TimeSource};
+use gossip::driver::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
 use http_api::{
     Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Encoder,
     Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, PairView,
@@ -46,7 +46,7 @@ pub struct NodeService {
 }
 
 /// The member that takes a write, and by what it was found fit to.
-pub(super) type Taking = (Arc<ActiveMember>, Basis);
+pub(super) type Taking = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
     /// Over whatever the node is at the time of each request, until `draining`.
@@ -65,7 +65,7 @@ impl NodeService {
 
     /// The member that answers clients, or why there is none.
     pub(super) fn serving(&self) -> Result<Arc<ActiveMember>, ServiceError> {
-        Ok(self.serves(Intent::Read)?.0)
+        Ok(self.serves(AccessKind::Read)?.0)
     }
 
     /// The same where it takes writes, too.
@@ -73,7 +73,7 @@ impl NodeService {
         if let Some(reason) = self.node_state.watchdog.hung() {
             return Err(ServiceError::NotReady { reason });
         }
-        self.serves(Intent::Write)
+        self.serves(AccessKind::Write)
     }
 
     /// Runs a request that may write, and gives it up if the disk begins to hang meanwhile.
@@ -90,9 +90,9 @@ impl NodeService {
         }
     }
 
-    fn serves(&self, intent: Intent) -> Result<Taking, ServiceError> {
+    fn serves(&self, intent: AccessKind) -> Result<Taking, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
-        let basis = requests::serves(&member.status.borrow(), intent, member.limits.rules);
+        let basis = requests::serving_snapshot(&member.status.borrow(), intent, member.limits.rules);
         basis.map(|basis| (member, basis)).ok_or_else(|| self.not_ready())
     }
 
@@ -111,7 +111,7 @@ impl NodeService {
         key: &Key,
         token: Option<&str>,
         options: &WriteOptions,
-        change: &Change,
+        change: &WriteOp,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
         self.unless_hung(self.write_durably(key, token, options, change)).await
     }
@@ -121,7 +121,7 @@ impl NodeService {
         key: &Key,
         token: Option<&str>,
         options: &WriteOptions,
-        change: &Change,
+        change: &WriteOp,
     ) -> Result<(Arc<ActiveMember>, bool, Entry), ServiceError> {
         let taker = self.taking()?;
         let member = &taker.0;
@@ -153,17 +153,17 @@ pub(super) async fn apply(
     key: &Key,
     token: Option<&str>,
     conditions: &Preconditions,
-    change: &Change,
+    change: &WriteOp,
 ) -> Result<(bool, UpdateOutcome), ServiceError> {
     let seen = token.map(|text| member.open_token(key, text)).transpose()?;
     let write = || {
-        let taker = requests::Taker {
+        let taker = requests::WriteCoordinator {
             store: &member.store,
-            time: &*member.clock,
+            clock: &*member.clock,
             now: &|| member.line.now(),
             incarnation: member.incarnation,
             limits: &member.limits,
-            basis: *basis,
+            snapshot: *basis,
         };
         taker.write(key, change, seen.as_ref(), conditions)
     };
@@ -171,24 +171,31 @@ pub(super) async fn apply(
         member.catch_up().await;
         match member.at_disk.write(write).await {
             Ok(made) => return Ok((made.created, made.updated)),
-            Err(UpdateError::Rejected(Unwritten::Refused(refusal))) => return Err(refused(refusal)),
-            Err(UpdateError::Rejected(Unwritten::Condition(held))) => {
+            Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
+                return Err(refused(refusal));
+            }
+            Err(UpdateError::Rejected(WriteRejection::ConditionFailed(held))) => {
                 return Err(member.condition_failed(key, &held));
             }
             Err(UpdateError::Store(error)) => return Err(member.write_failed(&error)),
-            Err(UpdateError::Rejected(Unwritten::Clock(need))) => reserve(member, need).await?,
+            Err(UpdateError::Rejected(WriteRejection::NeedsReservation(need))) => {
+                reserve(member, need).await?
+            }
         }
     }
 }
 
 /// What a PUT does to its key.
-pub(super) fn put(request: PutRequest) -> Change {
+pub(super) fn put(request: PutRequest) -> WriteOp {
     let PutRequest { value, content_type, add, ttl, .. } = request;
-    Change::Put { value, content_type, ttl, add }
+    WriteOp::Put { value, content_type, ttl, add }
 }
 
 /// Puts a reservation for the clock on disk, off the runtime's threads.
-pub(super) async fn reserve(member: &Arc<ActiveMember>, need: NeedReservation) -> Result<(), ServiceError> {
+pub(super) async fn reserve(
+    member: &Arc<ActiveMember>,
+    need: ReservationRequired,
+) -> Result<(), ServiceError> {
     let (clock, _first) = (Arc::clone(&member.clock), member.writes.at_disk.lock().await);
     let reserving = member.reserving.clone();
     let reserved =
@@ -202,14 +209,14 @@ pub(super) async fn reserve(member: &Arc<ActiveMember>, need: NeedReservation) -
     }
 }
 
-fn refused(refusal: Refusal) -> ServiceError {
+fn refused(refusal: WriteLimitError) -> ServiceError {
     match refusal {
-        Refusal::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
-        Refusal::Ttl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
-        Refusal::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
-        Refusal::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
+        WriteLimitError::ValueTooLarge { max, .. } => ServiceError::ValueTooLarge { limit_bytes: max },
+        WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
+        WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
+        WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
         // The API lets none through that is longer.
-        Refusal::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
+        WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
     }
 }
 
@@ -234,7 +241,7 @@ impl Service for NodeService {
     }
 
     async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<Read>, ServiceError> {
-        let (member, Basis { watermark, .. }) = self.serves(Intent::Read)?;
+        let (member, ServingSnapshot { watermark, .. }) = self.serves(AccessKind::Read)?;
         let quorum = member.quorum(options.r, options.timeout, options.trace)?;
         let timed = self.node_state.requests.begin();
         let seen = options.context.map(|text| member.open_token(&key, &text)).transpose()?;
@@ -265,7 +272,7 @@ impl Service for NodeService {
 
     async fn delete(&self, request: DeleteRequest) -> Result<Deleted, ServiceError> {
         let DeleteRequest { key, context, options } = request;
-        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &Change::Delete).await?;
+        let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
         Ok(member.deleted(&key, &entry))
     }
 
@@ -311,7 +318,7 @@ impl Service for NodeService {
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        let (member, Basis { watermark, .. }) = self.taking()?;
+        let (member, ServingSnapshot { watermark, .. }) = self.taking()?;
         if !request.dry_run {
             let siblings = request.entries.iter().flat_map(|exported| exported.entry.siblings());
             self.node_state.space.admit(siblings.map(|sibling| sibling.value().len()).sum())?;
@@ -357,7 +364,7 @@ impl Service for NodeService {
 
     async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
-        if matches!(member.status.borrow().serving, Serving::Removed | Serving::Stopping) {
+        if matches!(member.status.borrow().serving, ServingState::Removed | ServingState::Stopping) {
             return Err(self.not_ready());
         }
         member.repair_with(&peer).await
@@ -395,7 +402,7 @@ impl Service for NodeService {
         let member = self.node_state.member()?;
         let status = member.status.borrow();
         // Who is alone is most of its members.
-        let agreed = if status.members.len() == 1 { Some(wall_ms()) } else { status.agreed_ms };
+        let agreed = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
         agreed.filter(|at| *at <= wall_ms())
     }
 
@@ -425,7 +432,11 @@ impl Service for NodeService {
 
 /// What clients are shown of an entry now, the sibling of the greatest dot first.
 pub(super) fn versions(entry: &Entry, time: ExpiryTime) -> Vec<Version> {
-    coordinator::shown(entry, time.now_ms).into_iter().rev().map(|one| version(one, time)).collect()
+    coordinator::visible_siblings(entry, time.now_ms)
+        .into_iter()
+        .rev()
+        .map(|one| version(one, time))
+        .collect()
 }
 
 pub(super) fn version(sibling: &Sibling, time: ExpiryTime) -> Version {
@@ -434,14 +445,14 @@ pub(super) fn version(sibling: &Sibling, time: ExpiryTime) -> Version {
         content_type: sibling.content_type().map(str::to_owned),
         etag: sibling.etag(),
         dot: sibling.dot(),
-        expires_ms: time.shown(sibling.expiry()),
+        expires_ms: time.to_wall_ms(sibling.expiry()),
     }
 }
 
 impl ActiveMember {
     /// By what values expire here now.
     pub(super) fn expiry_time(&self) -> ExpiryTime {
-        self.clock.expiry(self.store.gc_bounds().horizon, self.line.now(), self.limits.rules)
+        self.clock.expiry_time(self.store.gc_bounds().horizon, self.line.now(), self.limits.rules)
     }
 
     /// A failed write stops the store; the protocol must know.
@@ -459,16 +470,16 @@ impl ActiveMember {
             entry.siblings().iter().filter(|s| s.dot().writer == self.incarnation).max_by_key(|s| s.dot());
         Written {
             created,
-            siblings: coordinator::shown(entry, time.now_ms).len(),
+            siblings: coordinator::visible_siblings(entry, time.now_ms).len(),
             etag: own.map(Sibling::etag).unwrap_or_default(),
-            expires_ms: own.and_then(|own| time.shown(own.expiry())),
+            expires_ms: own.and_then(|own| time.to_wall_ms(own.expiry())),
             context: self.mint_for_writer(key, entry, 1),
         }
     }
 
     /// What a DELETE came to that left this entry.
     pub(super) fn deleted(&self, key: &Key, entry: &Entry) -> Deleted {
-        let siblings = coordinator::shown(entry, self.expiry_time().now_ms).len();
+        let siblings = coordinator::visible_siblings(entry, self.expiry_time().now_ms).len();
         Deleted { siblings, context: self.mint_for_writer(key, entry, 0) }
     }
 
@@ -489,7 +500,7 @@ impl ActiveMember {
 
     /// The client is told of the value that a GET would show. A token only comes where there is none, for it has seen nothing.
     pub(super) fn condition_failed(&self, key: &Key, held: &Entry) -> ServiceError {
-        let shown = coordinator::shown(held, self.expiry_time().now_ms);
+        let shown = coordinator::visible_siblings(held, self.expiry_time().now_ms);
         ServiceError::ConditionFailed {
             etag: shown.last().map(|sibling| sibling.etag()),
             siblings: shown.len(),

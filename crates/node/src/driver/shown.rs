@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use api::{WaitingTombstones, WaitsWhy};
 use gossip::core::{MemberStatus, RemovedStatus, Status};
-use gossip::stability::Pair;
+use gossip::stability::MemberPair;
 use gossip::wire::WIRE_VERSION;
 use http_api::{
     ClusterView, Forgetting, MemberView, Moment, NodeView, PairView, RemovedView, WaitsFor, may_differ,
@@ -92,7 +92,7 @@ fn agreement(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<Mo
     let is_past = |at: &u64| *at <= now_ms;
     let Some(at) = status.converged_ms.filter(is_past) else {
         // Without a proof they may have differed since the last one came: with an empty disk, or one that has lost something.
-        let came = status.members.iter().flat_map(|member| [member.joined_ms, member.began_ms]);
+        let came = status.members.iter().flat_map(|member| [member.joined_ms, member.started_ms]);
         return (None, came.flatten().filter(is_past).max().map(|at| now_ms - at));
     };
     let own = members.iter().find(|member| member.id == status.node);
@@ -105,41 +105,41 @@ fn pairs(status: &Status) -> Vec<PairView> {
     let names: BTreeMap<NodeId, &str> =
         status.members.iter().map(|member| (member.id, member.name.as_str())).collect();
     let name = |id: NodeId| names.get(&id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
-    let view = |pair: &Pair| PairView {
-        ids: [pair.one, pair.other].map(|id| id.to_string()),
-        names: [name(pair.one), name(pair.other)],
-        last_identical: pair.identical_ms.map(Moment),
+    let view = |pair: &MemberPair| PairView {
+        ids: [pair.first, pair.second].map(|id| id.to_string()),
+        names: [name(pair.first), name(pair.second)],
+        last_identical: pair.synced_ms.map(Moment),
     };
     status.pairs.iter().map(view).collect()
 }
 
 fn removed_view(removed: &RemovedStatus) -> RemovedView {
-    let RemovedStatus { id, name, at, by } = removed.clone();
+    let RemovedStatus { id, name, removed_at: at, removed_by: by } = removed.clone();
     RemovedView { id, name, at: Some(Moment(at.millis())), by }
 }
 
 fn forgetting_view(status: &Status, waiting: TombstoneStats, now_ms: u64, refusals: &Refusals) -> Forgetting {
-    let forgetting = &status.forgetting;
+    let forgetting = &status.gc;
     let known = |at: Hlc| (at != Hlc::ZERO).then(|| Moment(at.millis()));
     let name = |id: NodeId| status.members.iter().find(|member| member.id == id).map(|m| m.name.clone());
-    let waits_for = forgetting.waits.map(|waits| WaitsFor {
+    let waits_for = forgetting.blocker.map(|waits| WaitsFor {
         id: waits.member,
         name: name(waits.member).unwrap_or_else(|| waits.member.to_string()),
         since: known(waits.since),
         why: Some(match refusals.of(waits.member) {
             Some(_) => WaitsWhy::Wire,
-            None => forgetting.why.unwrap_or(WaitsWhy::Apart),
+            None => forgetting.blocker_reason.unwrap_or(WaitsWhy::Apart),
         }),
     });
     // Where this node does not forget, a watermark that it has heard of holds nothing up.
-    let lags = known(forgetting.watermark).filter(|_| forgetting.on);
+    let lags = known(forgetting.watermark).filter(|_| forgetting.enabled);
     Forgetting {
-        on: forgetting.on,
+        on: forgetting.enabled,
         watermark: known(forgetting.watermark),
         watermark_lag_ms: lags.map(|at| at.age_ms(now_ms)),
         waits_for,
         horizon: known(forgetting.horizon),
-        behind: forgetting.behind.map(|cause| cause.to_string()),
+        behind: forgetting.behind_reason.map(|cause| cause.to_string()),
         resurrections_blocked: forgetting.resurrections_blocked,
         quarantined: forgetting.quarantined,
         waiting: WaitingTombstones {
@@ -162,7 +162,7 @@ fn member_view(member: &MemberStatus, status: &Status, own_root: &str, refusals:
         root: if own { Some(own_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
         // A node is identical to itself as of the moment it is asked.
         last_identical: if own { Some(wall_ms()) } else { member.last_identical_ms }.map(Moment),
-        holds_until: member.holds_ms.map(Moment),
+        holds_until: member.complete_until_ms.map(Moment),
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
         refused: refusals.of(member.id),
@@ -173,7 +173,7 @@ fn member_view(member: &MemberStatus, status: &Status, own_root: &str, refusals:
 
 #[cfg(test)]
 mod tests {
-    use gossip::stability::Waits;
+    use gossip::stability::WatermarkBlocker;
 
     use super::*;
     use crate::driver::member::status_of_nobody;
@@ -186,15 +186,15 @@ mod tests {
             id: NodeId(id),
             name: format!("n{id}"),
             state: api::Liveness::Alive,
-            unheard_since: None,
+            connection_only_since: None,
             leaving: false,
             joined_ms: Some(NOW - 7_000_000 - id),
-            began_ms: Some(NOW - 5_000_000 - id),
+            started_ms: Some(NOW - 5_000_000 - id),
             gossip: None,
             http: None,
             root: Some([7; 16]),
             last_identical_ms: Some(NOW - 9_000),
-            holds_ms: Some(NOW - 12_000),
+            complete_until_ms: Some(NOW - 12_000),
             session: None,
             skew_ms: 0,
         };
@@ -236,13 +236,13 @@ mod tests {
     #[test]
     fn where_deletes_are_not_forgotten_a_watermark_that_was_heard_lags_behind_nothing() {
         let mut status = status_of_nobody();
-        status.forgetting.watermark = Hlc::new(4_000, 0);
+        status.gc.watermark = Hlc::new(4_000, 0);
         let view =
             |status: &Status| forgetting_view(status, TombstoneStats::default(), 9_000, &Refusals::default());
         assert_eq!((view(&status).watermark, view(&status).watermark_lag_ms), (Some(Moment(4_000)), None));
-        status.forgetting.on = true;
-        status.forgetting.waits = Some(Waits { member: NodeId(2), since: Hlc::ZERO });
-        status.forgetting.why = Some(WaitsWhy::Silent);
+        status.gc.enabled = true;
+        status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), since: Hlc::ZERO });
+        status.gc.blocker_reason = Some(WaitsWhy::Silent);
         let told = view(&status);
         assert_eq!(told.watermark_lag_ms, Some(5_000));
         assert_eq!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use blake3::Hash;
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
-use gossip::driver::requests::Change;
+use gossip::driver::requests::WriteOp;
 use http_api::{
     Access, Moment, NewAccessToken, PutRequest, Rights, ServiceError, TokenRequest, WriteOptions,
 };
@@ -98,7 +98,7 @@ pub(super) async fn access(service: &NodeService, text: &str) -> Result<Access, 
     let Some(key) = key(&token.name) else { return Err(unknown()) };
     let held = member.at_disk.run(|| member.store.get(&key)).await;
     let held = held.map_err(|error| failed(&error))?.ok_or_else(unknown)?;
-    let shown = coordinator::shown(&held, member.expiry_time().now_ms);
+    let shown = coordinator::visible_siblings(&held, member.expiry_time().now_ms);
     let mut records = shown.iter().filter_map(|sibling| Record::read(sibling));
     let found = records.find(|(of, _)| *of == hash).ok_or_else(unknown)?;
     Ok(Access { name: Some(token.name), rights: found.1 })
@@ -152,8 +152,8 @@ pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<()
     let here = WriteOptions { conditions, ..WriteOptions::default() };
     // On most disks where that can be: what is revoked must stay so, whichever node is lost.
     let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKED_WITHIN), ..here.clone() };
-    let revoked = match service.write(&key, None, &options, &Change::Delete).await {
-        Err(ServiceError::TooFewMembers { .. }) => service.write(&key, None, &here, &Change::Delete).await,
+    let revoked = match service.write(&key, None, &options, &WriteOp::Delete).await {
+        Err(ServiceError::TooFewMembers { .. }) => service.write(&key, None, &here, &WriteOp::Delete).await,
         revoked => revoked,
     };
     match revoked {
@@ -184,7 +184,9 @@ fn listed(member: &Arc<ActiveMember>) -> Result<Vec<http_api::AccessToken>, Serv
                 let name = key.as_bytes().strip_prefix(folder().as_slice()).unwrap_or_default();
                 let name = String::from_utf8_lossy(name);
                 tokens.extend(
-                    coordinator::shown(entry, time.now_ms).iter().filter_map(|one| view(&name, one, time)),
+                    coordinator::visible_siblings(entry, time.now_ms)
+                        .iter()
+                        .filter_map(|one| view(&name, one, time)),
                 );
             }
         }
@@ -201,7 +203,7 @@ fn view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<http_api::Acc
         write: texts(&write),
         admin,
         made: Some(Moment(sibling.dot().hlc.millis())),
-        expires: time.shown(sibling.expiry()).map(Moment),
+        expires: time.to_wall_ms(sibling.expiry()).map(Moment),
     })
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use api::{CHANGES_MAX, Changed, Imported, Refused};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use gossip::clock::NeedReservation;
-use gossip::coordinator::{self, NewValue, Refusal};
-use gossip::import::{self, Circumstances, Fate};
+use gossip::clock::ReservationRequired;
+use gossip::coordinator::{self, NewValue, WriteLimitError};
+use gossip::import::{self, ImportContext, ImportStatus};
 use http_api::{ExportStream, ImportRequest, ServiceError};
 use merkle::RangeDigest;
 use model::{
@@ -174,9 +174,9 @@ pub async fn import(
 /// Why an entry was not written.
 enum Halt {
     /// The clock may go no further yet.
-    Clock(NeedReservation),
+    Clock(ReservationRequired),
     /// No entry may become so.
-    Refused(Refusal),
+    Refused(WriteLimitError),
 }
 
 /// An entry with these values, each as a write of its own: beside what it holds, or, where they `replace`, the first of them in its place.
@@ -257,13 +257,22 @@ impl Importing<'_> {
     }
 
     /// The entry held with those values that come; none where none does.
-    fn folded(&self, held: Entry, exported: &Entry, fates: &mut Vec<Fate>) -> Result<Option<Entry>, Halt> {
+    fn folded(
+        &self,
+        held: Entry,
+        exported: &Entry,
+        fates: &mut Vec<ImportStatus>,
+    ) -> Result<Option<Entry>, Halt> {
         let member = self.member;
         let marks = GcBounds { watermark: self.watermark, horizon: member.store.gc_bounds().horizon };
-        let at = Circumstances { is_ours: self.is_ours, marks, wall_ms: member.expiry_time().now_ms };
+        let at = ImportContext {
+            is_same_cluster: self.is_ours,
+            gc_bounds: marks,
+            wall_ms: member.expiry_time().now_ms,
+        };
         *fates = match self.restore {
-            true => import::restoring(&held, exported, at),
-            false => import::fates(&held, exported, at),
+            true => import::classify_for_restore(&held, exported, at),
+            false => import::classify(&held, exported, at),
         };
         let pairs = exported.siblings().iter().zip(fates.iter());
         let coming: Vec<&Sibling> =
@@ -273,41 +282,41 @@ impl Importing<'_> {
         }
         let mut entry = with_writes(member, self.watermark, held, coming.iter().copied(), self.restore)?;
         if self.is_ours {
-            entry = import::remembering(entry, exported, coming.into_iter());
+            entry = import::with_imported_dots(entry, exported, coming.into_iter());
         }
         Ok(Some(entry))
     }
 
-    fn comes(&self, fate: Fate) -> bool {
+    fn comes(&self, fate: ImportStatus) -> bool {
         match fate {
-            Fate::Missing => true,
-            Fate::Deleted => self.bring_back,
-            Fate::Newer => self.restore,
-            Fate::There | Fate::Expired => false,
+            ImportStatus::Missing => true,
+            ImportStatus::Deleted => self.bring_back,
+            ImportStatus::Superseded => self.restore,
+            ImportStatus::Present | ImportStatus::Expired => false,
         }
     }
 
-    fn count(&mut self, fate: Fate) {
+    fn count(&mut self, fate: ImportStatus) {
         let view = &mut self.view;
         let count = match fate {
-            Fate::Missing => &mut view.brought,
-            Fate::Deleted if self.bring_back => &mut view.brought_back,
-            Fate::Deleted => &mut view.deleted,
-            Fate::There => &mut view.there,
-            Fate::Newer if self.restore => &mut view.restored,
-            Fate::Newer => &mut view.newer,
-            Fate::Expired => &mut view.expired,
+            ImportStatus::Missing => &mut view.brought,
+            ImportStatus::Deleted if self.bring_back => &mut view.brought_back,
+            ImportStatus::Deleted => &mut view.deleted,
+            ImportStatus::Present => &mut view.there,
+            ImportStatus::Superseded if self.restore => &mut view.restored,
+            ImportStatus::Superseded => &mut view.newer,
+            ImportStatus::Expired => &mut view.expired,
         };
         *count += 1;
     }
 
     /// Names a key that would be written.
-    fn tell(&mut self, key: &Key, fates: &[Fate]) {
+    fn tell(&mut self, key: &Key, fates: &[ImportStatus]) {
         let Some(fate) = fates.iter().find(|fate| self.comes(**fate)) else { return };
         if self.dry_run && self.view.changes.len() < CHANGES_MAX {
             let change = match fate {
-                Fate::Newer => "restored",
-                Fate::Deleted => "brought_back",
+                ImportStatus::Superseded => "restored",
+                ImportStatus::Deleted => "brought_back",
                 _ => "brought",
             };
             self.view.changes.push(Changed { key: key.to_percent(), change: change.to_owned() });

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
-use gossip::core::{Answered, Event};
-use gossip::ranges::{self, Held, RangeWanted, TOLD_ENTRIES_MAX};
+use gossip::core::{CoreResponse, Event};
+use gossip::ranges::{self, LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
 use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath};
 use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
@@ -62,23 +62,23 @@ pub async fn compare(
 ) -> Result<CompareView, ServiceError> {
     let of = range(path)?;
     let RepairBegun { peer, peer_id, .. } = member.peer_of(peer)?;
-    let request = |reply| Event::RangeWanted(RangeWanted { reply, peer: peer_id, of });
+    let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: of });
     let answered = member.replies.ask(&member.events, PEER_WITHIN, request).await;
-    let Ok(Answered::Range(Some(theirs))) = answered else {
+    let Ok(CoreResponse::Range(Some(theirs))) = answered else {
         return Err(ServiceError::NotReady { reason: format!("{peer} does not say what it holds") });
     };
-    let own = held(member, of, TOLD_ENTRIES_MAX, places).await?;
+    let own = held(member, of, LISTED_ENTRIES_MAX, places).await?;
     Ok(compared(peer, path, own, *theirs))
 }
 
-fn compared(peer: String, path: TreePath, own: Held, theirs: Held) -> CompareView {
-    let parts = own.parts.iter().zip(&theirs.parts);
+fn compared(peer: String, path: TreePath, own: RangeSummary, theirs: RangeSummary) -> CompareView {
+    let parts = own.subranges.iter().zip(&theirs.subranges);
     let part = |(own, theirs): (&RangeDigest, &RangeDigest)| PartView {
         own: own.count,
         theirs: theirs.count,
         equal: own == theirs,
     };
-    let all = part((&own.all, &theirs.all));
+    let all = part((&own.total, &theirs.total));
     let parts = parts.map(part).collect();
     let differ = own.entries.zip(theirs.entries).map(|(own, theirs)| {
         let (own, theirs): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
@@ -106,7 +106,7 @@ async fn held(
     range: TokenPrefix,
     most: u64,
     places: &Arc<Semaphore>,
-) -> Result<Held, ServiceError> {
+) -> Result<RangeSummary, ServiceError> {
     let place = Arc::clone(places).acquire_owned().await;
     let place = place.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     let read = tokio::task::spawn_blocking(move || {
@@ -114,8 +114,8 @@ async fn held(
         let _place = place;
         let (id, _) = member.store.take_snapshot().map_err(|error| failed(&error))?;
         let open = OpenView { store: &member.store, id };
-        let names_max = ranges::names_max(&member.store, range, most);
-        ranges::read(&open.store.snapshot(id), range, names_max).map_err(|lost| lost_view(&lost))
+        let names_max = ranges::entry_limit(&member.store, range, most);
+        ranges::summarize(&open.store.snapshot(id), range, names_max).map_err(|lost| lost_view(&lost))
     });
     read.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
@@ -133,11 +133,11 @@ fn lost_view(lost: &SnapshotError) -> ServiceError {
 type Read = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
 /// As people are shown it.
-fn shown(held: Held, key: &[u8; 32]) -> Read {
+fn shown(held: RangeSummary, key: &[u8; 32]) -> Read {
     let range = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(key) };
     let entry = |(name, digest)| TreeEntry { key: name, hash: shown_hash(digest, key) };
     let entries = held.entries.map(|entries| entries.into_iter().map(entry).collect());
-    (range(held.all), held.parts.into_iter().map(range).collect(), entries)
+    (range(held.total), held.subranges.into_iter().map(range).collect(), entries)
 }
 
 /// What people are shown of one entry's digest: what they would be of a range that holds it alone.
@@ -175,7 +175,7 @@ mod tests {
         let (id, _) = store.take_snapshot().unwrap();
         let open = OpenView { store, id };
         let range = TokenPrefix::new(digits * 4, value).unwrap();
-        shown(ranges::read(&open.store.snapshot(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
+        shown(ranges::summarize(&open.store.snapshot(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
     }
 
     /// Down to single tokens, far below the leaves: each part is told as its parent told it, and the entries add up.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use gossip::core::{MemberStatus, Serving, SessionStatus, Status};
+use gossip::core::{MemberStatus, ServingState, SessionStatus, Status};
 use gossip::liveness::LivenessState;
 use model::NodeId;
 use tokio::sync::watch;
@@ -50,7 +50,7 @@ impl NodeState {
     pub fn unmet(&self) -> Option<Unmet> {
         let member = self.member()?;
         let now = member.line.now().mono;
-        let since = member.status.borrow().met.nobody_since(now)?;
+        let since = member.status.borrow().last_exchange.isolated_since(now)?;
         let status = member.status.borrow().clone();
         let ago = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
         let why = why_unmet(&status, &|other| Way::to(&member, other));
@@ -73,7 +73,9 @@ impl NodeState {
         let Some(member) = self.member() else { return false };
         let status = member.status.borrow();
         let is_heard = |other: &MemberStatus| {
-            other.id != status.node && other.state != LivenessState::Down && other.unheard_since.is_none()
+            other.id != status.node
+                && other.state != LivenessState::Down
+                && other.connection_only_since.is_none()
         };
         status.members.iter().any(is_heard)
     }
@@ -144,12 +146,12 @@ fn unheard(member: &ActiveMember) -> Vec<String> {
         u128::from(wall_ms().saturating_sub(session.started_ms)) >= UNHEARD_FOR.as_millis()
     };
     let is_unheard = |other: &&MemberStatus| {
-        other.unheard_since.is_some_and(|since| now >= since + UNHEARD_FOR)
+        other.connection_only_since.is_some_and(|since| now >= since + UNHEARD_FOR)
             && !other.session.is_some_and(is_long)
     };
     let status = member.status.borrow();
     // The others send none to one that was removed.
-    let is_member = status.serving != Serving::Removed;
+    let is_member = status.serving != ServingState::Removed;
     status.members.iter().filter(|_| is_member).filter(is_unheard).map(|other| other.name.clone()).collect()
 }
 
@@ -267,15 +269,15 @@ mod tests {
             id: NodeId(id),
             name: format!("n{id}"),
             state,
-            unheard_since: None,
+            connection_only_since: None,
             leaving: false,
             joined_ms: None,
-            began_ms: None,
+            started_ms: None,
             gossip: None,
             http: None,
             root: None,
             last_identical_ms: None,
-            holds_ms: None,
+            complete_until_ms: None,
             session: None,
             skew_ms: 0,
         }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use gossip::meta::Meta;
-use gossip::quorum::Unmet;
+use gossip::quorum::QuorumError;
 use model::{ClusterId, Context, Dot, Entry, Hlc, HowMany, Key, NodeId, Sibling};
 use storage::{Engine, GcBounds, Space};
 
@@ -86,7 +86,7 @@ impl World {
         let counts =
             |record: &Rc<Meta>| record.cluster == cluster && !self.ledger.removed.contains(&record.node);
         let records = others.filter_map(|(_, host)| host.record()).filter(counts);
-        records.map(|record| record.stability.marks()).fold(GcBounds::default(), |most, of| GcBounds {
+        records.map(|record| record.stability.gc_bounds()).fold(GcBounds::default(), |most, of| GcBounds {
             watermark: most.watermark.max(of.watermark),
             horizon: most.horizon.max(of.horizon),
         })
@@ -309,7 +309,13 @@ impl World {
     }
 
     /// A client is told by how many members its write is stored.
-    pub(crate) fn check_copies(&mut self, host: HostId, key: &Key, kept: &Kept, stored: Result<(), Unmet>) {
+    pub(crate) fn check_copies(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        kept: &Kept,
+        stored: Result<(), QuorumError>,
+    ) {
         let Kept { dot, members, since } = kept;
         let Some(now) = self.since_now(host).filter(|now| now.losses == since.losses) else { return };
         // A coordinator that has been removed meanwhile speaks of its own disk, too.
@@ -331,7 +337,7 @@ impl World {
         }
         let told = match stored {
             Ok(()) => members.of(counted.len()),
-            Err(Unmet::TooFew(stored)) => stored,
+            Err(QuorumError::TooFewResponses(stored)) => stored,
             Err(_) => return,
         };
         let entries = self.on_disks_of(host, &(&counted - &gone), key);

@@ -182,7 +182,7 @@ impl World {
         }
         // What has expired is held still, and shown to nobody.
         let now_ms = self.expiry_ms(host);
-        for sibling in held.iter().flat_map(|entry| coordinator::shown(entry, now_ms)) {
+        for sibling in held.iter().flat_map(|entry| coordinator::visible_siblings(entry, now_ms)) {
             let Some(old) = self.ledger.dots.get(&sibling.dot()).filter(|old| !old.may_return) else {
                 continue;
             };

@@ -2,7 +2,7 @@
 
 use std::iter::successors;
 
-use gossip::core::Bounded;
+use gossip::core::ResourceUsage;
 use gossip::membership::Membership;
 use gossip::meta::Meta;
 use model::{ClusterId, Dot, Entry, Hlc, Key, NodeId};
@@ -42,11 +42,13 @@ impl World {
     /// A host's core has handled an event.
     pub(crate) fn check_bounded(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        self.judge_bounded(host, &member.core.bounded());
+        self.judge_bounded(host, &member.core.resource_usage());
     }
 
-    pub(super) fn judge_bounded(&mut self, host: HostId, bounded: &[Bounded]) {
-        if let Some(Bounded { what, held, most }) = bounded.iter().find(|of| of.held > of.most) {
+    pub(super) fn judge_bounded(&mut self, host: HostId, bounded: &[ResourceUsage]) {
+        if let Some(ResourceUsage { name: what, count: held, limit: most }) =
+            bounded.iter().find(|of| of.count > of.limit)
+        {
             self.judge("dots", Err(format!("{host} keeps {held} {what}, where {most} are the most")));
         }
     }
@@ -71,7 +73,7 @@ impl World {
     /// how far the watermark is.
     fn is_unsure(&self, own: &Meta) -> bool {
         let knows = || own.stability.watermark >= self.marks_on_disks(own.cluster, None).watermark;
-        self.ledger.unaware.contains(&own.node) && (own.stability.unproven.is_some() || !knows())
+        self.ledger.unaware.contains(&own.node) && (own.stability.unvalidated_limit.is_some() || !knows())
     }
 
     /// The greatest watermark under which no dot of this host's may lie any more: of the members that count it as one. A
@@ -176,8 +178,8 @@ impl World {
     pub(crate) fn is_unreplicated(&self, membership: &Membership, dot: Dot, written: &Written) -> bool {
         // Where ids are forgotten, those that somebody has removed.
         let is_forgotten = |of| {
-            membership.forgotten() > Hlc::ZERO
-                && membership.added(of).is_none()
+            membership.gc_cutoff() > Hlc::ZERO
+                && membership.addition(of).is_none()
                 && self.ledger.removed.contains(&of)
         };
         let removed = |of: NodeId| membership.removed().any(|(id, _)| id == of) || is_forgotten(of);
@@ -195,7 +197,7 @@ impl World {
         let holds = |entry: &Entry| entry.sibling(dot).is_some();
         let covers = |entry: &Entry| entry.context().covers(dot);
         let elsewhere = removed(written.node)
-            || any(&|of| membership.added(of.node).is_none(), &covers)
+            || any(&|of| membership.addition(of.node).is_none(), &covers)
             || (written.hurt && any(&|of| removed(of.node), &covers));
         let counts = |of: &Meta| membership.contains(of.node) && !self.is_orphan(of, dot.hlc);
         elsewhere && !any(&counts, &holds)
@@ -205,9 +207,9 @@ impl World {
     /// by one that was let in so. That ends when it has caught up with such a watermark, or with one above its addition.
     pub(super) fn is_orphan(&self, node: &Meta, at: Hlc) -> bool {
         let (membership, watermark) = (&node.membership, node.stability.watermark);
-        let added = |id| membership.added(id).filter(|add| add.at > watermark);
+        let added = |id| membership.addition(id).filter(|add| add.at > watermark);
         // A founder is its own introducer.
-        let mut adds = successors(added(node.node), |add| added(add.introducer)).take(membership.ids());
+        let mut adds = successors(added(node.node), |add| added(add.introducer)).take(membership.id_count());
         let is_passed = self.watermark_of(node.cluster) >= at && (watermark < at || !node.caught_up);
         is_passed && adds.any(|add| self.ledger.removed.contains(&add.introducer))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use gossip::core::LeavingStatus;
-use gossip::membership::FORGOTTEN;
+use gossip::membership::GC_SENTINEL;
 use gossip::meta::Meta;
 use model::NodeId;
 
@@ -18,17 +18,17 @@ impl World {
         for (target, evictor, _) in now.promises.iter() {
             self.ledger.promised.insert((now.node, target, evictor));
         }
-        if before.is_none_or(|before| before.membership.ids() != now.membership.ids()) {
+        if before.is_none_or(|before| before.membership.id_count() != now.membership.id_count()) {
             self.ledger.knew.extend(now.membership.members().map(|id| (now.node, id)));
         }
         let removed_before = self.ledger.removed.clone();
         self.ledger.removed.extend(now.membership.removed().map(|(id, _)| id));
-        let was_unproven = before.is_some_and(|before| before.stability.unproven.is_some());
-        let proven = now.stability.unproven.is_none() && was_unproven;
+        let was_unproven = before.is_some_and(|before| before.stability.unvalidated_limit.is_some());
+        let proven = now.stability.unvalidated_limit.is_none() && was_unproven;
         if proven {
             self.ledger.put_back.remove(&now.node);
         }
-        let proven_now = now.stability.unproven.is_none();
+        let proven_now = now.stability.unvalidated_limit.is_none();
         if proven_now && now.stability.watermark >= self.marks_on_disks(now.cluster, Some(host)).watermark {
             self.ledger.unaware.remove(&now.node);
         }
@@ -51,7 +51,7 @@ impl World {
         let own = now.node;
         // One that was put back to before that, and hears of it, has handed over nothing of what it wrote since.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
-        if leaving == Some(LeavingStatus::Telling)
+        if leaving == Some(LeavingStatus::Announcing)
             && before.membership.contains(own)
             && !self.ledger.forced.contains(&(own, own))
         {
@@ -71,11 +71,11 @@ impl World {
             let is_new = before.membership.contains(removed) && !removed_before.contains(&removed);
             // Who turns out to have been let in too late is removed at once (H32).
             let is_late = |meta: &Meta| {
-                let add = meta.membership.added(removed);
+                let add = meta.membership.addition(removed);
                 add.is_some_and(|add| add.at <= now.stability.watermark)
             };
             let is_new = is_new && (is_late(before) || !is_late(now));
-            if is_new && removal.by == now.node && asked {
+            if is_new && removal.removed_by == now.node && asked {
                 let found = self.was_promised(before, removed);
                 self.judge("roster", found.map_err(|why| format!("{host} {why}")));
             }
@@ -84,9 +84,12 @@ impl World {
 
     /// Who is forgotten was removed, by somebody.
     fn check_forgotten(&mut self, host: HostId, removed: &BTreeSet<NodeId>, before: &Meta, now: &Meta) {
-        let gone = before.membership.members().filter(|id| now.membership.added(*id).is_none());
-        let by_nobody =
-            now.membership.removed().filter(|(_, removal)| removal.by == FORGOTTEN).map(|(id, _)| id);
+        let gone = before.membership.members().filter(|id| now.membership.addition(*id).is_none());
+        let by_nobody = now
+            .membership
+            .removed()
+            .filter(|(_, removal)| removal.removed_by == GC_SENTINEL)
+            .map(|(id, _)| id);
         let found = match gone.chain(by_nobody).find(|id| !removed.contains(id)) {
             None => Ok(()),
             Some(gone) => Err(format!("{host} has forgotten {gone}, whom nobody has removed")),
@@ -96,10 +99,10 @@ impl World {
 
     /// A name is given to one. Adds only come.
     fn check_added(&mut self, host: HostId, before: &Meta, now: &Meta) {
-        let is_new = |id: &NodeId| before.membership.added(*id).is_none();
-        let grew = now.membership.ids() > before.membership.ids();
+        let is_new = |id: &NodeId| before.membership.addition(*id).is_none();
+        let grew = now.membership.id_count() > before.membership.id_count();
         for added in now.membership.members().filter(|id| grew && is_new(id)) {
-            let Some(add) = now.membership.added(added).filter(|add| add.introducer == now.node) else {
+            let Some(add) = now.membership.addition(added).filter(|add| add.introducer == now.node) else {
                 continue;
             };
             // One that it had let in before its disk was put back, and hears of again, was looked at then.
@@ -131,7 +134,7 @@ impl World {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         // Of the core as it is: a record may be of a moment before.
         let (version, membership) = (member.core.membership_version(), &member.core.meta().membership);
-        let as_it_is = (version, membership.ids(), membership.removed().count());
+        let as_it_is = (version, membership.id_count(), membership.removed().count());
         if self.ledger.versions_of.insert(host, as_it_is) == Some(as_it_is) {
             return;
         }
@@ -154,7 +157,7 @@ impl World {
         let promisers = members.iter().filter(|id| promised(id)).count();
         let needed = members.len() / 2 + 1;
         let watermark = before.stability.watermark;
-        let is_elder = |id: &&NodeId| before.membership.added(**id).is_some_and(|add| add.at <= watermark);
+        let is_elder = |id: &&NodeId| before.membership.addition(**id).is_some_and(|add| add.at <= watermark);
         let elders: Vec<&NodeId> = members.iter().filter(is_elder).collect();
         let of_elders = elders.iter().filter(|id| promised(id)).count();
         // The watermark may not have passed yet what all know.

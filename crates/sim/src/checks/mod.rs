@@ -94,8 +94,8 @@ mod tests {
     use std::num::NonZeroU16;
 
     use bytes::Bytes;
-    use gossip::core::Bounded;
-    use gossip::quorum::Unmet;
+    use gossip::core::ResourceUsage;
+    use gossip::quorum::QuorumError;
     use model::{Context, Dot, Entry, Expiry, Hlc, HowMany, Key, Sibling, WriterId};
 
     use super::dots::covered;
@@ -112,7 +112,7 @@ mod tests {
     /// Two members that hold a value of the first key.
     fn world() -> World {
         let mut setting = Setting::default();
-        setting.core.grace = Duration::from_secs(4);
+        setting.core.purge_grace = Duration::from_secs(4);
         let mut world = World::new(&setting);
         world.form(2).unwrap();
         world.run_for(Duration::from_secs(8)).unwrap();
@@ -198,17 +198,17 @@ mod tests {
         let mut world = world();
         // A rumor goes round, or a session is open: at times something is kept.
         world.put(FIRST, &key(2), "value".into(), None);
-        let mut bounded = member(&mut world).core.bounded();
+        let mut bounded = member(&mut world).core.resource_usage();
         for _ in 0..4_000 {
-            if bounded.iter().any(|of| of.held > 0) {
+            if bounded.iter().any(|of| of.count > 0) {
                 break;
             }
             world.run_for(Duration::from_millis(1)).unwrap();
-            bounded = member(&mut world).core.bounded();
+            bounded = member(&mut world).core.resource_usage();
         }
         world.check_bounded(FIRST);
         assert_eq!(found(&world), "");
-        let shrunk = bounded.map(|of| Bounded { most: of.held.saturating_sub(1), ..of });
+        let shrunk = bounded.map(|of| ResourceUsage { limit: of.count.saturating_sub(1), ..of });
         world.judge_bounded(FIRST, &shrunk);
         assert!(found(&world).contains("are the most"), "{}", found(&world));
     }
@@ -260,7 +260,7 @@ mod tests {
         world.check_copies(FIRST, &key(1), &told, Ok(()));
         assert_eq!(found(&world), "");
         let told = world.to_be_kept(FIRST, dot, HowMany::default(), 0).unwrap();
-        world.check_copies(FIRST, &key(1), &told, Err(Unmet::TooFew(3)));
+        world.check_copies(FIRST, &key(1), &told, Err(QuorumError::TooFewResponses(3)));
         assert!(found(&world).contains("answered that 3 members store"), "{}", found(&world));
     }
 

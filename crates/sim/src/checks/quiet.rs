@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use gossip::core::Serving;
+use gossip::core::ServingState;
 use gossip::meta::Meta;
-use gossip::stability::{STEP_MS, step};
+use gossip::stability::{STEP_MS, floor_to_step};
 use model::{ClusterId, Dot, Entry, Hlc, NodeId, Sibling};
 
 use super::Violation;
@@ -54,7 +54,7 @@ impl World {
             let forgotten = |world: &Self, goals: &mut Option<Goals>| {
                 let set = goals.take().filter(|set| !world.are_outdated(set));
                 let goals = goals.insert(set.unwrap_or_else(|| world.goals()));
-                if world.config.forgets_deletes { world.is_forgotten_by_all(goals) } else { Ok(()) }
+                if world.config.gc_enabled { world.is_forgotten_by_all(goals) } else { Ok(()) }
             };
             let is_one = self.is_one();
             let seems_to_wait = is_one == Ok(Unity::ButForThoseThatWait);
@@ -87,18 +87,18 @@ impl World {
                 State::Member(member) => {
                     let meta = member.core.meta();
                     let serving = member.status.as_ref().map(|status| &status.serving);
-                    if serving == Some(&Serving::Removed) {
+                    if serving == Some(&ServingState::Removed) {
                         continue;
                     }
-                    if serving == Some(&Serving::Behind) && self.nobody_knows(meta) {
+                    if serving == Some(&ServingState::Behind) && self.nobody_knows(meta) {
                         nobody_knows = true;
                         continue;
                     }
-                    if serving == Some(&Serving::Leaving) && self.nobody_stays(meta) {
+                    if serving == Some(&ServingState::Leaving) && self.nobody_stays(meta) {
                         nobody_knows = true;
                         continue;
                     }
-                    if serving != Some(&Serving::Yes) {
+                    if serving != Some(&ServingState::Ready) {
                         return Err(format!("{id} does not serve: {serving:?}"));
                     }
                     let root = member.store.root();
@@ -192,9 +192,9 @@ impl World {
             let may_promise: BTreeSet<NodeId> = may_promise.map(|other| other.node).collect();
             // Of all, and of those whose addition everybody knows (H33).
             let watermark = meta.stability.watermark;
-            let old = |id: &NodeId| meta.membership.added(*id).is_some_and(|add| add.at <= watermark);
+            let old = |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.at <= watermark);
             // A member may know better than by the watermark which additions those are.
-            let known = |id: &NodeId| old(id) || core.known_to_all().contains(id);
+            let known = |id: &NodeId| old(id) || core.established_members().contains(id);
             let more_than_half = |of: Vec<NodeId>| {
                 of.is_empty() || of.iter().filter(|id| may_promise.contains(id)).count() > of.len() / 2
             };
@@ -217,7 +217,7 @@ impl World {
     /// Every acknowledged write that nothing replaced is a sibling at every member of its cluster.
     fn all_there(&self) -> Result<(), String> {
         for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
-            if member.status.as_ref().is_none_or(|status| status.serving != Serving::Yes) {
+            if member.status.as_ref().is_none_or(|status| status.serving != ServingState::Ready) {
                 continue;
             }
             let known = &member.seen.entries;
@@ -274,7 +274,7 @@ impl World {
     /// Looks at every value of every member that serves.
     fn nothing_returned(&self) -> Result<(), String> {
         for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
-            let serves = member.status.as_ref().is_some_and(|status| status.serving == Serving::Yes);
+            let serves = member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready);
             if !serves {
                 continue;
             }
@@ -332,7 +332,7 @@ impl World {
         };
         let removed = |host: &Host| {
             let member = host.member();
-            member.is_some_and(|m| m.status.as_ref().is_some_and(|s| s.serving == Serving::Removed))
+            member.is_some_and(|m| m.status.as_ref().is_some_and(|s| s.serving == ServingState::Removed))
                 || host.given_up.is_some()
                 || host.record().is_some_and(|record| self.ledger.removed.contains(&record.node))
         };
@@ -366,8 +366,8 @@ impl World {
             let Some(next) = member.clock.next(host.wall.ms(self.now)) else { continue };
             let stands_still = next.millis() > host.wall.ms(self.now) + STANDS_STILL_MS;
             let upto = match (stands_still, self.ledger.ever_put_back.contains(&member.node)) {
-                (false, _) => Hlc::new(step(next).millis() + STEP_MS, 0),
-                (true, false) => Hlc::new(step(next).millis(), 0),
+                (false, _) => Hlc::new(floor_to_step(next).millis() + STEP_MS, 0),
+                (true, false) => Hlc::new(floor_to_step(next).millis(), 0),
                 // Others wait for what it had published before, at a time that does not come again in time.
                 (true, true) => Hlc::ZERO,
             };
@@ -382,11 +382,11 @@ impl World {
     fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let newest = |member: &Member| {
             let written = member.seen.entries.values().map(|entry| entry.context().max_timestamp());
-            written.chain(member.core.meta().membership.member_adds().map(|(_, add)| add.at)).max()
+            written.chain(member.core.meta().membership.member_additions().map(|(_, add)| add.at)).max()
         };
         let members = self.serving().filter(|(_, _, member)| member.cluster == cluster);
         let newest = members.filter_map(|(_, _, member)| newest(member)).max().unwrap_or_default();
-        Hlc::new(step(newest).millis() + STEP_MS, 0)
+        Hlc::new(floor_to_step(newest).millis() + STEP_MS, 0)
     }
 
     /// Whether others serve than when these goals were set: a node that comes late into a cluster may have a slower clock
@@ -406,7 +406,7 @@ impl World {
         let lacks = |member: &Member| {
             let meta = member.core.meta();
             // A node that began an incarnation alone waits longer than this for a call of others.
-            let waits_for_a_call = meta.stability.alone.is_some();
+            let waits_for_a_call = meta.stability.maybe_solo_since.is_some();
             waits_for_a_call || meta.membership.members().any(|id| !at_work.contains(&(member.cluster, id)))
         };
         let waiting = self.serving().filter(|(_, _, member)| lacks(member));
@@ -416,7 +416,7 @@ impl World {
     fn serving(&self) -> impl Iterator<Item = (HostId, &Host, &Member)> {
         let members = self.hosts.iter().filter_map(|(id, host)| Some((*id, host, host.member()?)));
         members.filter(|(_, _, member)| {
-            member.status.as_ref().is_some_and(|status| status.serving == Serving::Yes)
+            member.status.as_ref().is_some_and(|status| status.serving == ServingState::Ready)
         })
     }
 
@@ -427,15 +427,15 @@ impl World {
             let Some(goal) = goals.watermarks.get(&member.cluster) else { continue };
             let stands = member.store.gc_bounds().watermark;
             if stands < *goal {
-                let waits = member.status.as_ref().and_then(|status| status.forgetting.waits);
+                let waits = member.status.as_ref().and_then(|status| status.gc.blocker);
                 let whom = waits.map_or("nobody".to_owned(), |waits| {
-                    member.core.meta().membership.shown_name(waits.member)
+                    member.core.meta().membership.display_name(waits.member)
                 });
                 return Err(format!("{id} has a watermark of {stands}, under {goal}, and waits for {whom}"));
             }
             let is_left = |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *goal;
             let left = member.seen.entries.iter().find(|(_, entry)| is_left(entry));
-            if let Some((key, _)) = left.filter(|_| self.config.grace <= GRACE_MAX) {
+            if let Some((key, _)) = left.filter(|_| self.config.purge_grace <= GRACE_MAX) {
                 return Err(format!("{id} has a tombstone of {key} on its disk still"));
             }
         }

@@ -84,13 +84,13 @@ impl World {
         let me = now.node;
         let own = (now.cluster, me);
         let history = self.ledger.holdings.0.entry(own).or_default();
-        history.published = history.published.max(now.stability.published);
+        history.published = history.published.max(now.stability.published_at);
         let component = |meta: &Meta, of| {
-            if of == me { meta.stability.published } else { meta.stability.vector.get(of) }
+            if of == me { meta.stability.published_at } else { meta.stability.vector.get(of) }
         };
         if before.is_some_and(|before| {
             let (was, is) = (&before.stability, &now.stability);
-            was.published == is.published && was.vector == is.vector
+            was.published_at == is.published_at && was.vector == is.vector
         }) {
             return;
         }
@@ -118,7 +118,7 @@ impl World {
                     found = Err(format!(
                         "{host} claims to hold all that {} held at {upto} of that member's time, and {dot} of {key}, \
                          which {whose} held then, is not on its disk",
-                        now.membership.shown_name(of)
+                        now.membership.display_name(of)
                     ));
                 }
             }
@@ -159,15 +159,15 @@ impl World {
             Err(format!("{host} put its watermark back from {from} to {to}"))
         } else if now.caught_up
             && now.membership.contains(now.node)
-            && now.stability.holds_too_little(now.node, &now.membership)
+            && now.stability.lags_watermark(now.node, &now.membership)
         {
-            let stable = now.stability.stable(now.node, &now.membership);
+            let stable = now.stability.stable_time(now.node, &now.membership);
             Err(format!(
                 "{host} has a watermark of {to}, above its own stable of {stable}, and is not behind"
             ))
         } else if now.caught_up {
             // What a new member has written must be known, too, however long ago.
-            let joined = now.membership.ids() > before.membership.ids();
+            let joined = now.membership.id_count() > before.membership.id_count();
             let from = if before.caught_up && !joined { from } else { Hlc::ZERO };
             self.knows_all(host, now, (from, to))
         } else {
@@ -186,7 +186,7 @@ impl World {
         let between = (Bound::Excluded(last(from)), Bound::Included(last(to)));
         for (dot, written) in self.ledger.dots.range(between) {
             // Nothing is said of who was let in by a member that is cut off: when it is met it must join again (H32).
-            let unheard_of = record.membership.added(written.node).is_none();
+            let unheard_of = record.membership.addition(written.node).is_none();
             if !written.acknowledged
                 || written.is_excused()
                 || written.cluster != record.cluster
@@ -302,7 +302,7 @@ impl World {
     fn must_know(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
-        let unsure = !self.ledger.put_back.is_empty() && meta.stability.unproven.is_some();
+        let unsure = !self.ledger.put_back.is_empty() && meta.stability.unvalidated_limit.is_some();
         member.cluster == cluster
             && meta.caught_up
             && !unsure
@@ -346,8 +346,8 @@ impl World {
     /// A host has put its record on disk: its horizon is one that the members agree on.
     pub(crate) fn check_horizon(&mut self, host: HostId, now: &Meta) {
         let said = self.ledger.published.entry((now.cluster, now.node)).or_default();
-        let added = now.membership.added(now.node).map_or(Hlc::ZERO, |add| add.at);
-        *said = now.stability.published.max(added).max(*said);
+        let added = now.membership.addition(now.node).map_or(Hlc::ZERO, |add| add.at);
+        *said = now.stability.published_at.max(added).max(*said);
         let of = |id| self.ledger.published.get(&(now.cluster, id)).copied().unwrap_or_default();
         let mut times: Vec<Hlc> = now.membership.members().map(of).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gossip::rumor::{AGAIN, Rumors};
+use gossip::rumor::{RESEND_INTERVAL, RumorSpreader};
 use model::NodeId;
 use rand::rngs::StdRng;
 
@@ -62,7 +62,8 @@ pub fn row(k: u8, fanout: usize, runs: u32, seed: u64) -> Row {
 
 fn epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> Row {
     let live: Vec<NodeId> = (0..SITES as u64).map(NodeId).collect();
-    let mut sites: Vec<Rumors> = live.iter().map(|id| Rumors::new(*id, fanout).dying_after(k)).collect();
+    let mut sites: Vec<RumorSpreader> =
+        live.iter().map(|id| RumorSpreader::new(*id, fanout).with_duplicates_max(k)).collect();
     let mut heard: Vec<Option<u32>> = vec![None; SITES];
     let rumor = key(0);
     let mut spreading = BTreeSet::from([0_usize]);
@@ -73,11 +74,11 @@ fn epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> Row {
     let (mut round, mut sent) = (0_u32, 0_u64);
     while !spreading.is_empty() {
         round += 1;
-        let now = AGAIN * round;
+        let now = RESEND_INTERVAL * round;
         let mut pushes = Vec::new();
         for site in &spreading {
             let Some(rumors) = sites.get_mut(*site) else { continue };
-            pushes.extend(rumors.round(now, &live, rng).into_iter().map(|push| (*site, push)));
+            pushes.extend(rumors.poll_round(now, &live, rng).into_iter().map(|push| (*site, push)));
         }
         for (from, push) in pushes {
             sent += 1;
@@ -85,13 +86,13 @@ fn epidemic(k: u8, fanout: usize, rng: &mut StdRng) -> Row {
             let (Some(site), Some(at)) = (sites.get_mut(to), heard.get_mut(to)) else { continue };
             if at.is_none() {
                 *at = Some(round);
-                site.enqueue(now, rumor.clone(), push.told);
+                site.enqueue(now, rumor.clone(), push.informed);
                 spreading.insert(to);
             } else if let Some(sender) = sites.get_mut(from) {
-                sender.answered(push.batch, &[0]);
+                sender.handle_response(push.batch, &[0]);
             }
         }
-        spreading.retain(|site| sites.get(*site).is_some_and(|rumors| rumors.pending() > 0));
+        spreading.retain(|site| sites.get(*site).is_some_and(|rumors| rumors.pending_count() > 0));
     }
     let got: Vec<u32> = heard.iter().flatten().copied().collect();
     let reached = got.len().max(1) as f64;

@@ -191,13 +191,13 @@ impl Hearts {
                 }
                 *wake = None;
                 let Some(Some(own)) = self.nodes.get_mut(node) else { return };
-                own.wake(now);
+                own.poll_timers(now);
                 node
             }
             Due::Datagram { to, bytes } => {
                 let Some(Some(own)) = self.nodes.get_mut(to) else { return };
                 // What is refused changes nothing.
-                let _ = own.heartbeat(now, &bytes);
+                let _ = own.handle_packet(now, &bytes);
                 to
             }
         };
@@ -207,7 +207,7 @@ impl Hearts {
     /// Sends what a node wants to send, notes what it thinks, and sets its timer.
     fn settle(&mut self, node: usize) {
         let Some(Some(own)) = self.nodes.get_mut(node) else { return };
-        let (output, wake) = (own.drain(), own.next_wake());
+        let (output, wake) = (own.take_output(), own.next_deadline());
         for (to, bytes) in output.packets {
             self.sent = (self.sent.0 + 1, self.sent.1 + bytes.len() as u64);
             let to = to.0.saturating_sub(1) as usize;

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::membership::{Add, Membership, MembershipError};
+use gossip::membership::{Addition, Membership, MembershipError};
 use gossip::meta::Meta;
 use model::{ClusterId, DigestKey, Hlc, NodeId};
 use rand::RngExt;
@@ -46,9 +46,9 @@ impl World {
                 promises: Default::default(),
                 caught_up: true,
                 stability: Default::default(),
-                identical: Default::default(),
+                last_identical_ms: Default::default(),
                 converged_ms: 0,
-                unsearched: false,
+                quarantine_pending: false,
             };
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.formed = true;
@@ -69,7 +69,7 @@ fn membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
     let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {
-        membership.add(*node, Add { at: at(id.0), introducer, name: format!("n{}", id.0) })?;
+        membership.add(*node, Addition { at: at(id.0), introducer, name: format!("n{}", id.0) })?;
         membership.set_contact(*node, contact(&address(*id, 0), at(id.0)))?;
     }
     Ok(membership)
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_large_cluster_learns_where_a_member_has_moved_to() {
         let mut setting = Setting { seed: 4, ..Setting::default() };
-        setting.core.forgets_deletes = false;
+        setting.core.gc_enabled = false;
         let mut world = World::new(&setting);
         world.form(70).unwrap();
         world.run_for(Duration::from_secs(6)).unwrap();
@@ -111,7 +111,7 @@ mod tests {
     fn a_large_cluster_that_starts_together_does_not_flood_itself() {
         const NODES: u16 = 100;
         let mut setting = Setting { seed: 5, ..Setting::default() };
-        setting.core.forgets_deletes = false;
+        setting.core.gc_enabled = false;
         let mut world = World::new(&setting);
         world.form(NODES).unwrap();
         world.watch = Some(Box::default());

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gossip::rumor::{Push, Rumors};
+use gossip::rumor::{RumorPush, RumorSpreader};
 use model::{Key, NodeId};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -54,7 +54,7 @@ pub struct Spread {
 enum Due {
     Write { node: usize, write: u16 },
     Round { node: usize },
-    Rumor { from: usize, to: usize, push: Push, hops: Vec<u32> },
+    Rumor { from: usize, to: usize, push: RumorPush, hops: Vec<u32> },
     Answer { to: usize, batch: u64, known: Vec<u32> },
 }
 
@@ -69,7 +69,7 @@ struct Spreading<'a> {
     setting: &'a SpreadSetting,
     now: Duration,
     event_queue: EventQueue<Due>,
-    nodes: Vec<Rumors>,
+    nodes: Vec<RumorSpreader>,
     live: Vec<NodeId>,
     heard: Vec<BTreeMap<u16, Heard>>,
     sent: Vec<u64>,
@@ -89,7 +89,7 @@ pub fn spread(setting: &SpreadSetting) -> Spread {
         setting,
         now: Duration::ZERO,
         event_queue: EventQueue::default(),
-        nodes: live.iter().map(|id| Rumors::new(*id, setting.fanout)).collect(),
+        nodes: live.iter().map(|id| RumorSpreader::new(*id, setting.fanout)).collect(),
         heard: vec![BTreeMap::new(); setting.nodes],
         sent: vec![0; setting.nodes],
         live,
@@ -121,7 +121,7 @@ impl Spreading<'_> {
             Due::Rumor { from, to, push, hops } => self.rumor(from, to, &push, &hops),
             Due::Answer { to, batch, known } => {
                 if let Some(rumors) = self.nodes.get_mut(to) {
-                    rumors.answered(batch, &known);
+                    rumors.handle_response(batch, &known);
                 }
             }
         }
@@ -141,42 +141,42 @@ impl Spreading<'_> {
     }
 
     fn wake(&mut self, node: usize) {
-        if let Some(at) = self.nodes.get(node).and_then(Rumors::next_wake) {
+        if let Some(at) = self.nodes.get(node).and_then(RumorSpreader::next_deadline) {
             self.event_queue.push(at.max(self.now), Due::Round { node });
         }
     }
 
     fn round(&mut self, node: usize) {
         let Some(rumors) = self.nodes.get_mut(node) else { return };
-        if rumors.next_wake().is_none_or(|at| at > self.now) {
+        if rumors.next_deadline().is_none_or(|at| at > self.now) {
             return;
         }
-        let pushes = rumors.round(self.now, &self.live, &mut self.rng);
+        let pushes = rumors.poll_round(self.now, &self.live, &mut self.rng);
         for push in pushes {
             let to = push.to.0.saturating_sub(1) as usize;
             self.rumors += push.keys.len() as u64;
-            self.told_max = self.told_max.max(push.told.len());
+            self.told_max = self.told_max.max(push.informed.len());
             let own = |key| {
                 let (write, _) = self.written.get(key)?;
                 Some(self.heard.get(node)?.get(write)?.hops)
             };
             let hops = push.keys.iter().map(|key| own(key).unwrap_or(0) + 1).collect();
-            let bytes = 60 + push.keys.len() * 80 + push.told.len() * 9;
+            let bytes = 60 + push.keys.len() * 80 + push.informed.len() * 9;
             self.send(node, to, bytes, Due::Rumor { from: node, to, push, hops });
         }
         self.wake(node);
     }
 
-    fn rumor(&mut self, from: usize, to: usize, push: &Push, hops: &[u32]) {
+    fn rumor(&mut self, from: usize, to: usize, push: &RumorPush, hops: &[u32]) {
         let mut known = Vec::new();
-        let told: Vec<NodeId> = push.told.iter().copied().chain(self.live.get(from).copied()).collect();
+        let told: Vec<NodeId> = push.informed.iter().copied().chain(self.live.get(from).copied()).collect();
         for (place, (key, hops)) in push.keys.iter().zip(hops).enumerate() {
             let Some((write, _)) = self.written.get(key).copied() else { continue };
             if !self.learn(to, write, *hops, &told) {
                 known.push(place as u32);
             }
         }
-        if push.answer && !known.is_empty() {
+        if push.wants_response && !known.is_empty() {
             self.send(to, from, 40, Due::Answer { to: from, batch: push.batch, known });
         }
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use gossip::core::CoreConfig;
-use gossip::rumor::AGAIN;
+use gossip::rumor::RESEND_INTERVAL;
 
 use super::cluster::{ClusterSetting, world};
 use super::watch::{Told, Watch, Watched};
@@ -100,7 +100,7 @@ pub fn tell(seed: u64) -> Result<Story, Violation> {
     }
     let proven = world.now.saturating_sub(began);
     world.check_all()?;
-    Ok(Story { rounds: rounds(&told, began), round: AGAIN, proven, roots: world.roots() })
+    Ok(Story { rounds: rounds(&told, began), round: RESEND_INTERVAL, proven, roots: world.roots() })
 }
 
 impl World {
@@ -110,7 +110,7 @@ impl World {
             let proven = |member: &crate::host::Member| {
                 let others = member.core.meta().membership.len().saturating_sub(1);
                 let since = host.wall.ms(since);
-                member.core.meta().identical.values().filter(|at| **at > since).count() == others
+                member.core.meta().last_identical_ms.values().filter(|at| **at > since).count() == others
             };
             host.member().is_some_and(proven)
         })
@@ -125,7 +125,7 @@ impl World {
 fn rounds(told: &[Told], began: Duration) -> Vec<Round> {
     let number = |at: Duration| {
         let millis = at.saturating_sub(began).as_millis();
-        u32::try_from(millis / AGAIN.as_millis()).unwrap_or(u32::MAX).saturating_add(1)
+        u32::try_from(millis / RESEND_INTERVAL.as_millis()).unwrap_or(u32::MAX).saturating_add(1)
     };
     let mut rounds: Vec<Round> = Vec::new();
     let mut having = vec![1];

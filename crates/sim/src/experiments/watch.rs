@@ -49,7 +49,7 @@ impl Watch {
         let sent = self.sent.entry(host).or_default();
         sent.frames += 1;
         sent.bytes += bytes as u64;
-        sent.rumors += u64::from(matches!(frame, Frame::Rumor(_) | Frame::RumorAnswer { .. }));
+        sent.rumors += u64::from(matches!(frame, Frame::Rumor(_) | Frame::RumorResponse { .. }));
     }
 
     /// A datagram leaves.

@@ -63,7 +63,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 fn forgetting_soon(setting: &mut Setting) {
-    setting.core.grace = secs(2);
+    setting.core.purge_grace = secs(2);
 }
 
 /// Nothing passes between any of these pairs for so long.

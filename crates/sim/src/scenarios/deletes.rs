@@ -66,7 +66,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 fn short_grace(setting: &mut Setting) {
     without_rumors(setting);
-    setting.core.grace = secs(2);
+    setting.core.purge_grace = secs(2);
 }
 
 /// A session takes longer than the time between two writes.
@@ -79,14 +79,14 @@ fn a_long_way(setting: &mut Setting) {
 fn rumors_without_sessions(setting: &mut Setting) {
     told_when_to_meet(setting);
     setting.core.fanout = 4;
-    setting.core.grace = secs(2);
+    setting.core.purge_grace = secs(2);
 }
 
 /// As long a grace as usual, and sessions that wait for a long time.
 fn patient_sessions(setting: &mut Setting) {
     told_when_to_meet(setting);
     setting.core.fanout = 4;
-    setting.core.sessions.repairing_idle_max = secs(60);
+    setting.core.sessions.repair_idle_timeout = secs(60);
 }
 
 fn cut_pair(one: u16, other: u16, time: Duration) -> Fault {
@@ -218,7 +218,7 @@ fn a_frame_that_was_parked(world: &mut World) -> Result<(), Violation> {
     let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
         return world.stuck("no member runs there");
     };
-    world.tell(h(1), gossip::core::Event::RepairWanted { peer });
+    world.tell(h(1), gossip::core::Event::RepairRequest { peer });
     let is_data = |frame: &Frame| matches!(frame, Frame::Session { body: SessionFrame::Data(_), .. });
     if !world.until(secs(5), |world| world.is_on_its_way(h(1), h(3), is_data))? {
         return world.stuck("the value is not sent");

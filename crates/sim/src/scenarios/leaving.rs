@@ -1,6 +1,6 @@
 //! Hazards of members that leave, and of members that are removed.
 
-use gossip::core::Serving;
+use gossip::core::ServingState;
 use gossip::meta::Meta;
 use gossip::rules::Rule;
 use model::{Hlc, NodeId};
@@ -69,12 +69,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 fn forgetting(setting: &mut Setting) {
     without_rumors(setting);
-    setting.core.forgets_deletes = true;
+    setting.core.gc_enabled = true;
 }
 
 fn forgetting_soon(setting: &mut Setting) {
     forgetting(setting);
-    setting.core.grace = secs(1);
+    setting.core.purge_grace = secs(1);
 }
 
 impl World {
@@ -88,7 +88,7 @@ impl World {
         let known = |world: &Self, host: &HostId| {
             let meta = world.meta(*host).ok();
             let knows = |meta: Meta| {
-                let mut adds = meta.membership.members().filter_map(|id| meta.membership.added(id));
+                let mut adds = meta.membership.members().filter_map(|id| meta.membership.addition(id));
                 adds.all(|add| add.at <= meta.stability.watermark)
             };
             meta.is_some_and(knows)
@@ -191,7 +191,7 @@ fn let_in_too_late(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violat
         return world.stuck("two of three do not remove the third");
     }
     let meta = world.meta(h(4))?;
-    let added = meta.membership.added(meta.node).map_or(Hlc::MAX, |add| add.at);
+    let added = meta.membership.addition(meta.node).map_or(Hlc::MAX, |add| add.at);
     let passed = |world: &World| {
         world.meta(h(2)).is_ok_and(|meta| meta.stability.watermark >= added.next().unwrap_or(added))
     };
@@ -203,7 +203,7 @@ fn let_in_too_late(world: &mut World, seeds: &[HostId]) -> Result<NodeId, Violat
 
 /// They write where the new node has written, too.
 fn write_over_it(world: &mut World, node: NodeId) -> Result<(), Violation> {
-    let heard = |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.added(node).is_some());
+    let heard = |world: &World| world.meta(h(2)).is_ok_and(|meta| meta.membership.addition(node).is_some());
     if !world.until(secs(120), heard)? {
         return world.stuck("the others do not hear of the addition");
     }
@@ -246,7 +246,7 @@ fn a_majority_of_newcomers(world: &mut World) -> Result<(), Violation> {
     world.run_for(secs(60))?;
     let serves = |id: u16| {
         let member = world.hosts.get(&h(id)).and_then(|host| host.member());
-        member.is_some_and(|member| member.status.as_ref().is_some_and(|s| s.serving == Serving::Yes))
+        member.is_some_and(|member| member.status.as_ref().is_some_and(|s| s.serving == ServingState::Ready))
     };
     if serves(2) && serves(3) { Ok(()) } else { world.stuck("the two do not go on") }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gossip::core::Serving;
+use gossip::core::ServingState;
 use model::Hlc;
 
 use super::{h, secs};
@@ -41,7 +41,7 @@ fn several_put_back_to_before_others_were_added_forget_those_that_do_not_call_wi
     world.run_for(secs(60)).unwrap();
     // It was added under their watermark. It had been proven identical with them before, and counts on them to have it.
     let third = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
-    assert_eq!(third.status.as_ref().map(|status| status.serving.clone()), Some(Serving::Removed));
+    assert_eq!(third.status.as_ref().map(|status| status.serving.clone()), Some(ServingState::Removed));
     assert_eq!(
         (world.newest(h(3), 1), world.newest(h(1), 1)),
         (written, Hlc::ZERO),

@@ -175,7 +175,7 @@ fn muted(world: &mut World, hosts: &[HostId], (sent, received): (bool, bool)) ->
 
 /// As if a membership were large once it has eight ids.
 fn keeps_few(setting: &mut Setting) {
-    setting.core.ids_kept = 8;
+    setting.core.membership_gc_threshold = 8;
 }
 
 impl World {
@@ -199,7 +199,7 @@ impl World {
 
     fn has_forgotten_some(&self, host: HostId) -> bool {
         let member = self.hosts.get(&host).and_then(|host| host.member());
-        member.is_some_and(|member| member.core.meta().membership.forgotten() > Hlc::ZERO)
+        member.is_some_and(|member| member.core.meta().membership.gc_cutoff() > Hlc::ZERO)
     }
 }
 
@@ -269,7 +269,7 @@ mod tests {
     /// Each night one of four machines has lost its disk, and takes its old place. Gives the most ids that a membership had.
     fn replace_every_night(nights: u16, ids_kept: usize) -> usize {
         let mut setting = Setting { seed: 1, ..Setting::default() };
-        setting.core.ids_kept = ids_kept;
+        setting.core.membership_gc_threshold = ids_kept;
         let mut world = World::new(&setting);
         let mut play = || {
             world.cluster(4)?;
@@ -281,7 +281,7 @@ mod tests {
                 world.wait_until("it is a member again", |world| world.refuses(host, true).is_none())?;
                 world.run_for(secs(5))?;
                 let member = world.hosts.get(&host).and_then(|host| host.member());
-                most = most.max(member.map_or(0, |member| member.core.meta().membership.ids()));
+                most = most.max(member.map_or(0, |member| member.core.meta().membership.id_count()));
             }
             Ok::<_, Violation>(most)
         };
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     #[ignore = "takes minutes: cargo test -p mangrove-sim as_many_as_are_kept -- --ignored"]
     fn as_many_as_are_kept_by_default_are_forgotten_in_time_too() {
-        let most = replace_every_night(1_100, CoreConfig::default().ids_kept);
+        let most = replace_every_night(1_100, CoreConfig::default().membership_gc_threshold);
         assert!((512..IDS_MAX).contains(&most), "a roster had {most} ids");
     }
 

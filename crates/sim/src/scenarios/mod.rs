@@ -231,14 +231,17 @@ impl World {
     fn meet(&mut self, one: HostId, other: HostId) -> Result<(), Violation> {
         let proven = |world: &Self| -> Option<u64> {
             let (a, b) = (world.hosts.get(&one)?.member()?, world.hosts.get(&other)?.member()?);
-            Some(*a.core.meta().identical.get(&b.node)? ^ (*b.core.meta().identical.get(&a.node)? << 1))
+            Some(
+                *a.core.meta().last_identical_ms.get(&b.node)?
+                    ^ (*b.core.meta().last_identical_ms.get(&a.node)? << 1),
+            )
         };
         let before = proven(self);
         // An instant of its own: evidence is told apart by its milliseconds.
         self.run_for(Duration::from_millis(3))?;
         let peer = self.hosts.get(&other).and_then(|h| h.member()).map(|member| member.node);
         let Some(peer) = peer else { return self.stuck("no member runs there") };
-        self.tell(one, gossip::core::Event::RepairWanted { peer });
+        self.tell(one, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
             self.run_for(Duration::from_millis(5))?;
             if proven(self) != before {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gossip::core::{Serving, Status};
+use gossip::core::{ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 
@@ -141,7 +141,7 @@ fn a_node_that_is_refilled_over_a_thin_link_switches_to_a_fast_one() {
     world.join(h(3), "n3", &[h(1)], false);
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(3)).repairs.iter().any(|repair| repair.peer == "n1" && repair.outcome.is_none()));
-    assert!(world.until(secs(30), |world| world.status(h(3)).serving == Serving::Yes).unwrap());
+    assert!(world.until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
     assert_eq!(world.keys(h(3)), 300);
 }
 
@@ -155,7 +155,8 @@ fn a_long_repair_counts_as_progress_after_one_interruption() {
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(1)).majority_repair.last_error.is_some());
     let is_isolated = |world: &World| {
-        world.now() - world.hosts[&h(1)].member().unwrap().since - world.status(h(1)).met.last > secs(15)
+        world.now() - world.hosts[&h(1)].member().unwrap().since - world.status(h(1)).last_exchange.at
+            > secs(15)
     };
     assert!(!world.until(secs(200), is_isolated).unwrap());
 }
@@ -267,7 +268,7 @@ fn a_removed_member_that_restarts_acknowledges_nothing() {
         assert!(matches!(world.put(h(3), &key(1), "v".into(), None), Answer::Refused(_)));
         world.run_for(Duration::from_micros(100)).unwrap();
     }
-    assert_eq!(world.status(h(3)).serving, Serving::Removed);
+    assert_eq!(world.status(h(3)).serving, ServingState::Removed);
 }
 
 #[test]
@@ -276,9 +277,9 @@ fn a_member_that_restarts_behind_a_cut_serves_after_two_seconds() {
     world.inject(&cut(&[3], FOR_GOOD));
     world.inject(&Fault::Restart { host: h(3), off: secs(1), moves: false });
     world.run_for(Duration::from_millis(2_900)).unwrap();
-    assert_eq!(world.status(h(3)).serving, Serving::Starting);
+    assert_eq!(world.status(h(3)).serving, ServingState::Starting);
     world.run_for(Duration::from_millis(200)).unwrap();
-    assert_eq!(world.status(h(3)).serving, Serving::Yes);
+    assert_eq!(world.status(h(3)).serving, ServingState::Ready);
 }
 
 #[test]
@@ -314,10 +315,11 @@ fn a_backup_of_an_idle_member_is_detected_after_a_delete_was_forgotten() {
     world.run_for(secs(700)).unwrap();
     assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
     world.inject(&Fault::Restore { host: h(3), off: secs(1) });
-    let serves_deleted = |world: &World| world.keys(h(3)) > 0 && world.status(h(3)).serving == Serving::Yes;
+    let serves_deleted =
+        |world: &World| world.keys(h(3)) > 0 && world.status(h(3)).serving == ServingState::Ready;
     assert!(!world.until(secs(10), serves_deleted).unwrap());
     assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
-    assert_eq!(world.status(h(3)).forgetting.quarantined, 1);
+    assert_eq!(world.status(h(3)).gc.quarantined, 1);
 }
 
 #[test]

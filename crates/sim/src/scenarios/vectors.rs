@@ -66,7 +66,7 @@ fn a_slow_disk(world: &mut World) -> Result<(), Violation> {
     let Some(peer) = world.hosts.get(&h(2)).and_then(|h| h.member()).map(|member| member.node) else {
         return world.stuck("no member runs there");
     };
-    world.tell(h(1), Event::RepairWanted { peer });
+    world.tell(h(1), Event::RepairRequest { peer });
     world.run_for(secs(6))?;
     world.inject(&Fault::Crash { host: h(2), kept: Kept::Nothing, power: true, off: secs(1), moves: false });
     world.run_for(secs(3))?;
@@ -132,7 +132,7 @@ fn a_restored_node_that_does_not_look_behind(world: &mut World) -> Result<(), Vi
         return world.stuck("no member runs there");
     };
     world.run_for(Duration::from_millis(150))?;
-    world.tell(h(2), Event::RepairWanted { peer });
+    world.tell(h(2), Event::RepairRequest { peer });
     // It serves as soon as it may: at once, or once it has been filled.
     let offered = |world: &World| world.watermark(h(2)) >= written && world.refuses(h(2), true).is_none();
     if !world.until(secs(5), offered)? {
@@ -163,7 +163,7 @@ fn a_restored_node_lifts_a_vector(world: &mut World) -> Result<(), Violation> {
     let Some(peer) = world.hosts.get(&h(3)).and_then(|h| h.member()).map(|member| member.node) else {
         return world.stuck("no member runs there");
     };
-    world.tell(h(1), Event::RepairWanted { peer });
+    world.tell(h(1), Event::RepairRequest { peer });
     // As soon as the watermark has passed the write, or the write has come.
     let may = |world: &World| world.watermark(h(1)) >= written || world.newest(h(1), 1) >= written;
     world.until(secs(5), may)?;

@@ -115,7 +115,7 @@ fn more_siblings_than_any_client_may_make(world: &mut World) -> Result<(), Viola
 
 fn by_sketch_alone(setting: &mut Setting) {
     setting.core.fanout = 0;
-    setting.core.sessions.prefer = MethodPreference::Sketch;
+    setting.core.sessions.diff_preference = MethodPreference::Sketch;
 }
 
 fn a_difference_that_the_sketch_cannot_see(world: &mut World) -> Result<(), Violation> {
@@ -145,7 +145,7 @@ fn values(world: &World, host: HostId) -> BTreeMap<u32, u32> {
     let Some(member) = host.member() else { return BTreeMap::new() };
     let Some(hlc) = member.clock.next(host.wall.ms(world.now())) else { return BTreeMap::new() };
     let dot = Dot { hlc, writer: member.incarnation };
-    let watermark = member.status.as_ref().map_or(Hlc::ZERO, |status| status.forgetting.watermark);
+    let watermark = member.status.as_ref().map_or(Hlc::ZERO, |status| status.gc.watermark);
     let shown = |number: u32| {
         let new = NewValue { value: number.to_string().into(), content_type: None, expiry: Expiry::NEVER };
         let entry = coordinator::put(Entry::default(), None, dot, new, watermark, &world.limits).ok()?;

@@ -104,7 +104,8 @@ async fn what_may_be_lost_leaves_room_for_what_may_not() {
     let b = node(2).await;
     a.knows(2, &b);
     let push = |bytes: usize, may_be_lost| {
-        a.transport.try_send(NodeId(2), OutFrame { may_be_lost, ..frame_after(vec![1; bytes], 1) })
+        a.transport
+            .try_send(NodeId(2), OutFrame { best_effort: may_be_lost, ..frame_after(vec![1; bytes], 1) })
     };
     (0..5).for_each(|_| push(1, true).unwrap());
     assert_eq!(push(1, true), Err(SendError::Full));

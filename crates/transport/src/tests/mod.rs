@@ -77,7 +77,7 @@ fn frame(bytes: impl Into<Bytes>) -> OutFrame {
 }
 
 fn frame_after(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
-    OutFrame { bytes: bytes.into(), after: seq_of(seq), may_be_lost: false }
+    OutFrame { bytes: bytes.into(), after: seq_of(seq), best_effort: false }
 }
 
 fn seq_of(seq: u64) -> Seq {

@@ -12,11 +12,11 @@ fn identity(n: u64) -> Identity {
 }
 
 #[test]
-fn heartbeats_keep_their_form() {
+fn heartbeat_encoding_is_stable() {
     let mut golden = Golden::of(include_str!("../../../../../tests/frozen/heartbeats.txt"));
-    let (beat, other) = ((NodeId(1 << 56), 9), identity(3));
-    let bytes = crate::liveness::beat(CLUSTER, beat.0, beat.1);
-    golden.holds("a beat", &Some(beat), &bytes, |bytes| open(bytes, CLUSTER).map(beat_from));
+    let (beacon, other) = ((NodeId(1 << 56), 9), identity(3));
+    let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
+    golden.holds("a beat", &Some(beacon), &bytes, |bytes| decode_packet(bytes, CLUSTER).map(decode_beacon));
     let messages = each!(Heartbeat {
         Ping "ping" = Heartbeat::Ping(200),
         Ack "ack" = Heartbeat::Ack(200),
@@ -30,29 +30,29 @@ fn heartbeats_keep_their_form() {
         TurnUndead "you are taken for down" = Heartbeat::TurnUndead,
         Broadcast "never sent" = Heartbeat::Broadcast,
     });
-    let news = [
+    let updates = [
         Member::new(identity(1), 2, State::Alive),
         Member::new(identity(2), 3, State::Suspect),
         Member::new(other, 4, State::Down),
     ];
     // As foca puts a packet together, and this node takes one apart.
-    let written = |header: &Header<Identity>| {
+    let encode = |header: &Header<Identity>| {
         let mut body = Vec::new();
         PostcardCodec.encode_header(header, &mut body).unwrap();
         body.extend_from_slice(&3_u16.to_be_bytes());
-        news.iter().for_each(|member| PostcardCodec.encode_member(member, &mut body).unwrap());
-        seal(CLUSTER, &body)
+        updates.iter().for_each(|member| PostcardCodec.encode_member(member, &mut body).unwrap());
+        encode_packet(CLUSTER, &body)
     };
     for (name, message) in messages.into_iter().filter(|(_, message)| *message != Heartbeat::Broadcast) {
         let header = Header { src: identity(1), src_incarnation: 5, dst: identity(2), message };
-        golden.holds(name, &header, &written(&header), |bytes| {
+        golden.holds(name, &header, &encode(&header), |bytes| {
             let mut receiver =
                 Liveness::new(header.dst.node, CLUSTER, header.dst.epoch, 1, LivenessConfig::default());
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };
             [1, 3].iter().for_each(|n| receiver.add_member(start, identity(*n).node));
-            let filtered = receiver.filter(open(bytes, CLUSTER)?)?;
-            assert_eq!(seal(CLUSTER, &filtered.bytes), bytes, "all of its news are read");
-            Ok::<_, PacketRefused>(filtered.header)
+            let filtered = receiver.filter_packet(decode_packet(bytes, CLUSTER)?)?;
+            assert_eq!(encode_packet(CLUSTER, &filtered.bytes), bytes, "all of its news are read");
+            Ok::<_, PacketError>(filtered.header)
         });
     }
     golden.finish();

@@ -4,7 +4,7 @@ use rand::RngExt;
 
 use super::*;
 
-pub struct Net {
+pub struct TestNetwork {
     pub now: Duration,
     pub loss_percent: u32,
     /// When, whose view changed and to what: the observer is left out, the observed kept.
@@ -12,23 +12,23 @@ pub struct Net {
     /// Who heard it, and of whom.
     pub goodbyes: Vec<(u64, u64)>,
     pub refused: BTreeMap<String, usize>,
-    pub longest: usize,
+    pub max_packet_bytes: usize,
     pub sent: usize,
-    pub woken: usize,
+    pub wakeups: usize,
     pub sent_bytes: usize,
     /// A hash over all that was sent, in order.
-    pub trace: u64,
-    pub keep_packets: bool,
-    pub kept: Vec<Vec<u8>>,
+    pub trace_hash: u64,
+    pub capture_packets: bool,
+    pub captured: Vec<Vec<u8>>,
     nodes: BTreeMap<u64, Liveness>,
     count: u64,
-    paused: BTreeMap<u64, Duration>,
-    flying: BTreeMap<(Duration, usize), (u64, u64, Vec<u8>)>,
-    cut_below: Option<u64>,
+    paused_until: BTreeMap<u64, Duration>,
+    in_flight: BTreeMap<(Duration, usize), (u64, u64, Vec<u8>)>,
+    partition_boundary: Option<u64>,
     rng: StdRng,
 }
 
-impl Net {
+impl TestNetwork {
     pub fn new(count: u64, seed: u64) -> Self {
         let mut net = Self {
             now: Duration::ZERO,
@@ -36,18 +36,18 @@ impl Net {
             changes: Vec::new(),
             goodbyes: Vec::new(),
             refused: BTreeMap::new(),
-            longest: 0,
+            max_packet_bytes: 0,
             sent: 0,
-            woken: 0,
+            wakeups: 0,
             sent_bytes: 0,
-            trace: seed,
-            keep_packets: false,
-            kept: Vec::new(),
+            trace_hash: seed,
+            capture_packets: false,
+            captured: Vec::new(),
             nodes: BTreeMap::new(),
             count,
-            paused: BTreeMap::new(),
-            flying: BTreeMap::new(),
-            cut_below: None,
+            paused_until: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            partition_boundary: None,
             rng: StdRng::seed_from_u64(seed ^ 0xface),
         };
         for node in 0..count {
@@ -68,7 +68,7 @@ impl Net {
             liveness.add_member(self.now(), NodeId(other));
         }
         self.nodes.insert(node, liveness);
-        self.collect(node);
+        self.collect_output(node);
     }
 
     pub fn node(&mut self, node: u64) -> &mut Liveness {
@@ -81,23 +81,23 @@ impl Net {
 
     pub fn goodbye(&mut self, node: u64) {
         let now = self.now();
-        self.node(node).goodbye(now);
-        self.collect(node);
+        self.node(node).send_goodbye(now);
+        self.collect_output(node);
         self.kill(node);
     }
 
     /// The node neither reads nor wakes for a while; what is sent to it waits.
-    pub fn pause(&mut self, node: u64, time: Duration) {
-        self.paused.insert(node, self.now + time);
+    pub fn pause(&mut self, node: u64, duration: Duration) {
+        self.paused_until.insert(node, self.now + duration);
     }
 
     /// Cuts the nodes below `below` from the others.
-    pub fn cut(&mut self, below: u64) {
-        self.cut_below = Some(below);
+    pub fn partition(&mut self, boundary: u64) {
+        self.partition_boundary = Some(boundary);
     }
 
     pub fn heal(&mut self) {
-        self.cut_below = None;
+        self.partition_boundary = None;
     }
 
     pub fn state(&self, observer: u64, observed: u64) -> LivenessState {
@@ -108,21 +108,21 @@ impl Net {
         self.nodes.keys().filter(|node| **node != observed).all(|node| self.state(*node, observed) == state)
     }
 
-    pub fn all_agree(&self, state: LivenessState) -> bool {
+    pub fn all_in_state(&self, state: LivenessState) -> bool {
         (0..self.count).all(|node| self.all_see(node, state))
     }
 
     /// A packet as `from` would send it to `to` now.
-    pub fn packet(&mut self, from: u64, to: u64) -> Vec<u8> {
+    pub fn build_packet(&mut self, from: u64, to: u64) -> Vec<u8> {
         let now = self.now();
         let node = self.node(from);
-        node.introduce(now, NodeId(to));
-        node.drain().packets.pop().unwrap().1
+        node.announce_to(now, NodeId(to));
+        node.take_output().packets.pop().unwrap().1
     }
 
     /// Takes what the node wants to send and puts it on the wire.
-    pub fn collect(&mut self, from: u64) {
-        let output = self.node(from).drain();
+    pub fn collect_output(&mut self, from: u64) {
+        let output = self.node(from).take_output();
         for (node, state) in output.changes {
             self.changes.push((self.now, node.0, state));
         }
@@ -130,68 +130,75 @@ impl Net {
         for (to, bytes) in output.packets {
             self.sent += 1;
             self.sent_bytes += bytes.len();
-            self.longest = self.longest.max(bytes.len());
+            self.max_packet_bytes = self.max_packet_bytes.max(bytes.len());
             for byte in &bytes {
-                self.trace = (self.trace ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+                self.trace_hash = (self.trace_hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
             }
-            if self.keep_packets {
-                self.kept.push(bytes.clone());
+            if self.capture_packets {
+                self.captured.push(bytes.clone());
             }
             let lost = self.rng.random_range(0..100) < self.loss_percent;
             let delay = Duration::from_micros(self.rng.random_range(100..5_000));
             if !lost {
-                self.flying.insert((self.now + delay, self.sent), (from, to.0, bytes));
+                self.in_flight.insert((self.now + delay, self.sent), (from, to.0, bytes));
             }
         }
     }
 
-    pub fn run(&mut self, time: Duration) {
-        let end = self.now + time;
+    pub fn run(&mut self, duration: Duration) {
+        let end = self.now + duration;
         while let Some(at) = self.next_event().filter(|at| *at <= end) {
             self.now = self.now.max(at);
-            self.paused.retain(|_, until| *until > self.now);
+            self.paused_until.retain(|_, until| *until > self.now);
             self.deliver();
-            self.wake();
+            self.poll_timers();
         }
         self.now = end;
     }
 
     fn next_event(&self) -> Option<Duration> {
-        let held = |node: &u64, at: Duration| self.paused.get(node).map_or(at, |until| at.max(*until));
-        let wakes = self.nodes.iter().filter_map(|(node, inner)| Some(held(node, inner.next_wake()?)));
-        let arrivals = self.flying.iter().map(|((at, _), (_, to, _))| held(to, *at));
-        wakes.chain(arrivals).min()
+        let after_pause =
+            |node: &u64, at: Duration| self.paused_until.get(node).map_or(at, |until| at.max(*until));
+        let deadlines = self
+            .nodes
+            .iter()
+            .filter_map(|(node, liveness)| Some(after_pause(node, liveness.next_deadline()?)));
+        let arrivals = self.in_flight.iter().map(|((at, _), (_, to, _))| after_pause(to, *at));
+        deadlines.chain(arrivals).min()
     }
 
     fn deliver(&mut self) {
-        let due = |((at, _), (_, to, _)): (&(Duration, usize), &(u64, u64, Vec<u8>))| {
-            *at <= self.now && !self.paused.contains_key(to)
+        let is_due = |((at, _), (_, to, _)): (&(Duration, usize), &(u64, u64, Vec<u8>))| {
+            *at <= self.now && !self.paused_until.contains_key(to)
         };
-        let arrived: Vec<_> = self.flying.iter().filter(|entry| due(*entry)).map(|(key, _)| *key).collect();
+        let arrived: Vec<_> =
+            self.in_flight.iter().filter(|entry| is_due(*entry)).map(|(key, _)| *key).collect();
         for key in arrived {
-            let (from, to, bytes) = self.flying.remove(&key).unwrap();
-            let apart = self.cut_below.is_some_and(|below| (from < below) != (to < below));
-            if apart || !self.nodes.contains_key(&to) {
+            let (from, to, bytes) = self.in_flight.remove(&key).unwrap();
+            let partitioned =
+                self.partition_boundary.is_some_and(|boundary| (from < boundary) != (to < boundary));
+            if partitioned || !self.nodes.contains_key(&to) {
                 continue;
             }
             let now = self.now();
-            if let Err(reason) = self.node(to).heartbeat(now, &bytes) {
+            if let Err(reason) = self.node(to).handle_packet(now, &bytes) {
                 *self.refused.entry(reason.to_string()).or_default() += 1;
             }
-            self.collect(to);
+            self.collect_output(to);
         }
     }
 
-    fn wake(&mut self) {
+    fn poll_timers(&mut self) {
         let now = self.now();
-        let due = |(node, inner): &(&u64, &Liveness)| {
-            !self.paused.contains_key(*node) && inner.next_wake().is_some_and(|at| at <= now.mono)
+        let is_due = |(node, liveness): &(&u64, &Liveness)| {
+            !self.paused_until.contains_key(*node)
+                && liveness.next_deadline().is_some_and(|at| at <= now.mono)
         };
-        let due: Vec<u64> = self.nodes.iter().filter(due).map(|(node, _)| *node).collect();
-        for node in due {
-            self.woken += 1;
-            self.node(node).wake(now);
-            self.collect(node);
+        let due_nodes: Vec<u64> = self.nodes.iter().filter(is_due).map(|(node, _)| *node).collect();
+        for node in due_nodes {
+            self.wakeups += 1;
+            self.node(node).poll_timers(now);
+            self.collect_output(node);
         }
     }
 }

@@ -8,20 +8,22 @@ use rand::{RngExt, SeedableRng};
 
 use super::{id, membership};
 use crate::membership::Membership;
-use crate::stability::{Kept, Own, Publications, Published, Terms, reckon};
+use crate::stability::{
+    MergeMode, Publication, PublicationTable, PublisherState, StabilityState, compute_watermark,
+};
 
 /// A member of the small model: which writes it holds, and what it keeps of the others.
 #[derive(Clone)]
 struct Member {
-    me: NodeId,
-    kept: Kept,
-    holds: BTreeSet<Dot>,
+    local_id: NodeId,
+    state: StabilityState,
+    writes: BTreeSet<Dot>,
     caught_up: bool,
-    known: Publications,
+    publications: PublicationTable,
     incarnation: u64,
     clock: u64,
     skew: u64,
-    image: Option<(Kept, BTreeSet<Dot>, bool)>,
+    backup: Option<(StabilityState, BTreeSet<Dot>, bool)>,
 }
 
 impl Member {
@@ -31,27 +33,31 @@ impl Member {
     }
 
     fn publish(&mut self, membership: &Membership, now: u64) {
-        let at = self.tick(now);
-        self.kept.published = at;
-        let vector = self.kept.complete(self.me, at, membership);
-        let own = Own { membership: membership.version(), adopted: self.kept.adopted, unproven: false };
-        let published = Published::new(self.me, own, &vector, &self.known);
-        self.known.take(self.me, published, self.me);
+        let time = self.tick(now);
+        self.state.published_at = time;
+        let vector = self.state.full_vector(self.local_id, time, membership);
+        let publisher = PublisherState {
+            membership_version: membership.version(),
+            reconfigured_at: self.state.reconfigured_at,
+            unvalidated: false,
+        };
+        let publication = Publication::new(self.local_id, publisher, &vector, &self.publications);
+        self.publications.insert(self.local_id, publication, self.local_id);
     }
 
-    fn take(&mut self, watermark: Hlc, membership: &Membership) {
-        self.kept.watermark = self.kept.watermark.max(watermark);
-        self.clock = self.clock.max(self.kept.watermark.millis());
-        if self.kept.holds_too_little(self.me, membership) {
+    fn raise_watermark(&mut self, watermark: Hlc, membership: &Membership) {
+        self.state.watermark = self.state.watermark.max(watermark);
+        self.clock = self.clock.max(self.state.watermark.millis());
+        if self.state.lags_watermark(self.local_id, membership) {
             self.caught_up = false;
         }
     }
 
-    fn begin_incarnation(&mut self, now: u64) {
+    fn start_incarnation(&mut self, now: u64) {
         self.incarnation += 1;
-        let at = self.tick(now);
-        self.kept.begin_incarnation(at);
-        self.known = Publications::default();
+        let time = self.tick(now);
+        self.state.start_incarnation(time);
+        self.publications = PublicationTable::default();
     }
 }
 
@@ -64,141 +70,149 @@ fn run(seed: u64) -> (u64, u64) {
     let membership = membership(count);
     let mut members: BTreeMap<NodeId, Member> = BTreeMap::new();
     for n in 1..=count {
-        let kept = Kept::default();
+        let state = StabilityState::default();
         let skew = [0, 0, 700, 90_000][rng.random_range(0..4)];
-        let (holds, known) = (BTreeSet::new(), Publications::default());
+        let (writes, publications) = (BTreeSet::new(), PublicationTable::default());
         let mut member = Member {
-            me: id(n),
-            kept,
-            holds,
+            local_id: id(n),
+            state,
+            writes,
             caught_up: true,
-            known,
+            publications,
             incarnation: n * 1_000,
             clock: 0,
             skew,
-            image: None,
+            backup: None,
         };
-        member.begin_incarnation(1_000);
+        member.start_incarnation(1_000);
         members.insert(id(n), member);
     }
-    let (mut now, mut risen, mut restored) = (1_000_u64, 0, 0);
+    let (mut now, mut watermark_advances, mut restores) = (1_000_u64, 0, 0);
     for _ in 0..600 {
         now += rng.random_range(0..2_500);
         let (a, b) = (id(rng.random_range(1..=count)), id(rng.random_range(1..=count)));
         let member = members.get_mut(&a).unwrap();
-        let before = member.kept.clone();
-        let images = restored;
+        let before = member.state.clone();
+        let restores_before = restores;
         match rng.random_range(0..100) {
             0..30 if member.caught_up => {
                 let hlc = member.tick(now);
-                assert!(hlc > member.kept.watermark, "seed {seed}: a new write under a watermark");
-                let written = Dot { hlc, writer: WriterId(member.incarnation) };
-                member.holds.insert(written);
+                assert!(hlc > member.state.watermark, "seed {seed}: a new write under a watermark");
+                let dot = Dot { hlc, writer: WriterId(member.incarnation) };
+                member.writes.insert(dot);
             }
             30..45 => member.publish(&membership, now),
-            45..50 => member.image = Some((member.kept.clone(), member.holds.clone(), member.caught_up)),
-            50..53 => member.begin_incarnation(now),
+            45..50 => member.backup = Some((member.state.clone(), member.writes.clone(), member.caught_up)),
+            50..53 => member.start_incarnation(now),
             53 => {
-                if let Some((kept, holds, caught_up)) = member.image.clone() {
-                    (member.kept, member.holds, member.caught_up) = (kept, holds, caught_up);
-                    (member.clock, restored) = (0, restored + 1);
-                    member.begin_incarnation(now);
+                if let Some((state, writes, caught_up)) = member.backup.clone() {
+                    (member.state, member.writes, member.caught_up) = (state, writes, caught_up);
+                    (member.clock, restores) = (0, restores + 1);
+                    member.start_incarnation(now);
                 }
             }
-            _ if a != b => session(&mut members, (a, b), &membership, &mut rng),
+            _ if a != b => run_session(&mut members, (a, b), &membership, &mut rng),
             _ => {}
         }
-        let was_restored = restored > images;
+        let was_restored = restores > restores_before;
         for member in members.values_mut() {
-            let own = member.kept.vector.clone();
-            let reckoned = reckon(&membership, membership.version(), &member.known, &own);
-            let watermark = member.kept.watermark;
-            member.take(reckoned.watermark.unwrap_or_default(), &membership);
-            risen += u64::from(member.kept.watermark > watermark);
+            let local_vector = member.state.vector.clone();
+            let result =
+                compute_watermark(&membership, membership.version(), &member.publications, &local_vector);
+            let watermark = member.state.watermark;
+            member.raise_watermark(result.watermark.unwrap_or_default(), &membership);
+            watermark_advances += u64::from(member.state.watermark > watermark);
         }
-        let after = &members[&a].kept;
+        let after = &members[&a].state;
         assert!(was_restored || after.watermark >= before.watermark);
-        assert!(was_restored || before.vector.iter().all(|(of, at)| after.vector.get(of) >= at));
-        check(&members, &membership, seed);
+        assert!(was_restored || before.vector.iter().all(|(id, time)| after.vector.get(id) >= time));
+        check_invariants(&members, &membership, seed);
     }
-    (risen, restored)
+    (watermark_advances, restores)
 }
 
 /// Whoever is not behind holds every write at or under its watermark that still is anywhere.
-fn check(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
-    let somewhere: BTreeSet<Dot> = members.values().flat_map(|m| m.holds.iter().copied()).collect();
+fn check_invariants(members: &BTreeMap<NodeId, Member>, membership: &Membership, seed: u64) {
+    let all_writes: BTreeSet<Dot> = members.values().flat_map(|m| m.writes.iter().copied()).collect();
     for member in members.values().filter(|member| member.caught_up) {
-        let under = somewhere.iter().filter(|dot| dot.hlc <= member.kept.watermark);
-        let missing: Vec<&Dot> = under.filter(|dot| !member.holds.contains(dot)).collect();
-        assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.me);
-        assert!(member.kept.watermark <= member.kept.stable(member.me, membership), "seed {seed}");
+        let stable = all_writes.iter().filter(|dot| dot.hlc <= member.state.watermark);
+        let missing: Vec<&Dot> = stable.filter(|dot| !member.writes.contains(dot)).collect();
+        assert!(missing.is_empty(), "seed {seed}: {:?} lacks {missing:?}", member.local_id);
+        assert!(
+            member.state.watermark <= member.state.stable_time(member.local_id, membership),
+            "seed {seed}"
+        );
     }
 }
 
 /// A session of two: vectors as of its beginning, whole states, and the rules of who is behind.
-fn session(
+fn run_session(
     members: &mut BTreeMap<NodeId, Member>,
     (a, b): (NodeId, NodeId),
     membership: &Membership,
     rng: &mut StdRng,
 ) {
-    let watermark = members[&a].kept.watermark.max(members[&b].kept.watermark);
-    let (known_a, known_b) = (members[&a].known.clone(), members[&b].known.clone());
-    for (me, theirs) in [(a, known_b), (b, known_a)] {
-        let member = members.get_mut(&me).unwrap();
-        for (of, published) in theirs.iter().filter(|(of, _)| *of != me) {
-            member.known.take(of, published.clone(), me);
+    let watermark = members[&a].state.watermark.max(members[&b].state.watermark);
+    let (publications_a, publications_b) =
+        (members[&a].publications.clone(), members[&b].publications.clone());
+    for (local_id, remote_publications) in [(a, publications_b), (b, publications_a)] {
+        let member = members.get_mut(&local_id).unwrap();
+        for (id, publication) in remote_publications.iter().filter(|(id, _)| *id != local_id) {
+            member.publications.insert(id, publication.clone(), local_id);
         }
-        member.take(watermark, membership);
+        member.raise_watermark(watermark, membership);
     }
     let all_behind = members.values().all(|member| !member.caught_up);
-    let vectors = [a, b].map(|of| {
-        let published = members[&of].known.get(of)?;
-        Some(members[&of].kept.complete(of, published.at, membership))
+    let vectors = [a, b].map(|id| {
+        let publication = members[&id].publications.get(id)?;
+        Some(members[&id].state.full_vector(id, publication.published_at, membership))
     });
-    let states = [a, b].map(|of| members[&of].holds.clone());
-    let behind = [a, b].map(|of| !members[&of].caught_up);
+    let states = [a, b].map(|id| members[&id].writes.clone());
+    let behind = [a, b].map(|id| !members[&id].caught_up);
     let mut withheld = false;
-    let mut taken = [BTreeSet::new(), BTreeSet::new()];
+    let mut accepted = [BTreeSet::new(), BTreeSet::new()];
     for side in 0..2 {
-        let terms = Terms::of(behind[side], behind[1 - side], all_behind);
+        let mode = MergeMode::from_flags(behind[side], behind[1 - side], all_behind);
         for dot in states[1 - side].difference(&states[side]) {
-            match terms {
-                Terms::NoAuthority if dot.hlc <= watermark => withheld = true,
-                Terms::Authority if dot.hlc <= watermark => {}
+            match mode {
+                MergeMode::NoAuthority if dot.hlc <= watermark => withheld = true,
+                MergeMode::Authority if dot.hlc <= watermark => {}
                 _ => {
-                    taken[side].insert(*dot);
+                    accepted[side].insert(*dot);
                 }
             }
         }
     }
-    for (side, me) in [a, b].into_iter().enumerate() {
-        let terms = Terms::of(behind[side], behind[1 - side], all_behind);
-        let member = members.get_mut(&me).unwrap();
-        member.holds.extend(&taken[side]);
-        if terms == Terms::Behind {
-            let theirs = &states[1 - side];
-            member.holds.retain(|dot| dot.hlc > watermark || theirs.contains(dot));
+    for (side, local_id) in [a, b].into_iter().enumerate() {
+        let mode = MergeMode::from_flags(behind[side], behind[1 - side], all_behind);
+        let member = members.get_mut(&local_id).unwrap();
+        member.writes.extend(&accepted[side]);
+        if mode == MergeMode::Behind {
+            let remote_writes = &states[1 - side];
+            member.writes.retain(|dot| dot.hlc > watermark || remote_writes.contains(dot));
         }
         // The other side's last word may be lost.
         if withheld || rng.random_bool(0.15) {
             continue;
         }
         if let Some(vector) = &vectors[1 - side] {
-            member.kept.vector.merge(vector, membership);
+            member.state.vector.merge(vector, membership);
         }
-        if matches!(terms, Terms::Equal | Terms::Behind) {
-            member.caught_up = !member.kept.completed(me, membership, true, Hlc::ZERO);
+        if matches!(mode, MergeMode::UpToDate | MergeMode::Behind) {
+            member.caught_up = !member.state.handle_session_completed(local_id, membership, true, Hlc::ZERO);
         }
     }
 }
 
 #[test]
-fn whatever_lies_under_a_watermark_is_held_by_everyone_who_is_not_behind() {
-    let (mut risen, mut restored) = (0, 0);
+fn up_to_date_members_have_all_writes_below_watermark() {
+    let (mut watermark_advances, mut restores) = (0, 0);
     for seed in 0..120 {
-        let (more, images) = run(seed);
-        (risen, restored) = (risen + more, restored + images);
+        let (run_advances, run_restores) = run(seed);
+        (watermark_advances, restores) = (watermark_advances + run_advances, restores + run_restores);
     }
-    assert!(risen > 800 && restored > 300, "the watermark rose {risen} times, {restored} backups came back");
+    assert!(
+        watermark_advances > 800 && restores > 300,
+        "the watermark rose {watermark_advances} times, {restores} backups came back"
+    );
 }

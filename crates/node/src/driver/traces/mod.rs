@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::{RepairOutcome, RepairSession};
 use gossip::core::Status as Node;
-use gossip::quorum::{Ask, KeyAsk};
+use gossip::quorum::{KeyOperation, KeyRequest};
 use gossip::session::SessionId;
 use gossip::wire::Frame;
 use http_api::TracedRequest;
@@ -171,11 +171,13 @@ pub struct Question {
 impl Questions {
     /// A frame has come, before anything is done about it. One that is asked again is the same question.
     pub fn came(&mut self, from: NodeId, frame: &Frame, traces: &Traces) {
-        let Frame::KeyAsk(asked) = frame else { return };
-        let KeyAsk { number, ask, trace: Some(above), .. } = &**asked else { return };
+        let Frame::KeyRequest(asked) = frame else { return };
+        let KeyRequest { request_id: number, operation: ask, trace: Some(above), .. } = &**asked else {
+            return;
+        };
         let name = match ask {
-            Ask::Keep { .. } => "replica write",
-            Ask::Show { .. } => "replica read",
+            KeyOperation::Write { .. } => "replica write",
+            KeyOperation::Read { .. } => "replica read",
         };
         if self.0.len() == WAITING_MAX {
             // Some are never answered: what they brought was replaced already.
@@ -190,7 +192,7 @@ impl Questions {
 
     /// The question that a frame answers which is about to go.
     pub fn answered(&mut self, to: NodeId, frame: &Frame) -> Option<Question> {
-        let Frame::KeyAnswer { number, .. } = frame else { return None };
+        let Frame::KeyResponse { request_id: number, .. } = frame else { return None };
         self.0.remove(&(to, *number))
     }
 }
@@ -285,8 +287,8 @@ fn span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
 mod tests {
     use api::RepairPhase;
     use gossip::clock::Now;
-    use gossip::quorum::KeyAnswer;
-    use gossip::session::Account;
+    use gossip::quorum::KeyResponse;
+    use gossip::session::SessionReporter;
     use model::{Hlc, Key, NodeId};
     use tokio::sync::mpsc::{Receiver, channel};
 
@@ -340,9 +342,18 @@ mod tests {
         let above = SpanRef { trace: rand::random(), span: rand::random() };
         let ask = |number, trace| {
             let key = Key::new(b"k".to_vec()).unwrap();
-            Frame::KeyAsk(Box::new(KeyAsk { number, key, ask: Ask::Show { unless: 0 }, trace }))
+            Frame::KeyRequest(Box::new(KeyRequest {
+                request_id: number,
+                key,
+                operation: KeyOperation::Read { known_digest: 0 },
+                trace,
+            }))
         };
-        let answer = |number| Frame::KeyAnswer { number, watermark: Hlc::ZERO, answer: KeyAnswer::NotNow };
+        let answer = |number| Frame::KeyResponse {
+            request_id: number,
+            watermark: Hlc::ZERO,
+            response: KeyResponse::Unavailable,
+        };
         questions.came(NodeId(2), &ask(7, Some(above)), &traces);
         questions.came(NodeId(2), &ask(8, None), &traces);
         let first = questions.0[&(NodeId(2), 7)].since;
@@ -365,8 +376,11 @@ mod tests {
     fn report(number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
         let id = SessionId { initiator: NodeId(1), number };
         let peer = if initiated { NodeId(2) } else { NodeId(1) };
-        let account = Account::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
-        RepairSession { outcome, ..account.report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500)) }
+        let account = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
+        RepairSession {
+            outcome,
+            ..account.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use gossip::core::Serving;
+use gossip::core::ServingState;
 use http_api::{CutReason, EventId, ResetReason, cut_event, reset_event};
 use line::Line;
 use model::{Key, RESERVED_PREFIX, WriterId};
@@ -106,7 +106,7 @@ impl Drop for Seated {
 
 /// Whether a member tells changes: it is neither behind nor stopped.
 fn serves(member: &ActiveMember) -> bool {
-    matches!(member.status.borrow().serving, Serving::Yes | Serving::Leaving)
+    matches!(member.status.borrow().serving, ServingState::Ready | ServingState::Leaving)
 }
 
 /// Watches and waiting reads.

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::session::Way;
+use crate::session::Direction;
 
 /// The pace is measured over windows of this length. A session counts as fast during its first one.
 const WINDOW: Duration = Duration::from_secs(2);
 /// A session is fast if it moves so many bytes a second ...
-const FAST_RATE: f64 = (4 << 20) as f64;
+const FAST_BYTES_PER_SEC: f64 = (4 << 20) as f64;
 /// ... or if it waits for this node, and not for the peer or the link, for this share of the time.
-const BUSY_SHARE: f64 = 0.25;
+const BUSY_FRACTION: f64 = 0.25;
 /// Less data than this makes a session neither a download nor an upload.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
 
 /// The throughput of one session.
 #[derive(Debug)]
-pub struct Pace {
+pub struct Throughput {
     sent: u64,
     received: u64,
     data_sent: u64,
@@ -30,7 +30,7 @@ pub struct Pace {
     fast: Option<bool>,
 }
 
-impl Pace {
+impl Throughput {
     pub fn new(now: Duration) -> Self {
         Self {
             sent: 0,
@@ -47,10 +47,10 @@ impl Pace {
     }
 
     /// Counts a frame of `bytes`, of which `data` are entries.
-    pub fn add_frame(&mut self, way: Way, bytes: u64, data: u64) {
-        match way {
-            Way::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data),
-            Way::Received => {
+    pub fn add_frame(&mut self, direction: Direction, bytes: u64, data: u64) {
+        match direction {
+            Direction::Sent => (self.sent, self.data_sent) = (self.sent + bytes, self.data_sent + data),
+            Direction::Received => {
                 (self.received, self.data_received) = (self.received + bytes, self.data_received + data);
                 self.partial = 0;
             }
@@ -71,9 +71,9 @@ impl Pace {
         if elapsed < WINDOW {
             return;
         }
-        let moved = self.bytes().saturating_sub(self.bytes_before_window) as f64;
-        let is_local = self.busy_in_window >= elapsed.mul_f64(BUSY_SHARE);
-        self.fast = Some(is_local || moved >= FAST_RATE * elapsed.as_secs_f64());
+        let window_bytes = self.bytes().saturating_sub(self.bytes_before_window) as f64;
+        let is_locally_bound = self.busy_in_window >= elapsed.mul_f64(BUSY_FRACTION);
+        self.fast = Some(is_locally_bound || window_bytes >= FAST_BYTES_PER_SEC * elapsed.as_secs_f64());
         (self.window_start, self.bytes_before_window, self.busy_in_window) =
             (now, self.bytes(), Duration::ZERO);
     }
@@ -113,21 +113,21 @@ mod tests {
     use super::*;
 
     /// A session that has moved so many bytes in its first window, and has waited for this node for so long.
-    fn after_one_window(way: Way, bytes: u64, busy_ms: u64) -> Pace {
-        let mut pace = Pace::new(Duration::ZERO);
-        pace.add_frame(way, bytes, bytes);
-        pace.sample(Duration::ZERO, true);
-        pace.sample(Duration::from_millis(busy_ms), false);
-        assert!(pace.is_exclusive(), "a new session runs alone");
-        pace.sample(WINDOW, false);
-        pace
+    fn after_one_window(direction: Direction, bytes: u64, busy_ms: u64) -> Throughput {
+        let mut throughput = Throughput::new(Duration::ZERO);
+        throughput.add_frame(direction, bytes, bytes);
+        throughput.sample(Duration::ZERO, true);
+        throughput.sample(Duration::from_millis(busy_ms), false);
+        assert!(throughput.is_exclusive(), "a new session runs alone");
+        throughput.sample(WINDOW, false);
+        throughput
     }
 
     #[test]
-    fn only_a_download_that_another_peer_could_not_speed_up_runs_alone() {
-        assert!(after_one_window(Way::Received, 20 << 20, 0).is_exclusive());
-        assert!(after_one_window(Way::Received, 100_000, 1_500).is_exclusive());
-        assert!(!after_one_window(Way::Received, 100_000, 10).is_exclusive());
-        assert!(!after_one_window(Way::Sent, 20 << 20, 1_500).is_exclusive());
+    fn only_fast_or_locally_bound_download_is_exclusive() {
+        assert!(after_one_window(Direction::Received, 20 << 20, 0).is_exclusive());
+        assert!(after_one_window(Direction::Received, 100_000, 1_500).is_exclusive());
+        assert!(!after_one_window(Direction::Received, 100_000, 10).is_exclusive());
+        assert!(!after_one_window(Direction::Sent, 20 << 20, 1_500).is_exclusive());
     }
 }

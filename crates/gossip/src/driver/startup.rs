@@ -7,7 +7,7 @@ use std::sync::Arc;
 use model::Hlc;
 use storage::{DataLoss, Engine, LossHandler, Store, StoreError};
 
-use crate::core::Time;
+use crate::core::TimeSource;
 use crate::meta::Meta;
 use crate::rules::{Rule, Rules};
 
@@ -16,46 +16,46 @@ use crate::rules::{Rule, Rules};
 ///
 /// # Errors
 /// Those of `save`.
-pub fn note_lost<E>(
-    record: &mut Meta,
+pub fn persist_data_loss<E>(
+    meta: &mut Meta,
     rules: Rules,
     save: impl FnOnce(&Meta) -> Result<(), E>,
 ) -> Result<(), E> {
-    if !record.counts_losses() {
+    if !meta.should_record_data_loss() {
         return Ok(());
     }
-    record.lost_records_under(rules);
-    save(record)
+    meta.mark_data_lost_with_rules(rules);
+    save(meta)
 }
 
 /// Opens a member's store in an engine. A loss is handed to `set_aside`, and damaged records are taken out, once `lost` has noted
-/// it in the record ([`note_lost`]).
+/// it in the record ([`persist_data_loss`]).
 ///
 /// # Errors
 /// Those of [`Store::open_with_recovery`].
 pub fn open_store(
     engine: Arc<dyn Engine>,
-    record: &mut Meta,
+    meta: &mut Meta,
     progress: &mut dyn FnMut(u64),
-    lost: &mut dyn FnMut(&mut Meta) -> Result<(), String>,
-    set_aside: LossHandler<'_>,
+    on_data_loss: &mut dyn FnMut(&mut Meta) -> Result<(), String>,
+    quarantine: LossHandler<'_>,
 ) -> Result<Store, StoreError> {
-    let (key, marks) = (record.digest_key.clone(), record.stability.marks());
-    let mut noted = false;
-    let mut taken_out = |loss: DataLoss<'_>| {
-        if !std::mem::replace(&mut noted, true) {
-            lost(record)?;
+    let (key, gc_bounds) = (meta.digest_key.clone(), meta.stability.gc_bounds());
+    let mut is_recorded = false;
+    let mut handle_loss = |loss: DataLoss<'_>| {
+        if !std::mem::replace(&mut is_recorded, true) {
+            on_data_loss(meta)?;
         }
-        set_aside(loss)
+        quarantine(loss)
     };
-    Store::open_with_recovery(engine, key, marks, progress, &mut taken_out)
+    Store::open_with_recovery(engine, key, gc_bounds, progress, &mut handle_loss)
 }
 
 /// The first timestamp of an incarnation: above all that the member has said of itself before (H11). None while no reservation for
 /// it is on disk.
-pub fn first_stamp(record: &Meta, time: &dyn Time, wall_ms: u64, rules: Rules) -> Option<Hlc> {
-    if rules.hold(Rule::H11) {
-        time.start_above(record.own_past());
+pub fn first_timestamp(meta: &Meta, clock: &dyn TimeSource, wall_ms: u64, rules: Rules) -> Option<Hlc> {
+    if rules.is_enabled(Rule::H11) {
+        clock.start_above(meta.clock_floor());
     }
-    time.tick(wall_ms)
+    clock.tick(wall_ms)
 }

@@ -1,0 +1,312 @@
+//! The side that names what it found, and answers what the joiner wants.
+
+use std::collections::VecDeque;
+
+use merkle::{RangeDigest, RootRemainder, SnapshotReader};
+use model::{Delta, Entry, EntrySummary, Key};
+use storage::StoreSnapshot;
+
+use super::super::frames::{CloseFrame, Offers, SessionFrame};
+use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_offers};
+use super::super::{DiffEntry, SessionCounters, SessionError};
+use super::{
+    DeltaCoverage, ExchangeEnv, ExchangePoll, OFFERS_PER_FRAME, Outbox, ROWS_PER_READ, ReceivedDelta,
+    read_entries,
+};
+use crate::stability::MergeFilter;
+
+/// Naming pauses while so many wants wait to be answered.
+const PENDING_REPLIES_MAX: usize = 8 * OFFERS_PER_FRAME;
+
+/// An entry that the joiner lacks something of.
+#[derive(Debug)]
+struct PendingReply {
+    token: u64,
+    key: Key,
+    /// What the frozen view holds of it.
+    digest: Option<u128>,
+    key_ref: KeyRef,
+    remote_summary: EntrySummary,
+    /// Whether all that is held here must be said, were it nothing: this side's word counts.
+    needs_full_state: bool,
+}
+
+/// The naming side of an exchange.
+#[derive(Debug)]
+pub struct Offerer {
+    entries: Vec<DiffEntry>,
+    truncated: bool,
+    /// Whether `own` is all of the frozen view: then that need not be asked, and may be given back.
+    covers_snapshot: bool,
+    offered_count: usize,
+    offers_complete: bool,
+    offer_batch: Vec<Offer>,
+    pending_replies: VecDeque<PendingReply>,
+    /// The first name that may still be wanted, and the first that data may still come of.
+    request_cursor: usize,
+    data_cursor: usize,
+    last_received_key: Option<(u64, Key)>,
+    /// Keys that the joiner may send by themselves.
+    unoffered_keys_allowed: u64,
+    outbox: Outbox,
+    remainder: RootRemainder,
+    peer_closed: bool,
+    closed: bool,
+}
+
+impl Offerer {
+    /// Names `own`, ascending; `cut` if there is more. The other side holds `theirs` entries. Who holds nothing at all
+    /// says nothing.
+    pub fn new(
+        entries: Vec<DiffEntry>,
+        truncated: bool,
+        snapshot_root: RangeDigest,
+        remote_count: u64,
+    ) -> Self {
+        Self {
+            entries,
+            truncated,
+            covers_snapshot: false,
+            offered_count: 0,
+            offers_complete: snapshot_root.is_zero(),
+            offer_batch: Vec::new(),
+            pending_replies: VecDeque::new(),
+            request_cursor: 0,
+            data_cursor: 0,
+            last_received_key: None,
+            unoffered_keys_allowed: remote_count,
+            outbox: Outbox::default(),
+            remainder: RootRemainder::new(snapshot_root),
+            peer_closed: false,
+            closed: false,
+        }
+    }
+
+    /// Names `all` that the frozen view holds. The view is not asked from here on: a side that holds next to nothing is
+    /// about to change more than a view can remember.
+    pub fn from_full_snapshot(
+        entries: Vec<DiffEntry>,
+        snapshot_root: RangeDigest,
+        remote_count: u64,
+    ) -> Self {
+        Self { covers_snapshot: true, ..Self::new(entries, false, snapshot_root, remote_count) }
+    }
+
+    pub fn close_frame(&self) -> Option<CloseFrame> {
+        self.closed.then_some(CloseFrame { remainder: self.remainder.digest(), truncated: self.truncated })
+    }
+
+    pub fn remaining_entries(&self) -> Option<u64> {
+        let is_final = self.offers_complete && self.peer_closed;
+        is_final.then_some(self.pending_replies.len() as u64)
+    }
+
+    pub fn handle_peer_close(&mut self) -> Result<(), SessionError> {
+        if !self.offers_complete {
+            return Err(SessionError::Protocol("closed before all was named"));
+        }
+        self.peer_closed = true;
+        Ok(())
+    }
+
+    pub fn handle_requests(&mut self, requests: Vec<EntryRequest>) -> Result<(), SessionError> {
+        for EntryRequest { skipped, summary: remote_summary } in requests {
+            let (index, diff_entry) =
+                offer_at(&self.entries, self.offered_count, self.request_cursor, skipped)
+                    .ok_or(SessionError::Protocol("a want that names nothing"))?;
+            self.request_cursor = index + 1;
+            self.pending_replies.push_back(PendingReply {
+                token: diff_entry.token,
+                key: diff_entry.key.clone(),
+                digest: Some(diff_entry.digest),
+                key_ref: KeyRef::NextRequested,
+                remote_summary,
+                needs_full_state: false,
+            });
+        }
+        Ok(())
+    }
+
+    pub fn handle_data(
+        &mut self,
+        items: Vec<DataItem>,
+        snapshot: &StoreSnapshot<'_>,
+        merge_filter: MergeFilter,
+        counters: &mut SessionCounters,
+    ) -> Result<Vec<ReceivedDelta>, SessionError> {
+        let mut received = Vec::with_capacity(items.len());
+        for DataItem { key_ref, delta, .. } in items {
+            let (key, was_offered) = match key_ref {
+                KeyRef::Offered(skipped) => {
+                    let (index, diff_entry) =
+                        offer_at(&self.entries, self.offered_count, self.data_cursor, skipped)
+                            .ok_or(SessionError::Protocol("data of a name that was not said"))?;
+                    self.data_cursor = index + 1;
+                    (diff_entry.key.clone(), true)
+                }
+                KeyRef::Explicit(key) => (key, false),
+                KeyRef::NextRequested => return Err(SessionError::Protocol("data that nobody wanted")),
+            };
+            let position = (key.token().0, key.clone());
+            if self.last_received_key.as_ref().is_some_and(|last| *last >= position) {
+                return Err(SessionError::Protocol("data out of order"));
+            }
+            if !was_offered {
+                self.handle_unoffered_key(position.0, &key, &delta, (snapshot, merge_filter))?;
+                counters.differing_keys += 1;
+            }
+            self.last_received_key = Some(position);
+            received.push(ReceivedDelta { key, delta, coverage: DeltaCoverage::Complete });
+        }
+        Ok(received)
+    }
+
+    /// Data of a key that the joiner alone has found.
+    fn handle_unoffered_key(
+        &mut self,
+        token: u64,
+        key: &Key,
+        delta: &Delta,
+        (snapshot, merge_filter): (&StoreSnapshot<'_>, MergeFilter),
+    ) -> Result<(), SessionError> {
+        let offer_position = self
+            .entries
+            .binary_search_by(|diff_entry| (diff_entry.token, &diff_entry.key).cmp(&(token, key)));
+        if offer_position.is_ok() {
+            return Err(SessionError::Protocol("data by its key of what was named"));
+        }
+        self.unoffered_keys_allowed = self
+            .unoffered_keys_allowed
+            .checked_sub(1)
+            .ok_or(SessionError::Protocol("more entries than it said it holds"))?;
+        let needs_full_state = merge_filter.needs_full_reply(delta);
+        if self.covers_snapshot && !needs_full_state {
+            return Ok(());
+        }
+        let digest = match self.covers_snapshot {
+            true => None,
+            false => snapshot.entry_digest(token, key.as_bytes()).map_err(|_| SessionError::SnapshotLost)?,
+        };
+        self.remainder.exclude(digest);
+        if digest.is_some() || needs_full_state {
+            // It was here as well, unseen by a truncated digest: what the joiner lacks of it must go back.
+            let remote_summary = delta.summary(&Entry::default());
+            let (key, key_ref) = (key.clone(), KeyRef::Explicit(key.clone()));
+            self.pending_replies.push_back(PendingReply {
+                token,
+                key,
+                digest,
+                key_ref,
+                remote_summary,
+                needs_full_state,
+            });
+        }
+        Ok(())
+    }
+
+    pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
+        self.send_offers(env)?;
+        self.outbox.send(env);
+        while env.byte_budget > 0
+            && !self.outbox.is_full()
+            && !self.pending_replies.is_empty()
+            && env.row_budget > 0
+        {
+            self.send_replies(env)?;
+            self.outbox.send(env);
+        }
+        if self.pending_replies.is_empty() {
+            self.outbox.finish_frame(env);
+            self.outbox.send(env);
+        }
+        if self.offers_complete
+            && self.peer_closed
+            && self.pending_replies.is_empty()
+            && self.outbox.is_empty()
+        {
+            self.closed = true;
+        }
+        let can_offer = !self.offers_complete
+            && env.flow.can_send_offers()
+            && self.pending_replies.len() < PENDING_REPLIES_MAX;
+        let can_reply =
+            !(self.pending_replies.is_empty() && self.outbox.is_empty()) && env.flow.can_send_data();
+        Ok(if can_offer || can_reply { ExchangePoll::Ready } else { ExchangePoll::Pending })
+    }
+
+    fn send_offers(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        while !self.offers_complete
+            && env.byte_budget > 0
+            && env.row_budget > 0
+            && env.flow.can_send_offers()
+            && self.pending_replies.len() < PENDING_REPLIES_MAX
+        {
+            let start = self.offered_count + self.offer_batch.len();
+            let end = self
+                .entries
+                .len()
+                .min(start + (OFFERS_PER_FRAME - self.offer_batch.len()).min(ROWS_PER_READ));
+            let batch = self.entries.get(start..end).into_iter().flatten();
+            let positions: Vec<(u64, Key)> =
+                batch.clone().map(|diff_entry| (diff_entry.token, diff_entry.key.clone())).collect();
+            let stored_entries = read_entries(env.store, &positions, env.entry_count)?;
+            env.row_budget = env.row_budget.saturating_sub(stored_entries.len().max(1));
+            for (diff_entry, stored) in batch.zip(stored_entries) {
+                let entry = env.track_read(Some(diff_entry.digest), stored);
+                let summary = entry.map_or_else(EntrySummary::default, |entry| entry.summary());
+                self.offer_batch.push(Offer { key: diff_entry.key.clone(), summary });
+            }
+            let is_last = self.offered_count + self.offer_batch.len() >= self.entries.len();
+            if !is_last && self.offer_batch.len() < OFFERS_PER_FRAME {
+                continue;
+            }
+            let offers = std::mem::take(&mut self.offer_batch);
+            let offered =
+                self.entries.get(self.offered_count..self.offered_count + offers.len()).into_iter().flatten();
+            offered.for_each(|diff_entry| self.remainder.exclude(Some(diff_entry.digest)));
+            self.offered_count += offers.len();
+            env.counters.differing_keys += offers.len() as u64;
+            self.offers_complete = is_last;
+            env.flow.record_offers_sent();
+            let packed = pack_offers(&offers);
+            env.outgoing.push(SessionFrame::Offers(Offers {
+                packed,
+                is_last,
+                truncated: is_last && self.truncated,
+            }));
+        }
+        Ok(())
+    }
+
+    fn send_replies(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        let batch = self.pending_replies.iter().take(ROWS_PER_READ.min(env.row_budget));
+        let positions: Vec<(u64, Key)> = batch.map(|reply| (reply.token, reply.key.clone())).collect();
+        let stored_entries = read_entries(env.store, &positions, env.entry_count)?;
+        env.row_budget = env.row_budget.saturating_sub(stored_entries.len());
+        for stored in stored_entries {
+            let Some(reply) = self.pending_replies.pop_front() else { break };
+            let entry = env.track_read(reply.digest, stored);
+            let entry = entry.map(|entry| env.remove_orphans(&reply.key, entry, &reply.remote_summary));
+            let delta = match reply.needs_full_state {
+                true => Some(entry.unwrap_or_default().to_complete_delta_for(&reply.remote_summary)),
+                false => entry.and_then(|entry| entry.into_delta_for(&reply.remote_summary)),
+            };
+            // A want is answered even with nothing; what was not asked for only if there is something.
+            if delta.is_some() || reply.key_ref == KeyRef::NextRequested {
+                self.outbox.push(reply.key.as_bytes().len(), reply.key_ref, delta, env);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The name that lies so many behind `from`, if it has been said.
+fn offer_at(
+    entries: &[DiffEntry],
+    offered_count: usize,
+    cursor: usize,
+    skipped: u64,
+) -> Option<(usize, &DiffEntry)> {
+    let index = cursor.checked_add(usize::try_from(skipped).ok()?)?;
+    entries.get(index).filter(|_| index < offered_count).map(|diff_entry| (index, diff_entry))
+}

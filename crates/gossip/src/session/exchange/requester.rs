@@ -1,0 +1,284 @@
+//! The side that joins the names with what it found, sends what the namer lacks, and wants what it lacks.
+
+use std::collections::VecDeque;
+
+use merkle::{RangeDigest, RootRemainder, SnapshotReader};
+use model::{EntrySummary, Key};
+use storage::{StoreSnapshot, StoredEntry};
+
+use super::super::SessionError;
+use super::super::flow::FlowControl;
+use super::super::frames::{CloseFrame, Offers, SessionFrame};
+use super::super::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_requests, unpack_offers};
+use super::{
+    DeltaCoverage, ExchangeEnv, ExchangePoll, LocalEntries, OFFERS_PER_FRAME, Outbox, ROWS_PER_READ,
+    ReceivedDelta, read_entries,
+};
+
+/// A key to be dealt with: its place in both rows is known.
+#[derive(Debug)]
+struct MatchedKey {
+    token: u64,
+    key: Key,
+    digest: Option<u128>,
+    /// Which name it is, and what the namer holds; none where this side alone has found it.
+    offer: Option<(u64, EntrySummary)>,
+    /// The entry, if it need not be read again.
+    stored: Option<StoredEntry>,
+}
+
+/// The joining side of an exchange.
+#[derive(Debug)]
+pub struct Requester {
+    local_entries: LocalEntries,
+    offers: VecDeque<(u64, Offer)>,
+    last_offered_key: Option<(u64, Key)>,
+    /// How many names each frame has that is not yet dealt with.
+    remaining_per_frame: VecDeque<usize>,
+    offers_complete: bool,
+    offers_truncated: bool,
+    /// How many names were dealt with; the first that data may be sent of, and the first that may be wanted.
+    next_offer_index: u64,
+    data_cursor: u64,
+    request_cursor: u64,
+    matched: VecDeque<MatchedKey>,
+    unsent_requests: Vec<EntryRequest>,
+    /// Keys wanted whose answers have not come.
+    pending_requests: VecDeque<Key>,
+    /// Keys sent by themselves: so many may come back.
+    replies_allowed: u64,
+    outbox: Outbox,
+    remainder: RootRemainder,
+    closed: bool,
+}
+
+impl Requester {
+    /// Joins what it has of its `own` with names. `named` is false where the other side has nothing to name.
+    pub fn new(local_entries: LocalEntries, snapshot_root: RangeDigest, expects_offers: bool) -> Self {
+        Self {
+            local_entries,
+            offers: VecDeque::new(),
+            last_offered_key: None,
+            remaining_per_frame: VecDeque::new(),
+            offers_complete: !expects_offers,
+            offers_truncated: false,
+            next_offer_index: 0,
+            data_cursor: 0,
+            request_cursor: 0,
+            matched: VecDeque::new(),
+            unsent_requests: Vec::new(),
+            pending_requests: VecDeque::new(),
+            replies_allowed: 0,
+            outbox: Outbox::default(),
+            remainder: RootRemainder::new(snapshot_root),
+            closed: false,
+        }
+    }
+
+    pub fn close_frame(&self) -> Option<CloseFrame> {
+        let truncated = self.local_entries.is_truncated() || self.offers_truncated;
+        self.closed.then_some(CloseFrame { remainder: self.remainder.digest(), truncated })
+    }
+
+    pub fn remaining_entries(&self) -> Option<u64> {
+        let remaining =
+            self.local_entries.remaining() + self.matched.len() as u64 + self.pending_requests.len() as u64;
+        self.offers_complete.then_some(remaining)
+    }
+
+    pub fn handle_peer_close(&self) -> Result<(), SessionError> {
+        let answered = self.closed && self.pending_requests.is_empty();
+        if answered { Ok(()) } else { Err(SessionError::Protocol("closed with wants unanswered")) }
+    }
+
+    pub fn handle_offers(&mut self, offers: Offers, flow: &mut FlowControl) -> Result<(), SessionError> {
+        flow.record_offers_received()?;
+        if self.offers_complete {
+            return Err(SessionError::Protocol("names after the last"));
+        }
+        let items = unpack_offers(offers.packed).map_err(SessionError::Unpack)?;
+        if items.is_empty() && !offers.is_last {
+            return Err(SessionError::Protocol("a frame of no names"));
+        }
+        self.remaining_per_frame.push_back(items.len());
+        for offer in items {
+            let position = (offer.key.token().0, offer.key.clone());
+            if self.last_offered_key.as_ref().is_some_and(|last| *last >= position) {
+                return Err(SessionError::Protocol("names out of order"));
+            }
+            self.last_offered_key = Some(position.clone());
+            self.offers.push_back((position.0, offer));
+        }
+        self.offers_complete = offers.is_last;
+        self.offers_truncated |= offers.truncated;
+        Ok(())
+    }
+
+    pub fn handle_data(
+        &mut self,
+        items: Vec<DataItem>,
+        snapshot: &StoreSnapshot<'_>,
+    ) -> Result<Vec<ReceivedDelta>, SessionError> {
+        let mut received = Vec::with_capacity(items.len());
+        for DataItem { key_ref, delta, .. } in items {
+            let coverage = if matches!(key_ref, KeyRef::Explicit(_)) {
+                DeltaCoverage::CompleteReply
+            } else {
+                DeltaCoverage::MissingOnly
+            };
+            let key = match key_ref {
+                KeyRef::NextRequested => self
+                    .pending_requests
+                    .pop_front()
+                    .ok_or(SessionError::Protocol("an answer to what was not wanted"))?,
+                KeyRef::Explicit(key) => {
+                    let snapshot_digest = snapshot
+                        .entry_digest(key.token().0, key.as_bytes())
+                        .map_err(|_| SessionError::SnapshotLost)?;
+                    let remaining = self.replies_allowed.checked_sub(1).filter(|_| snapshot_digest.is_some());
+                    self.replies_allowed =
+                        remaining.ok_or(SessionError::Protocol("data that was not asked for"))?;
+                    key
+                }
+                KeyRef::Offered(_) => return Err(SessionError::Protocol("data of a name that was not said")),
+            };
+            received.push(ReceivedDelta { key, delta, coverage });
+        }
+        Ok(received)
+    }
+
+    pub fn poll(&mut self, env: &mut ExchangeEnv<'_>) -> Result<ExchangePoll, SessionError> {
+        self.outbox.send(env);
+        let mut exhausted = false;
+        while env.byte_budget > 0 && !self.outbox.is_full() && env.row_budget > 0 && !exhausted {
+            self.match_keys(env)?;
+            exhausted = self.matched.is_empty();
+            self.process_matched(env)?;
+            self.outbox.send(env);
+        }
+        let idle = exhausted && self.matched.is_empty();
+        if idle {
+            self.outbox.finish_frame(env);
+            self.outbox.send(env);
+        }
+        if idle || self.unsent_requests.len() >= OFFERS_PER_FRAME {
+            self.send_requests(env);
+        }
+        let ended = self.offers_complete
+            && self.offers.is_empty()
+            && self.local_entries.peek(&env.snapshot)?.is_none();
+        self.closed |= ended && idle && self.outbox.is_empty();
+        let has_work = !self.closed && (!idle || !self.outbox.is_empty()) && env.flow.can_send_data();
+        Ok(if has_work { ExchangePoll::Ready } else { ExchangePoll::Pending })
+    }
+
+    /// Walks both rows as far as the names that have come allow.
+    fn match_keys(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        while self.matched.len() < ROWS_PER_READ {
+            // One page is in memory at a time.
+            if self.local_entries.needs_next_page() && !self.matched.is_empty() {
+                break;
+            }
+            let local_entry = self.local_entries.peek(&env.snapshot)?;
+            let offer = self.offers.front();
+            let order = match (local_entry, offer) {
+                (None, None) => return Ok(()),
+                // What comes next may be among the names that have not come.
+                (Some(_), None) if !self.offers_complete => return Ok(()),
+                (Some(_), None) => std::cmp::Ordering::Less,
+                (None, Some(_)) => std::cmp::Ordering::Greater,
+                (Some(local_entry), Some((token, offer))) => local_entry.cmp(&(*token, &offer.key)),
+            };
+            let local_entry = if order.is_le() { self.local_entries.pop() } else { None };
+            let offer = if order.is_ge() { self.offers.pop_front() } else { None };
+            if let Some(row) = local_entry {
+                let offer = offer.map(|(_, offer)| (self.consume_offer(env.flow), offer.summary));
+                self.matched.push_back(MatchedKey {
+                    token: row.token,
+                    key: row.key,
+                    digest: Some(row.digest),
+                    // What both sides hold is compared as it is now.
+                    stored: row.stored.filter(|_| offer.is_none()),
+                    offer,
+                });
+            } else if let Some((token, offer)) = offer {
+                // Named by the other side alone: it may be here too, unseen by a truncated digest.
+                let digest = env
+                    .snapshot
+                    .entry_digest(token, offer.key.as_bytes())
+                    .map_err(|_| SessionError::SnapshotLost)?;
+                let offer_index = self.consume_offer(env.flow);
+                self.matched.push_back(MatchedKey {
+                    token,
+                    key: offer.key,
+                    digest,
+                    offer: Some((offer_index, offer.summary)),
+                    stored: None,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// One more name is dealt with; with the last one of a frame there is room for another frame.
+    fn consume_offer(&mut self, flow: &mut FlowControl) -> u64 {
+        if let Some(remaining) = self.remaining_per_frame.front_mut() {
+            *remaining = remaining.saturating_sub(1);
+            if *remaining == 0 {
+                self.remaining_per_frame.pop_front();
+                flow.record_offers_processed();
+            }
+        }
+        self.next_offer_index += 1;
+        self.next_offer_index - 1
+    }
+
+    /// Reads entries that are joined, and sorts out who lacks what.
+    fn process_matched(&mut self, env: &mut ExchangeEnv<'_>) -> Result<(), SessionError> {
+        let unread =
+            self.matched.iter().take(env.row_budget).filter(|matched_key| matched_key.stored.is_none());
+        let positions: Vec<(u64, Key)> =
+            unread.map(|matched_key| (matched_key.token, matched_key.key.clone())).collect();
+        let mut entries = read_entries(env.store, &positions, env.entry_count)?.into_iter();
+        while env.row_budget > 0
+            && self.matched.front().is_some_and(|next| next.stored.is_some() || entries.len() > 0)
+        {
+            let Some(MatchedKey { key, digest, offer, stored, .. }) = self.matched.pop_front() else { break };
+            let current = stored.or_else(|| entries.next().flatten());
+            env.row_budget -= 1;
+            self.remainder.exclude(digest);
+            env.counters.differing_keys += 1;
+            let entry = env.track_read(digest, current).unwrap_or_default();
+            let Some((offer_index, remote_summary)) = offer else {
+                self.replies_allowed += 1;
+                let delta = entry
+                    .into_delta_for(&EntrySummary::default())
+                    .map(|delta| env.merge_filter.strip_stable_values(delta));
+                self.outbox.push(key.as_bytes().len(), KeyRef::Explicit(key), delta, env);
+                continue;
+            };
+            let entry = env.remove_orphans(&key, entry, &remote_summary);
+            let local_summary = entry.summary();
+            if let Some(delta) = entry.into_delta_for(&remote_summary) {
+                let key_ref = KeyRef::Offered(offer_index - self.data_cursor);
+                self.data_cursor = offer_index + 1;
+                self.outbox.push(key.as_bytes().len(), key_ref, Some(delta), env);
+            }
+            if remote_summary.has_updates_for(&local_summary) {
+                self.unsent_requests.push(EntryRequest {
+                    skipped: offer_index - self.request_cursor,
+                    summary: local_summary,
+                });
+                self.request_cursor = offer_index + 1;
+                self.pending_requests.push_back(key);
+            }
+        }
+        Ok(())
+    }
+
+    fn send_requests(&mut self, env: &mut ExchangeEnv<'_>) {
+        for requests in std::mem::take(&mut self.unsent_requests).chunks(OFFERS_PER_FRAME) {
+            env.outgoing.push(SessionFrame::Requests(pack_requests(requests)));
+        }
+    }
+}

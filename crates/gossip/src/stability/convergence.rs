@@ -1,0 +1,255 @@
+//! When members were last proven identical, pair by pair: each publishes its own row, and whoever has heard of all knows the
+//! whole table. In a larger cluster what each publishes anyway has to do: up to when it holds all that anybody held.
+//!
+//! Since when all hold the same follows from it. That is remembered, since it stays true whoever is away.
+
+use std::sync::Arc;
+
+use model::{Hlc, NodeId};
+
+use super::MemberIndex;
+
+/// Up to so many members each publishes its row. The table grows with their square.
+pub const PAIRWISE_MEMBERS_MAX: usize = 50;
+
+const SECOND_MS: u64 = 1_000;
+
+/// When a member was last proven identical to others: milliseconds since 1970 by its own clock, ascending by member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SyncTimes(Arc<[(NodeId, u64)]>);
+
+impl SyncTimes {
+    /// Of these, ascending by member.
+    pub fn new(times: impl IntoIterator<Item = (NodeId, u64)>) -> Self {
+        Self(times.into_iter().collect())
+    }
+
+    /// The same by a clock that is so many milliseconds behind.
+    #[must_use]
+    pub fn shifted_back(&self, ms: u64) -> Self {
+        if ms == 0 {
+            return self.clone();
+        }
+        Self::new(self.0.iter().map(|(member, time_ms)| (*member, time_ms.saturating_sub(ms))))
+    }
+
+    /// Takes out those of whom this does not hold.
+    pub fn retain(&mut self, predicate: impl Fn(NodeId, u64) -> bool) {
+        let predicate = |(member, time_ms): &(NodeId, u64)| predicate(*member, *time_ms);
+        if !self.0.iter().all(predicate) {
+            self.0 = self.0.iter().filter(|entry| predicate(entry)).copied().collect();
+        }
+    }
+
+    /// When it was last proven identical to this one.
+    pub fn get(&self, other: NodeId) -> Option<u64> {
+        let index = self.0.binary_search_by_key(&other, |(member, _)| *member).ok()?;
+        self.0.get(index).map(|(_, time_ms)| *time_ms)
+    }
+
+    /// As it travels beside the time `at`: for each of the other members how many seconds before that it was, and one more;
+    /// 0 for never. Rounded so that it never claims more. Nothing where there are too many members.
+    pub(super) fn pack(
+        &self,
+        member_index: MemberIndex<'_>,
+        publisher: NodeId,
+        published_at: Hlc,
+    ) -> Vec<u32> {
+        if self.0.is_empty() || member_index.members.len() > PAIRWISE_MEMBERS_MAX {
+            return Vec::new();
+        }
+        let encode_age = |synced_ms: u64| {
+            let seconds = published_at.millis().saturating_sub(synced_ms).div_ceil(SECOND_MS);
+            u32::try_from(seconds + 1).unwrap_or(0)
+        };
+        let others = member_index.members.iter().filter(|member| **member != publisher);
+        others.map(|member| self.get(*member).map_or(0, encode_age)).collect()
+    }
+
+    /// What that says; none if it cannot be of these members.
+    pub(super) fn unpack(
+        member_index: MemberIndex<'_>,
+        publisher: NodeId,
+        published_at: Hlc,
+        packed: &[u32],
+    ) -> Option<Self> {
+        if packed.is_empty() {
+            return Some(Self::default());
+        }
+        let others = member_index.members.iter().copied().filter(|member| *member != publisher);
+        if packed.len() > PAIRWISE_MEMBERS_MAX || others.clone().count() != packed.len() {
+            return None;
+        }
+        let unpacked = others.zip(packed).filter_map(|(member, encoded_age)| {
+            let age_ms = u64::from(encoded_age.checked_sub(1)?) * SECOND_MS;
+            Some((member, published_at.millis().saturating_sub(age_ms)))
+        });
+        Some(Self::new(unpacked))
+    }
+}
+
+/// Two members, and when they were last proven identical, milliseconds since 1970 by the clock of one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemberPair {
+    /// The one of the smaller id.
+    pub first: NodeId,
+    /// The other.
+    pub second: NodeId,
+    /// None: never, or that is not known here.
+    pub synced_ms: Option<u64>,
+}
+
+/// What is known of a member: its row, and up to when it holds all that any member held.
+#[derive(Clone, Debug, Default)]
+pub struct MemberSyncState {
+    /// Its row.
+    pub sync_times: SyncTimes,
+    /// Milliseconds since 1970; 0: nothing is known.
+    pub complete_until_ms: u64,
+}
+
+/// What is proven of how far members hold the same.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ConvergenceReport {
+    /// Each two members, in the order of ids; none where there are more than [`PAIRWISE_MEMBERS_MAX`].
+    pub pairs: Vec<MemberPair>,
+    /// Of each member, in the order of ids: it holds all that any member held until then, milliseconds since 1970.
+    pub complete_until_ms: Vec<(NodeId, Option<u64>)>,
+}
+
+impl ConvergenceReport {
+    /// Puts together what these members, ascending, have said.
+    /// `same_root_ms` says when a member was found to have the root that this node has now.
+    pub fn from_states(
+        states: &[(NodeId, MemberSyncState)],
+        same_root_ms: impl Fn(NodeId) -> Option<u64>,
+    ) -> Self {
+        let non_zero = |time_ms: u64| (time_ms > 0).then_some(time_ms);
+        if states.len() > PAIRWISE_MEMBERS_MAX {
+            let complete_until_ms =
+                states.iter().map(|(member, state)| (*member, non_zero(state.complete_until_ms))).collect();
+            return Self { pairs: Vec::new(), complete_until_ms };
+        }
+        // Both sides of a session record it, and either may have been heard of later.
+        let last_synced = |(first, first_state): &(NodeId, MemberSyncState),
+                           (second, second_state): &(NodeId, MemberSyncState)| {
+            let inferred = same_root_ms(*first).min(same_root_ms(*second));
+            first_state.sync_times.get(*second).max(second_state.sync_times.get(*first)).max(inferred)
+        };
+        let complete_until = |member: &(NodeId, MemberSyncState)| {
+            let others = states.iter().filter(|other| other.0 != member.0);
+            let earliest = others
+                .map(|other| last_synced(member, other).unwrap_or(0).max(member.1.complete_until_ms))
+                .min();
+            (member.0, earliest.and_then(non_zero))
+        };
+        let pairs_from = |(index, first): (usize, &(NodeId, MemberSyncState))| {
+            let others = states.iter().skip(index + 1);
+            let pair = |second: &(NodeId, MemberSyncState)| MemberPair {
+                first: first.0,
+                second: second.0,
+                synced_ms: last_synced(first, second),
+            };
+            others.map(pair).collect::<Vec<_>>()
+        };
+        Self {
+            pairs: states.iter().enumerate().flat_map(pairs_from).collect(),
+            complete_until_ms: states.iter().map(complete_until).collect(),
+        }
+    }
+
+    /// All that any member held until then every member holds; none where that is not known of each, or there is only one.
+    pub fn converged_ms(&self) -> Option<u64> {
+        if self.complete_until_ms.len() < 2 {
+            return None;
+        }
+        // `None` is less than any time.
+        self.complete_until_ms.iter().map(|(_, time_ms)| *time_ms).min().flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::{Addition, Membership};
+
+    fn membership(member_count: u64) -> Membership {
+        let mut membership = Membership::default();
+        for n in 1..=member_count {
+            let addition = Addition { at: Hlc::new(n, 0), introducer: NodeId(1), name: format!("n{n}") };
+            membership.add(NodeId(n), addition).unwrap();
+        }
+        membership
+    }
+
+    fn sync_times(times: &[(u64, u64)]) -> SyncTimes {
+        SyncTimes::new(times.iter().map(|(member, time_ms)| (NodeId(*member), *time_ms)))
+    }
+
+    #[test]
+    fn packing_rounds_sync_times_down_to_seconds() {
+        let published_at = Hlc::new(500_000, 3);
+        for member_count in [4, 50, 51] {
+            let membership = membership(member_count);
+            let ids: Vec<NodeId> = membership.members().collect();
+            let member_index = MemberIndex { members: &ids, version: membership.version() };
+            // One in the time to come, one a moment ago, one long ago; never with the others.
+            let original = sync_times(&[(1, 500_900), (3, 499_999), (4, 1)]);
+            let packed = original.pack(member_index, NodeId(2), published_at);
+            let unpacked = SyncTimes::unpack(member_index, NodeId(2), published_at, &packed).unwrap();
+            if member_count > PAIRWISE_MEMBERS_MAX as u64 {
+                assert_eq!((packed, unpacked), (Vec::new(), SyncTimes::default()), "{member_count} members");
+                continue;
+            }
+            assert_eq!(unpacked, sync_times(&[(1, 500_000), (3, 499_000), (4, 0)]), "{member_count} members");
+            // Whoever tells it on says the same again.
+            assert_eq!(unpacked.pack(member_index, NodeId(2), published_at), packed);
+            assert_eq!(SyncTimes::unpack(member_index, NodeId(2), published_at, &packed[1..]), None);
+            assert_eq!(
+                SyncTimes::unpack(member_index, NodeId(2), published_at, &[vec![1], packed].concat()),
+                None
+            );
+        }
+    }
+
+    /// A member, when it was last identical to which, and up to when it holds everything.
+    type StateSpec<'a> = (u64, &'a [(u64, u64)], u64);
+
+    fn build_report(states: &[StateSpec<'_>]) -> ConvergenceReport {
+        let to_state = |(member, times, complete_until_ms): &StateSpec<'_>| {
+            (
+                NodeId(*member),
+                MemberSyncState { sync_times: sync_times(times), complete_until_ms: *complete_until_ms },
+            )
+        };
+        ConvergenceReport::from_states(&states.iter().map(to_state).collect::<Vec<_>>(), |_| None)
+    }
+
+    #[test]
+    fn pair_uses_later_time_of_both_sides() {
+        let report = build_report(&[(1, &[(2, 70), (3, 50)], 10), (2, &[(1, 60)], 40), (3, &[(1, 55)], 0)]);
+        let pairs: Vec<_> =
+            report.pairs.iter().map(|pair| (pair.first.0, pair.second.0, pair.synced_ms)).collect();
+        assert_eq!(pairs, [(1, 2, Some(70)), (1, 3, Some(55)), (2, 3, None)]);
+        // 2 holds by its own word all up to 40, which it cannot have of 3 by a proof of the two; of 3 nothing is known but the
+        // proof with 1.
+        let complete_until: Vec<_> = report.complete_until_ms.iter().map(|(_, time_ms)| *time_ms).collect();
+        assert_eq!(complete_until, [Some(55), Some(40), None]);
+        assert_eq!(report.converged_ms(), None, "2 may have what 3 lacks");
+        let all_synced = build_report(&[(1, &[(2, 70), (3, 50)], 0), (2, &[(3, 45)], 0), (3, &[], 0)]);
+        assert_eq!(all_synced.converged_ms(), Some(45));
+        assert_eq!(build_report(&[(1, &[], 9)]).converged_ms(), None, "nobody to agree with");
+    }
+
+    #[test]
+    fn large_cluster_relies_on_self_reported_times() {
+        let states: Vec<(NodeId, MemberSyncState)> = (1..=51)
+            .map(|n| {
+                (NodeId(n), MemberSyncState { sync_times: SyncTimes::default(), complete_until_ms: 100 + n })
+            })
+            .collect();
+        let report = ConvergenceReport::from_states(&states, |_| None);
+        assert!(report.pairs.is_empty());
+        assert_eq!(report.converged_ms(), Some(101));
+    }
+}

@@ -1,0 +1,118 @@
+//! What is taken of what comes.
+
+use super::*;
+
+/// H8: C was restored and wrote (C,900) beside (A,50), which was purged.
+#[test]
+fn rumor_filter_drops_stale_siblings() {
+    let incoming = entry(&[dot(50, 1), dot(900, 3)], &[]);
+    let loader = |stored_entry: Option<Entry>| move || Ok::<_, ()>(stored_entry);
+    let filtered = filter_rumor(incoming.clone(), at(100), loader(None)).unwrap();
+    assert_eq!(filtered.refused_siblings, 1);
+    assert_eq!(filtered.entry.siblings().iter().map(Sibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
+    assert!(filtered.entry.context().covers(dot(50, 1)), "it counts as replaced");
+    // Where it is held it is not news, and stays.
+    let stored_entry = entry(&[dot(50, 1)], &[]);
+    let filtered = filter_rumor(incoming.clone(), at(100), loader(Some(stored_entry))).unwrap();
+    assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming.clone()));
+    // Above the watermark nothing is asked.
+    let filtered = filter_rumor(incoming.clone(), at(40), || Err::<Option<Entry>, _>("asked")).unwrap();
+    assert_eq!((filtered.refused_siblings, filtered.entry), (0, incoming));
+}
+
+/// H39: a tombstone that was purged, in a rumor later than the grace.
+#[test]
+fn rumor_filter_drops_collected_tombstone_of_absent_key() {
+    let tombstone = entry(&[], &[dot(50, 1), dot(60, 2)]);
+    assert!(filter_rumor(tombstone.clone(), at(60), || Ok::<_, ()>(None)).unwrap().entry.is_blank());
+    assert_eq!(filter_rumor(tombstone.clone(), at(59), || Ok::<_, ()>(None)).unwrap().entry, tombstone);
+    let stored_entry = entry(&[dot(50, 1)], &[]);
+    assert_eq!(
+        filter_rumor(tombstone.clone(), at(60), || Ok::<_, ()>(Some(stored_entry))).unwrap().entry,
+        tombstone
+    );
+}
+
+#[test]
+fn merge_mode_follows_behind_flags() {
+    assert_eq!(MergeMode::from_flags(false, false, false), MergeMode::UpToDate);
+    assert_eq!(MergeMode::from_flags(true, false, false), MergeMode::Behind);
+    assert_eq!(MergeMode::from_flags(false, true, false), MergeMode::Authority);
+    assert_eq!(MergeMode::from_flags(true, true, false), MergeMode::NoAuthority);
+    assert_eq!(MergeMode::from_flags(true, true, true), MergeMode::AllBehind, "H29");
+}
+
+#[test]
+fn authority_rejects_stable_siblings_it_lacks() {
+    let filter = MergeFilter { mode: MergeMode::Authority, watermark: at(100) };
+    let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
+    assert!(filter.needs_stored_entry(&incoming) && filter.needs_full_reply(&incoming));
+    let MergeDecision::Accept(accepted, 1) = filter.decide(incoming.clone(), None) else { panic!() };
+    assert_eq!(accepted.siblings.iter().map(model::DeltaSibling::dot).collect::<Vec<_>>(), [dot(900, 3)]);
+    assert_eq!(accepted.context, incoming.context);
+    let stored_entry = entry(&[dot(50, 1)], &[]);
+    assert_eq!(filter.decide(incoming.clone(), Some(&stored_entry)), MergeDecision::Accept(incoming, 0));
+    let old = full_delta(&entry(&[dot(50, 1)], &[]));
+    assert_eq!(filter.decide(old, None), MergeDecision::Obsolete(1));
+    let new = full_delta(&entry(&[dot(101, 1)], &[]));
+    assert!(!filter.needs_full_reply(&new));
+}
+
+/// The other side's grace lasts longer: a key that was named has expired here since.
+#[test]
+fn collected_tombstone_is_not_accepted_again() {
+    let filter = MergeFilter { mode: MergeMode::UpToDate, watermark: at(100) };
+    let tombstone = full_delta(&entry(&[], &[dot(60, 1)]));
+    assert!(filter.needs_stored_entry(&tombstone));
+    assert_eq!(filter.decide(tombstone.clone(), None), MergeDecision::Obsolete(0));
+    let stored_entry = entry(&[dot(50, 1)], &[]);
+    assert_eq!(
+        filter.decide(tombstone.clone(), Some(&stored_entry)),
+        MergeDecision::Accept(tombstone.clone(), 0)
+    );
+    let all_behind = MergeFilter { mode: MergeMode::AllBehind, ..filter };
+    assert_eq!(
+        all_behind.decide(tombstone.clone(), None),
+        MergeDecision::Accept(tombstone, 0),
+        "somebody may hold what it replaced"
+    );
+    let newer = full_delta(&entry(&[], &[dot(101, 1)]));
+    assert_eq!(filter.decide(newer.clone(), None), MergeDecision::Accept(newer, 0));
+    let value = full_delta(&entry(&[dot(60, 1)], &[]));
+    assert_eq!(filter.decide(value.clone(), None), MergeDecision::Accept(value, 0));
+}
+
+/// H28: two nodes that are both behind leave out whole what neither can judge.
+#[test]
+fn withholds_unknown_stable_siblings_without_authority() {
+    let filter = MergeFilter { mode: MergeMode::NoAuthority, watermark: at(100) };
+    let incoming = full_delta(&entry(&[dot(50, 1), dot(900, 3)], &[]));
+    assert_eq!(filter.decide(incoming.clone(), None), MergeDecision::Withhold);
+    let stored_entry = entry(&[dot(50, 1)], &[]);
+    assert_eq!(filter.decide(incoming.clone(), Some(&stored_entry)), MergeDecision::Accept(incoming, 0));
+    let tombstone = full_delta(&entry(&[], &[dot(60, 1)]));
+    assert_eq!(filter.decide(tombstone.clone(), Some(&stored_entry)), MergeDecision::Accept(tombstone, 0));
+}
+
+#[test]
+fn behind_node_distinguishes_orphaned_from_superseded_siblings() {
+    let filter = MergeFilter { mode: MergeMode::Behind, watermark: at(100) };
+    let stored_entry = entry(&[dot(50, 1), dot(60, 2), dot(70, 3), dot(900, 4)], &[]);
+    // The authority holds (2,60), knows that (3,70) was replaced, and has never heard of the others.
+    let remote_summary = entry(&[dot(60, 2)], &[dot(70, 3)]).summary();
+    assert_eq!(filter.orphaned_dots(&stored_entry, &remote_summary), [dot(50, 1)]);
+    let up_to_date = MergeFilter { mode: MergeMode::UpToDate, ..filter };
+    assert!(
+        up_to_date.orphaned_dots(&stored_entry, &remote_summary).is_empty(),
+        "absence alone is never a delete"
+    );
+    let (retained, orphaned) = split_siblings(&stored_entry, &[dot(50, 1)]);
+    assert_eq!((retained.siblings().len(), orphaned.siblings().len()), (3, 1));
+    assert!(retained.context().covers(dot(50, 1)));
+    let stripped = filter.strip_stable_values(full_delta(&stored_entry));
+    assert_eq!(
+        stripped.siblings.iter().filter(|s| s.as_full().is_some()).count(),
+        1,
+        "old values do not travel"
+    );
+}

@@ -1,0 +1,362 @@
+//! Backups that come back bring nothing back with them, whatever else happens.
+
+use std::collections::BTreeMap;
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::core::{CoreConfig, CoreResponse, Event, QuorumRead, QuorumWrite, ReplyId, ServingState, Status};
+use gossip::meta::Meta;
+use gossip::quorum::QuorumError;
+use gossip::stability::BehindReason;
+use model::{Context, Hlc, HowMany, Key, NodeId};
+use rand::RngExt;
+use storage::{Batch, Engine, MemoryEngine, Space, ValuePart};
+
+use crate::support::{TestCluster, id, key, sessions_only};
+
+fn secs(n: u64) -> Duration {
+    Duration::from_secs(n)
+}
+
+fn status(cluster: &TestCluster, member: u64) -> &Status {
+    cluster.nodes[&id(member)].status.as_ref().unwrap()
+}
+
+fn watermark(cluster: &TestCluster, member: u64) -> Hlc {
+    status(cluster, member).gc.watermark
+}
+
+fn tombstone_counts(cluster: &TestCluster) -> Vec<u64> {
+    cluster.nodes.values().filter(|node| node.is_up).map(|node| node.store.counts().tombstones).collect()
+}
+
+/// The time of the last write that a member holds under a key.
+fn latest_write_time(cluster: &TestCluster, member: u64, k: &Key) -> Hlc {
+    cluster.get(id(member), k).unwrap().context().max_timestamp()
+}
+
+/// What a backup of a member's disk holds.
+struct Backup(Meta, Vec<(Space, Vec<u8>, Vec<u8>)>);
+
+fn take_backup(cluster: &TestCluster, member: NodeId) -> Backup {
+    let node = &cluster.nodes[&member];
+    let mut rows = Vec::new();
+    for space in Space::ALL {
+        let mut visit = |engine_key: &[u8], value: &[u8]| {
+            rows.push((space, engine_key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        };
+        node.engine.range(space, Bound::Unbounded, Bound::Unbounded, ValuePart::Full, &mut visit).unwrap();
+    }
+    Backup(node.meta.clone(), rows)
+}
+
+impl Backup {
+    /// The member begins an incarnation on this.
+    fn restore(&self, cluster: &mut TestCluster) {
+        let Self(meta, rows) = self;
+        let engine = MemoryEngine::new();
+        let mut batch = Batch::new();
+        for (space, engine_key, value) in rows {
+            batch.put(*space, engine_key.clone(), value.clone());
+        }
+        engine.apply(&batch).unwrap();
+        engine.flush().unwrap();
+        cluster.kill(meta.node);
+        cluster.nodes.remove(&meta.node);
+        cluster.start(meta.clone(), Arc::new(engine));
+    }
+}
+
+/// Deleted, purged and forgotten, then a month-old backup of a member comes back (H8, H17, H25).
+#[test]
+fn restored_backup_resurrects_nothing_and_serves_after_one_session() {
+    for (seed, config) in (0..20).flat_map(|seed| [(seed, sessions_only()), (seed, CoreConfig::default())]) {
+        let mut cluster = TestCluster::new(3, 100 + seed, config);
+        cluster.run_for(secs(40));
+        for i in 0..200 {
+            cluster.put(id(i % 3 + 1), &key(&format!("k{i}")), "old", None);
+        }
+        cluster.run_for(secs(45));
+        cluster.assert_converged();
+        let backup = take_backup(&cluster, id(3));
+        let deleted_count = 1 + seed * 10;
+        for i in 0..deleted_count {
+            cluster.delete(id(i % 3 + 1), &key(&format!("k{i}")));
+        }
+        cluster.put(id(3), &key("k199"), "newer", None);
+        // With odd seeds the tombstones are still on the disks, though in no tree.
+        cluster.run_for(secs(if seed % 2 == 0 { 720 } else { 60 }));
+        assert_eq!(tombstone_counts(&cluster), [0; 3]);
+        let watermark_before = watermark(&cluster, 1);
+        backup.restore(&mut cluster);
+        cluster.put(id(3), &key("k0"), "beside", Some(&Context::default()));
+        let restored_at = cluster.now;
+        let mut saw_behind = false;
+        while status(&cluster, 3).serving != ServingState::Ready || watermark(&cluster, 3) < watermark_before
+        {
+            saw_behind |= status(&cluster, 3).gc.behind_reason == Some(BehindReason::Restored);
+            cluster.run_for(Duration::from_micros(500));
+            assert!(cluster.now < restored_at + secs(10), "seed {seed}: {:?}", status(&cluster, 3));
+        }
+        cluster.run_for(secs(4));
+        cluster.assert_converged();
+        for member in 1..=3 {
+            for i in 1..deleted_count {
+                assert_eq!(
+                    cluster.values(id(member), &key(&format!("k{i}"))),
+                    Vec::<String>::new(),
+                    "seed {seed}"
+                );
+            }
+            assert_eq!(cluster.values(id(member), &key("k0")), ["beside"], "seed {seed}");
+            assert_eq!(cluster.values(id(member), &key("k199")), ["newer"]);
+            assert_eq!(cluster.nodes[&id(member)].store.counts().keys, 200 - deleted_count + 1);
+        }
+        let quarantined = &cluster.nodes[&id(3)].quarantine;
+        assert!(
+            quarantined
+                .iter()
+                .all(|(_, entry)| entry.siblings().iter().all(|sibling| sibling.value() == "old"))
+        );
+        let reported = status(&cluster, 3).gc.quarantined;
+        assert_eq!(reported, quarantined.iter().map(|(_, entry)| entry.siblings().len() as u64).sum::<u64>());
+        assert!(saw_behind, "seed {seed}: it was never behind");
+        if seed % 2 == 0 {
+            let quarantined_keys: Vec<&Key> = quarantined.iter().map(|(key, _)| key).collect();
+            let quarantined_deleted = (0..deleted_count)
+                .filter(|i| quarantined_keys.contains(&&key(&format!("k{i}"))))
+                .count() as u64;
+            assert_eq!(quarantined_deleted, deleted_count, "seed {seed}: what nobody knows of is kept");
+            assert_eq!(reported, deleted_count, "seed {seed}: and nothing else is");
+        }
+        cluster.run_for(secs(60));
+        assert!(watermark(&cluster, 3) > watermark_before);
+    }
+}
+
+#[test]
+fn restoring_recent_backup_does_not_put_node_behind() {
+    let mut cluster = TestCluster::new(3, 34, CoreConfig::default());
+    cluster.run_for(secs(60));
+    let backup = take_backup(&cluster, id(2));
+    cluster.put(id(1), &key("k"), "v", None);
+    cluster.run_for(secs(1));
+    backup.restore(&mut cluster);
+    for _ in 0..600 {
+        cluster.run_for(Duration::from_millis(100));
+        assert_eq!(status(&cluster, 2).serving, ServingState::Ready);
+    }
+    cluster.assert_converged();
+    assert!(watermark(&cluster, 2) > latest_write_time(&cluster, 2, &key("k")));
+}
+
+/// What one member holds of its later times another may lack: that one it must meet, too, before it vouches for itself again. With
+/// the disk as it was when it stopped one session is enough.
+#[test]
+fn stale_disk_must_be_validated_by_every_member() {
+    for is_stale in [true, false] {
+        let mut cluster = TestCluster::new(3, 35, sessions_only());
+        cluster.run_for(secs(40));
+        let mut backup = take_backup(&cluster, id(3));
+        cluster.put(id(3), &key("k"), "later", None);
+        cluster.run_for(secs(40));
+        if !is_stale {
+            backup = take_backup(&cluster, id(3));
+        }
+        cluster.kill(id(2));
+        backup.restore(&mut cluster);
+        cluster.run_for(secs(5));
+        assert_eq!(status(&cluster, 3).serving, ServingState::Ready);
+        assert_eq!(cluster.values(id(3), &key("k")), ["later"]);
+        let stability = &cluster.nodes[&id(3)].meta.stability;
+        assert_eq!((stability.unvalidated_limit.is_some(), stability.lost_own_writes), (is_stale, is_stale));
+        cluster.restart(id(2));
+        cluster.run_for(secs(5));
+        let stability = &cluster.nodes[&id(3)].meta.stability;
+        assert!(stability.unvalidated_limit.is_none() && !stability.lost_own_writes);
+        let write_time = latest_write_time(&cluster, 3, &key("k"));
+        cluster.run_for(secs(40));
+        assert!(watermark(&cluster, 3) > write_time);
+    }
+}
+
+/// Writes, deletes, cuts, crashes and old backups at random, over times in which watermarks rise: afterwards all is
+/// equal, nothing deleted has returned, nothing acknowledged is gone, and no tombstone is left.
+#[test]
+fn deletes_and_writes_survive_random_faults_and_restores() {
+    for seed in 0..60_u64 {
+        let config = if seed % 3 == 0 { sessions_only() } else { CoreConfig::default() };
+        let mut cluster = TestCluster::new(2 + seed % 3, 500 + seed, config);
+        cluster.heartbeat_loss = 0.1;
+        cluster.run_for(secs(3));
+        let member_count = cluster.nodes.len() as u64;
+        // Each key is written by one node only, so its last acknowledged state is what must be there.
+        let mut acknowledged: BTreeMap<String, Option<String>> = BTreeMap::new();
+        let mut backups: Vec<Backup> = Vec::new();
+        let mut watermarks: BTreeMap<NodeId, Hlc> = BTreeMap::new();
+        for step in 0..80u32 {
+            let node_id = id(cluster.rng.random_range(1..=member_count));
+            match cluster.rng.random_range(0..24) {
+                0 => cluster.partitioned = [node_id].into(),
+                1 | 2 => cluster.partitioned.clear(),
+                3 if cluster.nodes[&node_id].is_up => cluster.kill(node_id),
+                4 | 5 => restart_all(&mut cluster),
+                6 | 7 if cluster.nodes[&node_id].is_up => backups.push(take_backup(&cluster, node_id)),
+                8 if !backups.is_empty() => {
+                    // What only this disk has would be lost with it: everybody gets it first.
+                    cluster.partitioned.clear();
+                    restart_all(&mut cluster);
+                    cluster.run_for(secs(30));
+                    let index = cluster.rng.random_range(0..backups.len());
+                    let backup = backups.remove(index);
+                    watermarks.remove(&backup.0.node);
+                    backup.restore(&mut cluster);
+                    cluster.run_for(secs(5 + u64::from(step % 3) * 7));
+                }
+                _ if cluster.nodes[&node_id].is_up
+                    && status(&cluster, node_id.0).serving == ServingState::Ready =>
+                {
+                    let k = format!("{}/{}", node_id.0, cluster.rng.random_range(0..8));
+                    if cluster.rng.random_bool(0.4) {
+                        cluster.delete(node_id, &key(&k));
+                        // A delete of what is not there any more writes nothing.
+                        acknowledged.insert(k, None);
+                    } else {
+                        cluster.put(node_id, &key(&k), &step.to_string(), None);
+                        acknowledged.insert(k, Some(step.to_string()));
+                    }
+                }
+                _ => {}
+            }
+            let delay = cluster.rng.random_range(0..9_000);
+            cluster.run_for(Duration::from_millis(delay));
+            check_watermarks(&cluster, &mut watermarks, seed);
+        }
+        cluster.partitioned.clear();
+        cluster.heartbeat_loss = 0.0;
+        restart_all(&mut cluster);
+        cluster.run_for(secs(120));
+        cluster.assert_converged();
+        assert_eq!(tombstone_counts(&cluster), vec![0; member_count as usize], "seed {seed}");
+        for (k, value) in &acknowledged {
+            for i in 1..=member_count {
+                let expected: Vec<String> = value.iter().cloned().collect();
+                assert_eq!(cluster.values(id(i), &key(k)), expected, "seed {seed} key {k} at {i}");
+            }
+        }
+        for i in 1..=member_count {
+            assert_eq!(status(&cluster, i).serving, ServingState::Ready, "seed {seed}");
+        }
+    }
+}
+
+fn restart_all(cluster: &mut TestCluster) {
+    let down: Vec<_> = cluster.nodes.iter().filter(|(_, node)| !node.is_up).map(|(i, _)| *i).collect();
+    down.into_iter().for_each(|i| cluster.restart(i));
+}
+
+/// No watermark has fallen, and none is above what its member holds.
+fn check_watermarks(cluster: &TestCluster, watermarks: &mut BTreeMap<NodeId, Hlc>, seed: u64) {
+    for (node_id, node) in cluster.nodes.iter().filter(|(_, node)| node.is_up) {
+        let current = node.meta.stability.watermark;
+        let previous = watermarks.insert(*node_id, current).unwrap_or_default();
+        assert!(current >= previous, "seed {seed}: the watermark of {node_id} fell");
+        let stable = node.meta.stability.stable_time(*node_id, &node.meta.membership);
+        assert!(
+            !node.meta.caught_up || current <= stable,
+            "seed {seed}: {node_id} counts on more than it holds"
+        );
+    }
+}
+
+/// Three members, the first with a backup from right before it was told to leave.
+fn backup_then_request_leave(seed: u64) -> (TestCluster, Backup) {
+    let mut cluster = TestCluster::new(3, seed, CoreConfig::default());
+    cluster.run_for(secs(20));
+    let backup = take_backup(&cluster, id(1));
+    cluster.handle_event(id(1), Event::LeaveRequest { reply: ReplyId(1), force: false });
+    (cluster, backup)
+}
+
+/// It hears from the others that it was told to leave, and does so.
+#[test]
+fn node_restored_to_before_leave_request_still_leaves() {
+    let (mut cluster, backup) = backup_then_request_leave(7);
+    cluster.run_for(Duration::from_micros(600));
+    assert!(cluster.nodes[&id(2)].meta.membership.is_leaving(id(1)));
+    backup.restore(&mut cluster);
+    assert!(!cluster.nodes[&id(1)].meta.membership.is_leaving(id(1)));
+    cluster.put(id(1), &key("k"), "written before it has heard", None);
+    cluster.run_for(secs(10));
+    assert!(cluster.nodes[&id(1)].has_left, "{:?}", status(&cluster, 1).serving);
+    assert_eq!(cluster.nodes[&id(3)].meta.membership.members().collect::<Vec<_>>(), [id(2), id(3)]);
+    assert_eq!(cluster.values(id(3), &key("k")), ["written before it has heard"]);
+}
+
+/// It does not know that it has handed over and gone, and takes a write: that one was handed to nobody.
+#[test]
+fn node_restored_after_leaving_quarantines_new_writes() {
+    let (mut cluster, backup) = backup_then_request_leave(8);
+    cluster.run_for(secs(10));
+    assert!(cluster.nodes[&id(1)].has_left);
+    cluster.partitioned.insert(id(1));
+    backup.restore(&mut cluster);
+    cluster.put(id(1), &key("k"), "written before it has heard", None);
+    cluster.run_for(secs(3));
+    cluster.partitioned.clear();
+    // Killed before it is there, it goes on at the next start.
+    cluster.drop_quarantine_writes_of = Some(id(1));
+    cluster.run_for(secs(10));
+    assert_eq!(status(&cluster, 1).serving, ServingState::Removed);
+    cluster.kill(id(1));
+    cluster.drop_quarantine_writes_of = None;
+    cluster.restart(id(1));
+    cluster.run_for(secs(10));
+    let node = &cluster.nodes[&id(1)];
+    let quarantined: Vec<&Key> = node.quarantine.iter().map(|(key, _)| key).collect();
+    // It has not left with that: nobody may take its data directory for one that was handed over.
+    assert_eq!((quarantined, node.has_left), (vec![&key("k")], false));
+    assert_eq!(status(&cluster, 1).serving, ServingState::Removed);
+}
+
+/// What was written since the backup only the member that is down may have.
+#[test]
+fn node_with_lost_writes_counts_for_write_but_not_read_quorum() {
+    let mut cluster = TestCluster::new(3, 35, sessions_only());
+    cluster.run_for(secs(40));
+    let backup = take_backup(&cluster, id(3));
+    cluster.put(id(3), &key("k"), "later", None);
+    cluster.run_for(secs(40));
+    cluster.kill(id(2));
+    backup.restore(&mut cluster);
+    cluster.run_for(secs(5));
+    assert_eq!(status(&cluster, 3).serving, ServingState::Ready);
+    assert!(!status(&cluster, 3).has_complete_data && status(&cluster, 1).has_complete_data);
+    let quorum_read = |cluster: &mut TestCluster, node_id| {
+        let (reply, key, timeout) = (ReplyId(1), key("k"), secs(2));
+        let request =
+            QuorumRead { reply, key, client_context: None, quorum: HowMany::Quorum, timeout, trace: None };
+        cluster.handle_event(id(node_id), Event::QuorumRead(Box::new(request)));
+        cluster.run_for(secs(3));
+        cluster.nodes.get_mut(&id(node_id)).unwrap().responses.pop()
+    };
+    // Whichever of the two is asked: one of them counts.
+    assert_eq!(quorum_read(&mut cluster, 1), Some(CoreResponse::Read(Err(QuorumError::TooFewResponses(1)))));
+    assert!(matches!(
+        quorum_read(&mut cluster, 3),
+        Some(CoreResponse::Read(Err(QuorumError::TooFewResponses(_))))
+    ));
+    let (reply, k, timeout) = (ReplyId(2), key("k"), secs(2));
+    let entry = cluster.get(id(1), &k).unwrap();
+    let request = QuorumWrite { reply, key: k, entry, quorum: HowMany::Quorum, timeout, trace: None };
+    cluster.handle_event(id(1), Event::QuorumWrite(Box::new(request)));
+    cluster.run_for(secs(1));
+    assert_eq!(cluster.nodes.get_mut(&id(1)).unwrap().responses.pop(), Some(CoreResponse::Write(Ok(()))));
+    // Once all that it had is back it speaks again.
+    cluster.restart(id(2));
+    cluster.run_for(secs(5));
+    assert!(status(&cluster, 3).has_complete_data);
+    assert!(matches!(quorum_read(&mut cluster, 3), Some(CoreResponse::Read(Ok(_)))));
+}

@@ -1,0 +1,461 @@
+//! A member that breaks the rules of a session: the session ends with a reason that is counted, the member is left
+//! alone for a while, the store is as it was, and others are repaired with.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use gossip::bootstrap::{JoinRequest, WireVersions};
+use gossip::core::{Event, ReplyId, Status};
+use gossip::session::packed::{DataItem, EntryRequest, KeyRef, Offer, pack_data, pack_offers, pack_requests};
+use gossip::session::{
+    AbortReason, CloseFrame, Offers, OpenRequest, OpenResponse, SessionFrame, SessionId, StabilityInfo,
+};
+use gossip::wire::{Frame, WIRE_VERSION};
+use merkle::{RangeDigest, TreeSummary};
+use model::{Context, Delta, Dot, Entry, EntrySummary, Expiry, Hlc, Key, Sibling, WriterId};
+
+use crate::support::{TestCluster, id, key, sessions_only};
+
+const FAULTY_PEER: u64 = 2;
+
+/// Member 1, which is tested, and member 2, for which the test speaks.
+struct Harness {
+    cluster: TestCluster,
+    session_number: u64,
+}
+
+/// A row that nobody holds, the n-th in token order.
+fn foreign_entry(n: usize) -> (Key, Entry) {
+    let mut keys: Vec<Key> = (0..300).map(|i| key(&format!("strange/{i}"))).collect();
+    keys.sort_by_key(|key| (key.token(), key.clone()));
+    let dot = Dot { hlc: Hlc::new(1_700_000_000_000, 0), writer: WriterId(99) };
+    let mut entry = Entry::default();
+    let sibling = Sibling::new(dot, Bytes::from_static(b"strange"), None, Expiry::NEVER);
+    entry.write(&Context::default(), dot, Some(sibling));
+    (keys[n].clone(), entry)
+}
+
+fn data_item(key_ref: KeyRef) -> DataItem {
+    let delta = foreign_entry(0).1.into_delta_for(&EntrySummary::default()).unwrap();
+    DataItem { key_ref, delta, sibling_bytes: 0 }
+}
+
+fn data_frame(items: &[DataItem]) -> SessionFrame {
+    SessionFrame::Data(pack_data(items).0.into())
+}
+
+fn keyed_data_frame(indexes: impl IntoIterator<Item = usize>) -> SessionFrame {
+    let items: Vec<DataItem> =
+        indexes.into_iter().map(|n| data_item(KeyRef::Explicit(foreign_entry(n).0))).collect();
+    data_frame(&items)
+}
+
+fn offers_frame(indexes: &[usize], is_last: bool) -> SessionFrame {
+    let to_offer = |n: &usize| Offer { key: foreign_entry(*n).0, summary: foreign_entry(*n).1.summary() };
+    let packed = pack_offers(&indexes.iter().map(to_offer).collect::<Vec<_>>());
+    SessionFrame::Offers(Offers { packed, is_last, truncated: false })
+}
+
+fn requests_frame(skipped: u64) -> SessionFrame {
+    SessionFrame::Requests(pack_requests(&[EntryRequest { skipped, summary: EntrySummary::default() }]))
+}
+
+fn close_frame() -> SessionFrame {
+    SessionFrame::Close(CloseFrame { remainder: RangeDigest::ZERO, truncated: false })
+}
+
+impl Harness {
+    fn new(row_count: usize) -> Self {
+        Self::with_config(row_count, 2, |_| {})
+    }
+
+    fn with_config(
+        row_count: usize,
+        member_count: u64,
+        configure: impl FnOnce(&mut gossip::core::CoreConfig),
+    ) -> Self {
+        let mut config = sessions_only();
+        config.sessions.enabled = false;
+        configure(&mut config);
+        let mut cluster = TestCluster::new(member_count, 11, config);
+        cluster.run_for(Duration::from_secs(4));
+        for i in 0..row_count {
+            cluster.put(id(1), &key(&format!("held/{i}")), "v", None);
+        }
+        cluster.impersonated = Some(id(FAULTY_PEER));
+        cluster.run_for(Duration::from_secs(2));
+        cluster.intercepted.clear();
+        Self { cluster, session_number: 0 }
+    }
+
+    fn status(&self) -> Status {
+        self.cluster.nodes[&id(1)].status.clone().unwrap()
+    }
+
+    fn failure_count(&self, reason: &str) -> u64 {
+        self.status().session_failures.get(reason).copied().unwrap_or(0)
+    }
+
+    fn send(&mut self, body: SessionFrame) {
+        let session_id = SessionId { initiator: id(FAULTY_PEER), number: self.session_number };
+        self.cluster.inject_frame(id(FAULTY_PEER), id(1), Frame::Session { id: session_id, body });
+        self.cluster.run_for(Duration::from_millis(5));
+    }
+
+    /// Opens a session, saying that it holds so many entries.
+    fn open_session(&mut self, claimed_count: u64) {
+        self.session_number += 1;
+        let membership_version = self.cluster.nodes[&id(1)].meta.membership.incarnations_version();
+        let tree =
+            TreeSummary { root: RangeDigest { count: claimed_count, sum: 77 }, ..TreeSummary::default() };
+        let request =
+            OpenRequest { membership_version, behind: false, tree, stability: StabilityInfo::default() };
+        self.send(SessionFrame::Open(Box::new(request)));
+    }
+
+    /// What member 1 has said in sessions since.
+    fn take_received(&mut self) -> Vec<SessionFrame> {
+        let session_body = |(_, frame)| match frame {
+            Frame::Session { body, .. } => Some(body),
+            _ => None,
+        };
+        self.cluster.intercepted.drain(..).filter_map(session_body).collect()
+    }
+
+    fn is_session_finished(&self) -> bool {
+        self.status().repairs.iter().all(|report| report.outcome.is_some())
+    }
+}
+
+/// The roots of the store, before and after.
+fn assert_protocol_violation(row_count: usize, claimed_count: u64, case: &str, frames: Vec<SessionFrame>) {
+    let mut harness = Harness::new(row_count);
+    let root_before = harness.cluster.nodes[&id(1)].store.root();
+    harness.open_session(claimed_count);
+    assert!(!harness.is_session_finished(), "{case}: the session has begun");
+    for frame in frames {
+        assert!(
+            !harness.is_session_finished(),
+            "{case}: over too early, {:?}",
+            harness.status().session_failures
+        );
+        harness.send(frame);
+    }
+    assert!(harness.is_session_finished(), "{case}: not over");
+    assert_eq!(harness.failure_count("protocol"), 1, "{case}: {:?}", harness.status().session_failures);
+    assert_eq!(harness.cluster.nodes[&id(1)].store.root(), root_before, "{case}");
+    assert!(
+        harness.take_received().contains(&SessionFrame::Abort(AbortReason::Protocol)),
+        "{case}: it is told"
+    );
+    let report = harness.status().repairs[0].clone();
+    assert_eq!(report.outcome, Some(api::RepairOutcome::Failed), "{case}: {report:?}");
+    // It is left alone: its next opening is not answered with a session.
+    harness.open_session(claimed_count);
+    assert!(
+        harness.take_received().contains(&SessionFrame::Opened(OpenResponse::Busy)),
+        "{case}: backed off"
+    );
+    harness.cluster.run_for(Duration::from_millis(1_100));
+    harness.open_session(claimed_count);
+    assert!(
+        !harness.take_received().contains(&SessionFrame::Opened(OpenResponse::Busy)),
+        "{case}: tried again"
+    );
+}
+
+/// Member 1 holds two rows and names them; the liar says that it holds 128.
+#[test]
+fn rejects_protocol_violations_by_requester() {
+    let wrong_hash = {
+        let mut bytes = pack_data(&[data_item(KeyRef::Explicit(foreign_entry(0).0))]).0.to_vec();
+        let offset = bytes.windows(7).rposition(|window| window == b"strange").unwrap();
+        bytes[offset] ^= 1;
+        SessionFrame::Data(Bytes::from(bytes).into())
+    };
+    let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
+        ("a want that names nothing", vec![requests_frame(2)]),
+        ("a want far beyond", vec![requests_frame(u64::MAX)]),
+        ("a want twice", vec![requests_frame(1), requests_frame(0)]),
+        ("data of a name that was not said", vec![data_frame(&[data_item(KeyRef::Offered(2))])]),
+        ("data that nobody wanted", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
+        ("data out of order", vec![keyed_data_frame([5, 4])]),
+        ("names from a joiner", vec![offers_frame(&[1], true)]),
+        ("more entries than it holds", vec![keyed_data_frame(0..129)]),
+        ("a value that is not its hash", vec![wrong_hash]),
+        ("bytes that are no data", vec![SessionFrame::Data(Bytes::from_static(&[7; 40]).into())]),
+        ("bytes that are no wants", vec![SessionFrame::Requests(Bytes::from_static(&[0xff; 40]))]),
+        ("credit for what was not sent", vec![SessionFrame::Credit { offer_frames: 9, data_bytes: 0 }]),
+        ("credit beyond the window", vec![SessionFrame::Credit { offer_frames: 0, data_bytes: 4 << 20 }]),
+        (
+            "a piece beyond all bounds",
+            vec![SessionFrame::Chunk { remaining: u64::MAX, bytes: Bytes::from_static(b"x") }],
+        ),
+        (
+            "pieces that never end",
+            vec![
+                SessionFrame::Chunk { remaining: 100, bytes: Bytes::from_static(b"x") },
+                SessionFrame::Chunk { remaining: 100, bytes: Bytes::from_static(b"x") },
+            ],
+        ),
+        ("an empty piece", vec![SessionFrame::Chunk { remaining: 100, bytes: Bytes::new() }]),
+        (
+            "data between pieces",
+            vec![
+                SessionFrame::Chunk { remaining: 9, bytes: Bytes::from_static(b"x") },
+                keyed_data_frame([0]),
+            ],
+        ),
+        (
+            "a close between pieces",
+            vec![SessionFrame::Chunk { remaining: 9, bytes: Bytes::from_static(b"x") }, close_frame()],
+        ),
+        (
+            "wants beyond the last name",
+            vec![
+                SessionFrame::Credit { offer_frames: 0, data_bytes: 0 },
+                requests_frame(0),
+                requests_frame(0),
+                requests_frame(0),
+            ],
+        ),
+        ("done before the close", vec![SessionFrame::Done { incomplete: false, withheld: false }]),
+        ("an answer to no opening", vec![SessionFrame::Opened(OpenResponse::Busy)]),
+    ];
+    for (case, frames) in cases {
+        assert_protocol_violation(2, 128, case, frames);
+    }
+}
+
+/// Member 1 holds 200 rows; the liar says that it holds two, and names.
+#[test]
+fn rejects_protocol_violations_by_offerer() {
+    let empty_offers =
+        SessionFrame::Offers(Offers { packed: pack_offers(&[]), is_last: false, truncated: false });
+    let cases: Vec<(&str, Vec<SessionFrame>)> = vec![
+        ("names out of order", vec![offers_frame(&[7, 3], true)]),
+        ("names out of order over frames", vec![offers_frame(&[7], false), offers_frame(&[3], true)]),
+        ("the same names again", vec![offers_frame(&[3], false), offers_frame(&[3], false)]),
+        ("names after the last", vec![offers_frame(&[3], true), offers_frame(&[4], true)]),
+        ("a frame of no names", vec![empty_offers]),
+        ("wants from a namer", vec![requests_frame(0)]),
+        ("an answer to what was not wanted", vec![data_frame(&[data_item(KeyRef::NextRequested)])]),
+        ("an entry that was not asked for", vec![keyed_data_frame([0])]),
+        ("data of a name", vec![data_frame(&[data_item(KeyRef::Offered(0))])]),
+        ("closed with wants unanswered", vec![offers_frame(&[3, 4], true), close_frame()]),
+        ("closed before all was sent", vec![close_frame()]),
+        (
+            "bytes that are no names",
+            vec![SessionFrame::Offers(Offers {
+                packed: Bytes::from_static(&[0xff; 60]),
+                is_last: true,
+                truncated: false,
+            })],
+        ),
+    ];
+    for (case, frames) in cases {
+        assert_protocol_violation(200, 2, case, frames);
+    }
+}
+
+#[test]
+fn duplicate_open_aborts_session() {
+    let mut harness = Harness::new(2);
+    harness.open_session(128);
+    harness.session_number -= 1;
+    harness.open_session(128);
+    assert!(harness.is_session_finished());
+    assert_eq!(harness.failure_count("protocol"), 1);
+}
+
+#[test]
+fn duplicate_data_aborts_session() {
+    let mut harness = Harness::new(2);
+    harness.open_session(128);
+    harness.send(keyed_data_frame([3, 4]));
+    assert!(!harness.is_session_finished());
+    assert_eq!(harness.cluster.nodes[&id(1)].store.counts().keys, 4, "a member's entries are taken");
+    harness.send(keyed_data_frame([3, 4]));
+    assert!(harness.is_session_finished());
+    assert_eq!(
+        (harness.failure_count("protocol"), harness.cluster.nodes[&id(1)].store.counts().keys),
+        (1, 4)
+    );
+}
+
+/// Credit is not given while repair is held back: nobody can fill the memory by sending on.
+#[test]
+fn data_beyond_credit_aborts_session() {
+    let mut harness = Harness::with_config(2, 2, |config| {
+        config.governor.max_bytes_per_second = NonZeroU64::new(1);
+    });
+    harness.open_session(10_000_000);
+    let mut sent = 0;
+    while !harness.is_session_finished() {
+        harness.send(SessionFrame::Chunk {
+            remaining: (1 << 30) - sent * (512 << 10),
+            bytes: vec![0; 512 << 10].into(),
+        });
+        sent += 1;
+        assert!(sent <= 14, "{sent} frames of 512 KiB were taken in without credit");
+    }
+    assert_eq!(harness.failure_count("protocol"), 1);
+}
+
+#[test]
+fn false_counts_and_echoed_frames_leave_store_unchanged() {
+    for claimed_count in [199, 200, 201, 1_000, u64::MAX] {
+        let mut harness = Harness::new(200);
+        let root_before = harness.cluster.nodes[&id(1)].store.root();
+        harness.open_session(claimed_count);
+        let received = harness.take_received();
+        // Whatever member 1 showed it is shown its own messages, again and again.
+        for frame in received.into_iter().cycle().take(50) {
+            harness.send(frame);
+        }
+        harness.cluster.run_for(Duration::from_secs(16));
+        assert!(harness.is_session_finished(), "{claimed_count}");
+        let failed: u64 = harness.status().session_failures.values().sum();
+        assert!(failed > 0, "{claimed_count}: {:?}", harness.status().session_failures);
+        assert_eq!(harness.cluster.nodes[&id(1)].store.root(), root_before, "{claimed_count}");
+    }
+}
+
+/// A peer that has fallen silent is waited for 15 s. Others are repaired with meanwhile.
+#[test]
+fn stalled_peer_times_out_without_delaying_others() {
+    let mut harness = Harness::with_config(2, 3, |_| {});
+    harness.open_session(128);
+    assert!(!harness.is_session_finished());
+    harness.cluster.handle_event(id(3), gossip::core::Event::RepairRequest { peer: id(1) });
+    harness.cluster.run_for(Duration::from_secs(10));
+    assert!(!harness.is_session_finished(), "waited for");
+    assert_eq!(harness.cluster.nodes[&id(3)].store.counts().keys, 2, "the other one is repaired with");
+    harness.cluster.run_for(Duration::from_secs(9));
+    assert_eq!(harness.failure_count("timed_out"), 1);
+}
+
+#[test]
+fn replaced_session_is_not_reported_as_lost_peer() {
+    let mut harness = Harness::new(2);
+    harness.open_session(128);
+    harness.open_session(128);
+    assert_eq!((harness.failure_count("replaced"), harness.failure_count("peer_gone")), (1, 0));
+}
+
+/// Each byte looks like progress, but the throughput is below the minimum.
+#[test]
+fn drops_peer_that_sends_frame_byte_by_byte() {
+    let mut harness = Harness::new(2);
+    harness.open_session(128);
+    for _ in 0..62 {
+        harness.cluster.handle_event(id(1), Event::PartialFrame { peer: id(FAULTY_PEER), bytes: 1 });
+        harness.cluster.run_for(Duration::from_secs(5));
+    }
+    assert_eq!((harness.failure_count("overlong"), harness.failure_count("timed_out")), (1, 0));
+}
+
+/// Saying for ever that one is still there does not hold the place for ever.
+#[test]
+fn drops_peer_that_sends_only_keepalives() {
+    let mut harness = Harness::new(2);
+    harness.open_session(128);
+    let mut seconds = 0;
+    while !harness.is_session_finished() {
+        harness.send(SessionFrame::Credit { offer_frames: 0, data_bytes: 0 });
+        harness.cluster.run_for(Duration::from_secs(5));
+        seconds += 5;
+        assert!(seconds < 130);
+    }
+    assert_eq!(harness.failure_count("timed_out"), 1);
+    assert!(seconds > 110);
+}
+
+/// Openings go round in a circle, and each waits for the next one's answer: the smallest id's neighbour gives way.
+#[test]
+fn cyclic_session_opens_do_not_deadlock() {
+    let mut config = sessions_only();
+    config.sessions.enabled = false;
+    let mut cluster = TestCluster::new(3, 13, config);
+    cluster.run_for(Duration::from_secs(4));
+    // They have met before: an incarnation that is new would end what was opened.
+    for (from, to) in [(1, 2), (2, 3), (3, 1)] {
+        cluster.handle_event(id(from), gossip::core::Event::RepairRequest { peer: id(to) });
+        cluster.run_for(Duration::from_secs(1));
+    }
+    for member in 1..=3 {
+        for i in 0..50 {
+            cluster.put(id(member), &key(&format!("{member}/{i}")), "v", None);
+        }
+    }
+    for (from, to) in [(1, 2), (2, 3), (3, 1)] {
+        cluster.handle_event(id(from), gossip::core::Event::RepairRequest { peer: id(to) });
+    }
+    cluster.run_for(Duration::from_secs(5));
+    cluster.assert_converged();
+    for member in 1..=3 {
+        let status = cluster.nodes[&id(member)].status.clone().unwrap();
+        assert!(
+            status.session_failures.keys().all(|kind| kind.contains("gone")),
+            "{:?}",
+            status.session_failures
+        );
+        let received: u64 = status.repairs.iter().map(|report| report.received).sum();
+        assert_eq!(received, 100, "no entry is fetched twice");
+    }
+}
+
+/// Bytes changed on their way, in any frame of any session: nothing breaks, and once it stops all is repaired.
+#[test]
+fn converges_after_frame_corruption_stops() {
+    for seed in 0..12 {
+        let mut cluster = TestCluster::new(2, 100 + seed, sessions_only());
+        cluster.run_for(Duration::from_secs(4));
+        for i in 0..400 {
+            let node = id(1 + i % 2);
+            cluster.put(node, &key(&format!("k{i}")), &"v".repeat(i as usize % 90), None);
+        }
+        cluster.corrupt_frames_from = Some((id(1 + seed % 2), 0.3));
+        cluster.run_for(Duration::from_secs(60));
+        cluster.corrupt_frames_from = None;
+        // The peers have come to leave each other alone for minutes.
+        cluster.run_for(Duration::from_secs(330));
+        cluster.assert_converged();
+        // A key is bound to its value by the entry's digest alone, which does not travel: one that was changed on its
+        // way is another key. That it does not change there is what the connection is for.
+        assert!(cluster.nodes[&id(1)].store.counts().keys >= 400, "seed {seed}: something is gone");
+    }
+}
+
+#[test]
+fn empty_delta_resolves_to_empty_entry() {
+    assert_eq!(Delta::default().resolve(&Entry::default()), Ok(Entry::default()));
+}
+
+/// A node that has just started dials those that ask it from addresses it does not know: not as many as somebody likes.
+#[test]
+fn alternate_address_attempts_are_bounded() {
+    let mut cluster = TestCluster::new(2, 12, sessions_only());
+    cluster.run_for(Duration::from_secs(4));
+    cluster.kill(id(2));
+    cluster.restart(id(1));
+    let cluster_id = cluster.nodes[&id(1)].meta.cluster;
+    for n in 100..1_100 {
+        let request = JoinRequest {
+            node: id(n),
+            name: format!("n{n}"),
+            gossip: format!("stranger-{n}:7711"),
+            http: format!("stranger-{n}:7710"),
+            wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+            can_found: false,
+            cluster: Some(cluster_id),
+        };
+        let request = request.encode().into();
+        cluster.handle_event(id(1), Event::JoinRequest { reply: ReplyId(n), request });
+    }
+    let usage = cluster.nodes[&id(1)].core.resource_usage();
+    let attempts = usage.iter().find(|resource| resource.name == "members tried at another address").unwrap();
+    assert_eq!((attempts.count, attempts.limit), (64, 64));
+    assert!(usage.iter().all(|resource| resource.count <= resource.limit), "{usage:?}");
+}

@@ -1,0 +1,112 @@
+//! Bugs that the simulator found, each in the smallest form that shows it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use gossip::core::{CoreConfig, Event, ServingState};
+use gossip::membership::Contact;
+use model::{Hlc, WriterId};
+use storage::MemoryEngine;
+
+use crate::support::{TestCluster, id, key};
+
+/// Seeds 1976 and 2188: a node that was paused, or a network that was slow, brought the connection of a process that had
+/// been killed behind that of its successor. The successor's incarnation was then taken for the earlier one, and everything that
+/// it sent refused for ever.
+#[test]
+fn late_connection_from_dead_process_does_not_block_successor() {
+    let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(3));
+    let incarnation = cluster.nodes[&id(2)].incarnation;
+    let late_connection = Event::Connected {
+        peer: id(2),
+        incarnation: WriterId(999),
+        address: Some("n2:7711".into()),
+        supports_gc: true,
+    };
+    cluster.handle_event(id(1), late_connection);
+    // The transport closes what it had with another incarnation, and dials: who answers lives.
+    cluster
+        .handle_event(id(1), Event::Connected { peer: id(2), incarnation, address: None, supports_gc: true });
+    cluster.handle_event(id(1), Event::Disconnected { peer: id(2), dialed: false });
+    cluster.put(id(2), &key("k"), "v", None);
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(cluster.values(id(1), &key("k")), ["v"]);
+    cluster.assert_converged();
+}
+
+/// Seed 45: a joiner's disk failed before it had anything. It said "stopped", which answers reads, and so "there is
+/// nothing" for keys that every member held (H22).
+#[test]
+fn joining_node_with_stopped_store_serves_no_reads() {
+    let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(3));
+    cluster.put(id(1), &key("k"), "v", None);
+    let mut meta = cluster.nodes[&id(2)].meta.clone();
+    meta.caught_up = false;
+    cluster.start(meta, Arc::new(MemoryEngine::new()));
+    cluster.handle_event(id(2), Event::StoreStopped { reason: "the disk failed".into() });
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(cluster.nodes[&id(2)].status.as_ref().unwrap().serving, ServingState::Behind);
+}
+
+/// Seed 12302: a node moved and was restarted within the few seconds that its introducer's clock was fast. The introducer had
+/// stamped the former address with its own time, so that was taken for the later one, by everyone and for ever.
+#[test]
+fn current_address_wins_over_old_one_stamped_by_fast_clock() {
+    let mut cluster = TestCluster::new(2, 1, CoreConfig::default());
+    cluster.run_for(Duration::from_secs(3));
+    let mut membership = cluster.nodes[&id(1)].meta.membership.clone();
+    let stamp = Hlc::new(1_700_000_060_000, 0);
+    let old_contact = Contact { stamp, gossip: "before:7711".into(), http: "before:7710".into() };
+    membership.set_contact(id(2), old_contact).unwrap();
+    cluster.handle_event(id(1), Event::SeedMembership { membership: Box::new(membership) });
+    cluster.run_for(Duration::from_secs(12));
+    for node in [id(1), id(2)] {
+        assert_eq!(cluster.nodes[&node].meta.membership.contact(id(2)).unwrap().gossip, "n2:7711");
+    }
+}
+
+/// A backup from when a node was alone, put back after others had joined: it names nobody else, and the node must not take
+/// its own word for everybody's. Its next write would claim, by its watermark, to have seen what the others hold.
+/// Seed 275 with deletes forgotten and backups put back.
+#[test]
+fn restarted_sole_member_delays_advancing_watermark() {
+    let mut cluster = TestCluster::new(1, 5, CoreConfig::default());
+    let watermark = |cluster: &TestCluster| cluster.nodes[&id(1)].meta.stability.watermark;
+    cluster.run_for(Duration::from_secs(25));
+    let initial_watermark = watermark(&cluster);
+    assert!(initial_watermark > model::Hlc::ZERO, "a founder is surely alone");
+    cluster.kill(id(1));
+    cluster.restart(id(1));
+    cluster.run_for(Duration::from_secs(500));
+    assert_eq!(watermark(&cluster), initial_watermark);
+    assert_eq!(cluster.nodes[&id(1)].status.as_ref().unwrap().serving, ServingState::Ready);
+    cluster.run_for(Duration::from_secs(120));
+    assert!(watermark(&cluster) > initial_watermark);
+}
+
+/// A lasting value was replaced by one that expires, and the watermark stood still once it had passed both, since another
+/// member was down or its clock weeks behind. What the second left when it expired was a tombstone under the watermark: it
+/// was in no tree, and no step of the watermark came that would have taken it off the disk. Seeds 607 and 4791 with deletes
+/// forgotten.
+#[test]
+fn value_expiring_below_stalled_watermark_is_purged() {
+    let config = CoreConfig { purge_grace: Duration::from_secs(30), ..CoreConfig::default() };
+    let mut cluster = TestCluster::new(3, 6, config);
+    cluster.run_for(Duration::from_secs(5));
+    cluster.put(id(1), &key("k"), "lasting", None);
+    cluster.put_with_ttl(id(1), &key("k"), "for a minute", None, Some(Duration::from_secs(60)));
+    let write_time = cluster.get(id(1), &key("k")).unwrap().context().max_timestamp();
+    cluster.run_for(Duration::from_secs(40));
+    assert!(cluster.nodes[&id(1)].meta.stability.watermark >= write_time);
+    cluster.kill(id(3));
+    let tombstone_stats = |cluster: &TestCluster| cluster.nodes[&id(1)].store.tombstone_stats();
+    while tombstone_stats(&cluster).collected == 0 {
+        cluster.run_for(Duration::from_millis(200));
+        assert!(cluster.now < Duration::from_secs(120), "the value does not expire");
+    }
+    cluster.run_for(Duration::from_secs(60));
+    assert_eq!(tombstone_stats(&cluster).collected, 0);
+    assert_eq!(cluster.get(id(1), &key("k")), None);
+}

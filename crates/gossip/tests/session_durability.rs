@@ -1,0 +1,176 @@
+//! What a session tells leaves only once it is durable, and waits for nothing else.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gossip::clock::Now;
+use gossip::membership::MembershipVersion;
+use gossip::session::{
+    RepairBudget, Session, SessionAction, SessionEnv, SessionFrame, SessionId, SessionOutcome, SessionParams,
+};
+use merkle::MethodPreference;
+use model::{DigestKey, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
+use storage::{GcBounds, MemoryEngine, Seq, Store};
+
+fn key(n: u64) -> Key {
+    Key::new(format!("key {n}")).unwrap()
+}
+
+/// Written so many times, each over the one before.
+fn entry(n: u64, versions: u64) -> Entry {
+    let mut entry = Entry::default();
+    for version in 1..=versions {
+        let dot = Dot { hlc: Hlc::new(10_000 * version + n, 0), writer: WriterId(1) };
+        let value = Bytes::from(vec![version as u8; 40]);
+        let context = entry.context().clone();
+        entry.write(&context, dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
+    }
+    entry
+}
+
+fn filled_store(versions: impl Iterator<Item = (u64, u64)>) -> Store {
+    let store =
+        Store::open(Arc::new(MemoryEngine::new()), DigestKey([7; 32]), GcBounds::default(), &mut |_| {})
+            .unwrap();
+    let entries: Vec<(Key, Entry)> = versions.map(|(n, version)| (key(n), entry(n, version))).collect();
+    store.merge(&entries).unwrap();
+    store
+}
+
+fn session_params(peer: u64) -> SessionParams {
+    let membership_version = MembershipVersion::default();
+    let (stability, rules) = Default::default();
+    SessionParams {
+        peer: NodeId(peer),
+        membership_version,
+        behind: false,
+        diff_preference: MethodPreference::Auto,
+        stability,
+        rules,
+    }
+}
+
+fn session_env(store: &Store) -> SessionEnv<'_> {
+    let now = Now { mono: std::time::Duration::ZERO, wall_ms: 0 };
+    SessionEnv { now, store, budget: RepairBudget::UNLIMITED }
+}
+
+/// The frames that each of two sides sent, and what they were to wait for; and which of them told of a write.
+#[derive(Default)]
+struct SendLog([Vec<(&'static str, Seq)>; 2], Vec<(usize, usize)>);
+
+fn frame_kind(frame: &SessionFrame) -> &'static str {
+    match frame {
+        SessionFrame::Offers(_) => "names",
+        SessionFrame::Data(_) | SessionFrame::Chunk { .. } => "data",
+        SessionFrame::Requests(_) => "wants",
+        SessionFrame::Done { .. } => "done",
+        _ => "other",
+    }
+}
+
+/// Runs a session between two stores; `between` is called once both views are frozen. Looks for who tells of `dot`.
+fn run_session(stores: &[Store; 2], tracked_dot: Option<Dot>, after_snapshots: impl FnOnce()) -> SendLog {
+    let id = SessionId { initiator: NodeId(0), number: 1 };
+    let (initiator, open_actions) =
+        Session::initiate(id, session_params(1), session_env(&stores[0])).unwrap();
+    let Some(SessionAction::Send { frame: SessionFrame::Open(request), .. }) = open_actions.first() else {
+        panic!("{open_actions:?}");
+    };
+    let (responder, actions) =
+        Session::respond(id, session_params(0), request, None, false, session_env(&stores[1]))
+            .unwrap()
+            .unwrap();
+    after_snapshots();
+    let mut sides = [initiator, responder];
+    let mut queue: VecDeque<(usize, SessionAction)> = actions.into_iter().map(|action| (1, action)).collect();
+    let (mut send_log, mut finished) = (SendLog::default(), 0);
+    while let Some((side, action)) = queue.pop_front() {
+        let new_actions = match action {
+            SessionAction::Send { frame, after_durable: required_seq } => {
+                send_log.0[side].push((frame_kind(&frame), required_seq));
+                let peer_side = 1 - side;
+                let actions = sides[peer_side].handle_frame(frame, session_env(&stores[peer_side]));
+                let has_tracked_dot = |(_, entry): &(Key, Entry)| {
+                    entry.siblings().iter().any(|sibling| Some(sibling.dot()) == tracked_dot)
+                };
+                if actions.iter().any(|action| matches!(action, SessionAction::Merge(entries) if entries.iter().any(has_tracked_dot))) {
+                    let frame_index = send_log.0[side].len() - 1;
+                    send_log.1.push((side, frame_index));
+                }
+                queue.extend(actions.into_iter().map(|action| (peer_side, action)));
+                continue;
+            }
+            SessionAction::Merge(entries) => {
+                stores[side].merge(&entries).unwrap();
+                sides[side].handle_stored(session_env(&stores[side]))
+            }
+            SessionAction::Quarantine(entries) => panic!("{entries:?}"),
+            SessionAction::ScheduleResume => sides[side].resume(session_env(&stores[side])),
+            SessionAction::Flush(seq) => {
+                stores[side].flush().unwrap();
+                sides[side].handle_flushed(seq, session_env(&stores[side]))
+            }
+            SessionAction::End(outcome) => {
+                assert!(matches!(outcome, SessionOutcome::Identical), "{outcome:?}");
+                finished += 1;
+                continue;
+            }
+        };
+        queue.extend(new_actions.into_iter().map(|action| (side, action)));
+    }
+    assert_eq!(finished, 2);
+    send_log
+}
+
+/// Each side lacks some and is behind in some of the other's.
+fn diverged_stores() -> [Store; 2] {
+    let first =
+        filled_store((0..3_000).filter(|n| n % 10 != 3).map(|n| (n, if n % 10 == 5 { 2 } else { 1 })));
+    let second =
+        filled_store((0..3_000).filter(|n| n % 10 != 4).map(|n| (n, if n % 10 == 6 { 3 } else { 1 })));
+    [first, second]
+}
+
+#[test]
+fn snapshot_data_does_not_wait_for_later_writes() {
+    let stores = diverged_stores();
+    let snapshot_seqs = [stores[0].last_seq(), stores[1].last_seq()];
+    let send_log = run_session(&stores, None, || {});
+    assert_eq!(stores[0].root(), stores[1].root());
+    for side in 0..2 {
+        assert!(stores[side].last_seq() > snapshot_seqs[side], "it took something in");
+        assert!(send_log.0[side].iter().any(|(kind, _)| *kind == "data"), "{:?}", send_log.0[side]);
+        assert!(
+            send_log.0[side].iter().all(|(_, required_seq)| *required_seq == snapshot_seqs[side]),
+            "{:?}",
+            send_log.0[side]
+        );
+    }
+}
+
+#[test]
+fn write_after_snapshot_is_sent_only_once_durable() {
+    // Keys that the side held already, differently or alone: those it tells of in this session.
+    for (side, keys) in [(0, [5, 16, 24, 1_026, 2_995]), (1, [5, 16, 23, 1_026, 2_995])] {
+        for n in keys {
+            let stores = diverged_stores();
+            let snapshot_seq = stores[side].last_seq();
+            let newer = entry(n, 9);
+            let dot = newer.siblings()[0].dot();
+            let send_log = run_session(&stores, Some(dot), || {
+                drop(stores[side].merge(&[(key(n), newer.clone())]).unwrap())
+            });
+            let [(sender, frame_index)] = send_log.1[..] else {
+                panic!("side {side}, key {n}: {:?}", send_log.1)
+            };
+            assert_eq!(sender, side);
+            let later_frames = &send_log.0[side][frame_index..];
+            assert!(
+                later_frames.iter().all(|(_, required_seq)| *required_seq > snapshot_seq),
+                "side {side}, key {n}: {later_frames:?}"
+            );
+        }
+    }
+}
