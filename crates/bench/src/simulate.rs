@@ -14,11 +14,11 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::hex::hex;
 use serde_json::{Value, json};
 use sim::checks::Violation;
-use sim::experiments::story::{FILE_BYTES, Pass, Round, SERVERS, Story, tell};
+use sim::experiments::story::{Delivery, FILE_BYTES, Round, SERVERS, Story, run_story};
 use sim::plan::{Plan, PlanOptions};
-use sim::run::{self, Outcome};
+use sim::run::{self, RunOutcome};
 use sim::scenarios::{self, Scenario};
-use sim::{Count, Rule, Rules};
+use sim::{Rule, Rules, RunStats};
 
 use self::experiments::Experiments;
 use crate::error::CliError;
@@ -105,7 +105,7 @@ impl Simulate {
     fn options(&self) -> PlanOptions {
         PlanOptions {
             rules: self.rules(),
-            forgets_deletes: !self.keep_deletes,
+            gc_enabled: !self.keep_deletes,
             request_options: !self.plain_clients,
         }
     }
@@ -140,7 +140,7 @@ fn scenario(arguments: &Simulate, name: &str) -> Result<(), CliError> {
         scenarios::all()
     } else {
         let rule = name.parse::<Rule>().ok();
-        let scenario = rule.and_then(scenarios::of).ok_or_else(|| no_such_scenario(name))?;
+        let scenario = rule.and_then(scenarios::for_rule).ok_or_else(|| no_such_scenario(name))?;
         vec![scenario]
     };
     let seed = arguments.seed.unwrap_or(0);
@@ -166,7 +166,7 @@ fn no_such_scenario(name: &str) -> CliError {
 fn one(arguments: &Simulate, seed: u64) -> Result<(), CliError> {
     let plan = Plan::random(seed, arguments.options());
     let outcome = run::run(&plan, arguments.words);
-    for line in &outcome.words {
+    for line in &outcome.log {
         output::print(format!("{line}\n"))?;
     }
     output::print(seed_report(seed, &outcome, arguments.json)?)?;
@@ -207,7 +207,7 @@ struct Found {
     /// Seeds run.
     seeds: u64,
     /// What happened in all of them together.
-    count: Count,
+    count: RunStats,
     /// The least seed that failed, if one did.
     failed: Option<u64>,
     /// How long it took.
@@ -235,7 +235,7 @@ fn search(seeds: Range<u64>, (jobs, time): (usize, Duration), options: PlanOptio
             let seed = state.next;
             state.next += 1;
             drop(state);
-            let (violation, count) = run::search(&Plan::random(seed, options));
+            let (violation, count) = run::run_untraced(&Plan::random(seed, options));
             let mut state = lock();
             state.found.take(seed, count, violation.is_some());
             show_progress(bar.as_ref(), &mut state, seeds.end - seeds.start);
@@ -260,7 +260,7 @@ fn threads(jobs: usize, seeds: &Range<u64>) -> usize {
 }
 
 impl Found {
-    fn take(&mut self, seed: u64, count: Count, failed: bool) {
+    fn take(&mut self, seed: u64, count: RunStats, failed: bool) {
         self.seeds += 1;
         self.count = self.count.plus(count);
         if failed {
@@ -331,16 +331,16 @@ impl fmt::Display for Failure<'_> {
     }
 }
 
-fn numbers(count: Count) -> String {
-    let Count { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = count;
+fn numbers(count: RunStats) -> String {
+    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = count;
     format!(
         "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost with \
          their only disks or by what is not promised, {quarantined} in quarantine files), {frames} frames, {checks} checks"
     )
 }
 
-fn json_count(count: Count) -> Value {
-    let Count { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = count;
+fn json_count(count: RunStats) -> Value {
+    let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = count;
     json!({
         "steps": steps, "faults": faults, "requests": requests, "acknowledged": acknowledged, "frames": frames,
         "checks": checks, "lost": lost, "quarantined": quarantined,
@@ -361,40 +361,40 @@ fn search_report(found: &Found, as_json: bool) -> Result<String, CliError> {
 }
 
 /// One seed.
-fn seed_report(seed: u64, outcome: &Outcome, as_json: bool) -> Result<String, CliError> {
-    let trace = hex(&outcome.trace);
+fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String, CliError> {
+    let trace = hex(&outcome.trace_hash);
     if as_json {
         let violation = outcome.violation.as_ref().map(ToString::to_string);
         return json_line(&json!({
-            "seed": seed, "violation": violation, "trace": trace, "count": json_count(outcome.count),
+            "seed": seed, "violation": violation, "trace": trace, "count": json_count(outcome.stats),
         }));
     }
     let verdict = outcome.violation.as_ref().map_or_else(|| "no violation".to_owned(), ToString::to_string);
-    Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace}\n", numbers(outcome.count)))
+    Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace}\n", numbers(outcome.stats)))
 }
 
 /// A scenario.
 fn scenario_report(
     scenario: &Scenario,
-    outcome: &Outcome,
+    outcome: &RunOutcome,
     off: bool,
     as_json: bool,
 ) -> Result<String, CliError> {
     let violation = outcome.violation.as_ref().map(ToString::to_string);
     if as_json {
         return json_line(&json!({
-            "hazard": scenario.rule.name(), "rule": scenario.rule.says(), "story": scenario.story,
-            "violation": violation, "trace": hex(&outcome.trace), "count": json_count(outcome.count),
+            "hazard": scenario.rule.name(), "rule": scenario.rule.says(), "story": scenario.description,
+            "violation": violation, "trace": hex(&outcome.trace_hash), "count": json_count(outcome.stats),
         }));
     }
     let mut text = String::new();
-    for words in &outcome.words {
+    for words in &outcome.log {
         let _ = writeln!(text, "{words}");
     }
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
-    let (rule, says, story) = (scenario.rule, scenario.rule.says(), scenario.story);
+    let (rule, says, story) = (scenario.rule, scenario.rule.says(), scenario.description);
     let state = if off { "rule, switched off" } else { "rule" };
-    let _ = writeln!(text, "{rule}: {story}\n  {state}: {says}\n  {verdict}\n  {}", numbers(outcome.count));
+    let _ = writeln!(text, "{rule}: {story}\n  {state}: {says}\n  {verdict}\n  {}", numbers(outcome.stats));
     Ok(text)
 }
 
@@ -423,12 +423,12 @@ const LINE_CHARS: usize = 110;
 /// Tells a scene.
 fn tell_story(scene: Scene, seed: u64) -> Result<(), CliError> {
     let Scene::FourServers = scene;
-    let story = tell(seed).map_err(|violation| CliError::Failed(violation.to_string()))?;
+    let story = run_story(seed).map_err(|violation| CliError::Failed(violation.to_string()))?;
     output::print(told(Screen::stdout(), &story))
 }
 
 fn told(screen: Screen, story: &Story) -> String {
-    let ms = story.round.as_millis();
+    let ms = story.round_duration.as_millis();
     let begin = format!(
         "Four servers keep the same files. A client gives server 1 a new one of {FILE_BYTES} bytes. Nobody is in charge: in each \
          round of {ms} ms every server that knows of it, and is not tired of telling, tells one other, drawn at random."
@@ -438,7 +438,7 @@ fn told(screen: Screen, story: &Story) -> String {
     text += "server 1 has the file, and has acknowledged it: it is on its disk.\n";
     for round in &story.rounds {
         let _ = write!(text, "\n{}\n\n", screen.paint(Colour::Bold, &format!("Round {}", round.number)));
-        text += &picture(screen, &round.having, &round.passes);
+        text += &picture(screen, &round.holders, &round.deliveries);
         text += &screen.wrapped(&words(round), LINE_CHARS);
         text.push('\n');
     }
@@ -448,7 +448,7 @@ fn told(screen: Screen, story: &Story) -> String {
 
 fn words(round: &Round) -> String {
     let mut text = String::new();
-    for Pass { from, to, news } in &round.passes {
+    for Delivery { from, to, is_new: news } in &round.deliveries {
         let what = if *news {
             "which did not know it, stores it, and will tell others"
         } else {
@@ -456,8 +456,8 @@ fn words(round: &Round) -> String {
         };
         let _ = writeln!(text, "server {from} tells server {to}, {what}.");
     }
-    let have = round.having.len();
-    let _ = match round.having.iter().max() {
+    let have = round.holders.len();
+    let _ = match round.holders.iter().max() {
         _ if have == usize::from(SERVERS) => writeln!(text, "All four have it."),
         _ => writeln!(text, "{have} of {SERVERS} have it."),
     };
@@ -471,7 +471,7 @@ fn end(screen: Screen, story: &Story) -> String {
         "Now nobody tells any more: who has told all, or met two who knew it, is tired of it. Had a message been lost, some server \
          might not know it still. So the servers also compare: each keeps a tree over its files, and two with the same root hold \
          the same. {:.1} s after the write every pair has compared:",
-        story.proven.as_secs_f64()
+        story.verified_after.as_secs_f64()
     );
     let mut text = format!("\n{}\n\n", screen.wrapped(&end, LINE_CHARS));
     for (place, root) in roots.iter().enumerate() {
@@ -486,7 +486,7 @@ fn end(screen: Screen, story: &Story) -> String {
 const PLACES: [(usize, usize); 4] = [(2, 0), (12, 0), (2, 4), (12, 4)];
 
 /// Who has it, and who told whom.
-fn picture(screen: Screen, having: &[u16], passes: &[Pass]) -> String {
+fn picture(screen: Screen, having: &[u16], passes: &[Delivery]) -> String {
     let mut canvas = [[' '; 15]; 5];
     for pass in passes {
         let place = |server: u16| PLACES.get(usize::from(server).saturating_sub(1)).copied();

@@ -294,7 +294,7 @@ fn join_encoding_is_stable() {
     let responses = each!(JoinResponse {
         Joined "joined" = JoinResponse::Joined { cluster: CLUSTER, digest_key: DIGEST_KEY, membership: Box::new(membership()) },
         Rejected "refused" = JoinResponse::Rejected(JoinRejection::NotReady),
-        NotJoinedYet "not joined yet" = JoinResponse::NotJoinedYet { node, may_found: false },
+        NotJoinedYet "not joined yet" = JoinResponse::NotJoinedYet { node, can_found: false },
     });
     let summary = ClusterSummary { cluster: CLUSTER, members: 3, entries: 300 };
     let rejections = each!(JoinRejection {

@@ -17,16 +17,16 @@ use model::{
 };
 use storage::{UpdateError, UpdateOutcome};
 
-use crate::checks::Kept;
+use crate::checks::ReplicationExpectation;
 use crate::host::{HostId, Waiter};
-use crate::ledger::{Claim, Written};
-use crate::reading::{Asked, minted};
-use crate::world::{Due, World};
+use crate::ledger::{AckedDelete, LedgerWrite};
+use crate::reads::{PendingRead, mint_token};
+use crate::world::{SimEvent, World};
 
 /// Tokens that clients remember: the latest.
-const TOKENS_MAX: usize = 16;
+const CONTEXT_TOKENS_MAX: usize = 16;
 /// Of a value that is told of in words: its last bytes.
-const ENDING: usize = 12;
+const VALUE_SUFFIX_BYTES: usize = 12;
 
 /// A request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,9 +38,9 @@ pub struct Op {
     /// What.
     pub kind: OpKind,
     /// Which of the tokens that clients remember it carries, counted from the latest. A read that has no options leaves it out.
-    pub token: Option<u8>,
+    pub token_index: Option<u8>,
     /// What else it says; none: nothing, so that the node that is asked answers by itself.
-    pub options: Option<Options>,
+    pub options: Option<RequestOptions>,
 }
 
 /// What is asked for.
@@ -49,9 +49,9 @@ pub enum OpKind {
     /// A value: this one, as digits.
     Put(u64),
     /// The same, which expires after so long.
-    PutFor(u64, Duration),
+    PutWithTtl(u64, Duration),
     /// The same, and so many zeros before it.
-    PutLong(u64, u32),
+    PutLarge(u64, u32),
     /// A deletion.
     Delete,
     /// The value of the greatest dot.
@@ -62,60 +62,61 @@ pub enum OpKind {
 
 /// What a client carries from a read to a write.
 #[derive(Clone, Debug)]
-pub struct Token {
+pub struct ClientToken {
     pub(crate) key: Key,
-    pub(crate) text: String,
+    pub(crate) encoded: String,
     pub(crate) cluster: ClusterId,
     /// What its holder was shown.
-    pub(crate) shown: BTreeSet<Dot>,
+    pub(crate) returned_dots: BTreeSet<Dot>,
     /// ... by entity tags.
-    pub(crate) tags: Vec<String>,
+    pub(crate) etags: Vec<String>,
 }
 
 /// What a request is about.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct OpRequest<'a> {
     /// At which node.
     pub host: HostId,
     /// Of which key.
     pub key: &'a Key,
     /// What the client has seen of it.
-    pub token: Option<&'a Token>,
+    pub token: Option<&'a ClientToken>,
     /// What else it says.
-    pub options: Option<Options>,
+    pub options: Option<RequestOptions>,
 }
 
 /// What a client was answered.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum OpResult {
     /// 503, 409, 413 or 400: why.
     Refused(String),
     /// A read: the values shown, and the token that came with them.
-    Read(Vec<Bytes>, Option<Token>),
+    Read(Vec<Bytes>, Option<ClientToken>),
     /// A write: the dot that it made, if it made one. It is acknowledged once that is durable.
     Written(Option<Dot>),
     /// 503 or 412: too few members answer, or a condition does not hold. Nothing is stored.
-    Unmet(String),
+    RequirementUnmet(String),
     /// A read that waits for other members.
-    Waits,
+    Pending,
 }
 
-impl fmt::Display for Answer {
+impl fmt::Display for OpResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Refused(why) => write!(f, "refused: {why}"),
-            Self::Unmet(why) => write!(f, "refused, and nothing is stored: {why}"),
+            Self::Refused(reason) => write!(f, "refused: {reason}"),
+            Self::RequirementUnmet(reason) => write!(f, "refused, and nothing is stored: {reason}"),
             Self::Read(values, _) => {
-                let ends = values.iter().map(|value| value.slice(value.len().saturating_sub(ENDING)..));
+                let suffixes =
+                    values.iter().map(|value| value.slice(value.len().saturating_sub(VALUE_SUFFIX_BYTES)..));
                 write!(
                     f,
                     "read {:?}",
-                    ends.map(|end| String::from_utf8_lossy(&end).into_owned()).collect::<Vec<_>>()
+                    suffixes.map(|suffix| String::from_utf8_lossy(&suffix).into_owned()).collect::<Vec<_>>()
                 )
             }
             Self::Written(Some(dot)) => write!(f, "written {dot}"),
             Self::Written(None) => write!(f, "nothing to write"),
-            Self::Waits => write!(f, "others are asked"),
+            Self::Pending => write!(f, "others are asked"),
         }
     }
 }
@@ -128,197 +129,205 @@ pub fn key(number: u16) -> Key {
 
 impl World {
     /// A planned request.
-    pub(crate) fn client(&mut self, op: Op) {
-        let held = self.tokens.len();
-        let token = op.token.filter(|_| held > 0).map(|back| held - 1 - usize::from(back) % held);
-        let token = token.and_then(|at| self.tokens.get(at).cloned());
+    pub(crate) fn execute_op(&mut self, op: Op) {
+        let token_count = self.context_tokens.len();
+        let token = op
+            .token_index
+            .filter(|_| token_count > 0)
+            .map(|age| token_count - 1 - usize::from(age) % token_count);
+        let token = token.and_then(|index| self.context_tokens.get(index).cloned());
         let key = token.as_ref().map_or_else(|| key(op.key), |token| token.key.clone());
-        let request = Request { host: op.host, key: &key, token: token.as_ref(), options: op.options };
-        let answer = match op.kind {
-            OpKind::Put(number) => self.put_on(request, number.to_string().into(), None),
-            OpKind::PutFor(number, ttl) => self.put_on(request, number.to_string().into(), Some(ttl)),
-            OpKind::PutLong(number, bytes) => {
+        let request = OpRequest { host: op.host, key: &key, token: token.as_ref(), options: op.options };
+        let result = match op.kind {
+            OpKind::Put(number) => self.put_with_options(request, number.to_string().into(), None),
+            OpKind::PutWithTtl(number, ttl) => {
+                self.put_with_options(request, number.to_string().into(), Some(ttl))
+            }
+            OpKind::PutLarge(number, bytes) => {
                 let mut value = vec![b'0'; bytes as usize];
                 value.extend(number.to_string().bytes());
-                self.put_on(request, value.into(), None)
+                self.put_with_options(request, value.into(), None)
             }
-            OpKind::Delete => self.delete_on(request),
+            OpKind::Delete => self.delete_with_options(request),
             OpKind::Get | OpKind::GetAll if op.options.is_some() => {
-                self.get_on(request, op.kind == OpKind::GetAll)
+                self.get_with_options(request, op.kind == OpKind::GetAll)
             }
             OpKind::Get => self.get(op.host, &key, false),
             OpKind::GetAll => self.get(op.host, &key, true),
         };
-        self.trace.say(self.now, || format!("client {op:?} {key}: {answer}"));
-        if let Answer::Read(_, Some(token)) = answer {
-            self.keep_token(token);
+        self.trace.log(self.now, || format!("client {op:?} {key}: {result}"));
+        if let OpResult::Read(_, Some(token)) = result {
+            self.remember_token(token);
         }
     }
 
-    pub(crate) fn keep_token(&mut self, token: Token) {
-        self.tokens.push(token);
-        if self.tokens.len() > TOKENS_MAX {
-            self.tokens.remove(0);
+    pub(crate) fn remember_token(&mut self, token: ClientToken) {
+        self.context_tokens.push(token);
+        if self.context_tokens.len() > CONTEXT_TOKENS_MAX {
+            self.context_tokens.remove(0);
         }
     }
 
     /// Why a node answers no client, if so. As the program's service says it.
-    pub(crate) fn refuses(&self, host: HostId, write: bool) -> Option<String> {
-        let answers = self.hosts.get(&host).filter(|h| h.paused_until <= self.now);
-        let Some(member) = answers.and_then(|h| h.member()) else {
+    pub(crate) fn refusal_reason(&self, host: HostId, is_write: bool) -> Option<String> {
+        let responsive_host = self.hosts.get(&host).filter(|h| h.paused_until <= self.now);
+        let Some(member) = responsive_host.and_then(|h| h.member()) else {
             return Some("no member runs there".into());
         };
-        let intent = if write { AccessKind::Write } else { AccessKind::Read };
+        let intent = if is_write { AccessKind::Write } else { AccessKind::Read };
         match &member.status {
             None => Some("starting".into()),
             // The member would take it, and its store refuse.
-            Some(Status { serving: ServingState::Stopped(reason), .. }) if write => Some(reason.clone()),
+            Some(Status { serving: ServingState::Stopped(reason), .. }) if is_write => Some(reason.clone()),
             Some(status) if serving_snapshot(status, intent, self.config.rules).is_some() => None,
             Some(Status { serving, .. }) => Some(format!("{serving:?}")),
         }
     }
 
     /// A write of a value.
-    pub fn put(&mut self, host: HostId, key: &Key, value: Bytes, token: Option<&Token>) -> Answer {
-        self.put_for(host, key, value, None, token)
+    pub fn put(&mut self, host: HostId, key: &Key, value: Bytes, token: Option<&ClientToken>) -> OpResult {
+        self.put_with_ttl(host, key, value, None, token)
     }
 
     /// A write of a value that expires, if it is to.
-    pub fn put_for(
+    pub fn put_with_ttl(
         &mut self,
         host: HostId,
         key: &Key,
         value: Bytes,
         ttl: Option<Duration>,
-        token: Option<&Token>,
-    ) -> Answer {
-        self.put_on(Request { host, key, token, options: None }, value, ttl)
+        token: Option<&ClientToken>,
+    ) -> OpResult {
+        self.put_with_options(OpRequest { host, key, token, options: None }, value, ttl)
     }
 
     /// A write of a value with a client's options.
-    pub fn put_on(&mut self, request: Request<'_>, value: Bytes, ttl: Option<Duration>) -> Answer {
+    pub fn put_with_options(
+        &mut self,
+        request: OpRequest<'_>,
+        value: Bytes,
+        ttl: Option<Duration>,
+    ) -> OpResult {
         let change = WriteOp::Put { value: value.clone(), content_type: None, ttl, add: false };
-        let answer = self.write(request, &change);
-        if let Answer::Unmet(_) = answer {
-            self.note_not_stored(request, value);
+        let result = self.coordinate_write(request, &change);
+        if let OpResult::RequirementUnmet(_) = result {
+            self.record_rejected_value(request, value);
         }
-        answer
+        result
     }
 
     /// A deletion.
-    pub fn delete(&mut self, host: HostId, key: &Key, token: Option<&Token>) -> Answer {
-        self.delete_on(Request { host, key, token, options: None })
+    pub fn delete(&mut self, host: HostId, key: &Key, token: Option<&ClientToken>) -> OpResult {
+        self.delete_with_options(OpRequest { host, key, token, options: None })
     }
 
     /// A deletion with a client's options.
-    pub fn delete_on(&mut self, request: Request<'_>) -> Answer {
-        self.check_knows(request.host, request.key);
-        self.write(request, &WriteOp::Delete)
+    pub fn delete_with_options(&mut self, request: OpRequest<'_>) -> OpResult {
+        self.check_caught_up(request.host, request.key);
+        self.coordinate_write(request, &WriteOp::Delete)
     }
 
-    fn write(&mut self, request: Request<'_>, change: &WriteOp) -> Answer {
-        let (Request { host, key, options, .. }, conditions) = (request, conditions(request));
+    fn coordinate_write(&mut self, request: OpRequest<'_>, change: &WriteOp) -> OpResult {
+        let (OpRequest { host, key, options, .. }, conditions) = (request, request_conditions(request));
         let is_put = matches!(change, WriteOp::Put { .. });
         let token = request.sent_token();
-        self.count.requests += 1;
-        if let Some(why) = self.refuses(host, true) {
-            return Answer::Refused(why);
+        self.stats.requests += 1;
+        if let Some(reason) = self.refusal_reason(host, true) {
+            return OpResult::Refused(reason);
         }
-        let members = match self.members_wanted(host, options) {
-            Ok(members) => members,
-            Err(too_few) => return Answer::Unmet(too_few.to_string()),
+        let required = match self.required_members(host, options) {
+            Ok(required) => required,
+            Err(error) => return OpResult::RequirementUnmet(error.to_string()),
         };
-        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return gone() };
+        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return no_member_running() };
         let cluster = member.cluster;
-        let open = |token: &Token| context_token::verify(&member.token_key, &cluster, key, &token.text);
-        let seen = match token.map(open).transpose() {
-            Ok(seen) => seen,
-            Err(error) => return Answer::Refused(error.to_string()),
+        let open_token =
+            |token: &ClientToken| context_token::verify(&member.token_key, &cluster, key, &token.encoded);
+        let client_context = match token.map(open_token).transpose() {
+            Ok(client_context) => client_context,
+            Err(error) => return OpResult::Refused(error.to_string()),
         };
-        let made = self.update((host, key), change, seen.as_ref(), &conditions);
-        let (WriteOutcome { updated, dot, .. }, held_before) = match made {
-            Ok(made) => made,
-            Err(refused) => return *refused,
+        let outcome = self.apply_write((host, key), change, client_context.as_ref(), &conditions);
+        let (WriteOutcome { updated, dot, .. }, previous_dots) = match outcome {
+            Ok(outcome) => outcome,
+            Err(rejection) => return *rejection,
         };
         // Who has just written is given a token where it knows every sibling there is: its own alone, or none.
         let entry = &updated.entry;
-        if self.written_tokens && entry.siblings().len() == usize::from(is_put) && !entry.is_blank() {
-            let own = entry.siblings().iter().map(Sibling::dot).collect();
+        if self.keep_write_tokens && entry.siblings().len() == usize::from(is_put) && !entry.is_blank() {
+            let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
             let member = self.hosts.get(&host).and_then(|h| h.member());
-            let token = member.map(|member| minted(member, key, entry, own));
-            self.tokens_to_come.extend(token.map(|token| (self.writes_made + 1, token)));
+            let token = member.map(|member| mint_token(member, key, entry, own_dots));
+            self.pending_write_tokens.extend(token.map(|token| (self.last_write_id + 1, token)));
         }
-        let shown = token.map_or(held_before, |token| token.shown.clone());
-        let mut replaces = shown.clone();
-        replaces.extend(self.seen_to_be_empty(cluster, key, seen.as_ref()));
+        let observed_dots = token.map_or(previous_dots, |token| token.returned_dots.clone());
+        let mut replaces = observed_dots.clone();
+        replaces.extend(self.covered_valueless_dots(cluster, key, client_context.as_ref()));
         let dot = Some(dot).filter(|dot| updated.changed && updated.entry.context().covers(*dot));
-        self.written(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaces);
+        self.record_write(host, cluster, key, dot.map(|dot| (dot, &updated.entry)), &replaces);
         self.check_condition(request, &conditions, dot);
         if !is_put {
             if dot.is_none() && updated.changed {
-                self.ledger.delete_without_a_dot(&shown);
+                self.ledger.record_dotless_delete(&observed_dots);
                 self.check_key(host, key);
                 self.check_root(host);
             }
             if token.is_none_or(|token| token.cluster == cluster) {
-                let claim = Claim { cluster, key: key.clone(), host, gone: shown };
-                self.ledger.pending.insert(self.writes_made, claim);
+                let delete = AckedDelete { cluster, key: key.clone(), host, deleted_dots: observed_dots };
+                self.ledger.pending_deletes.insert(self.last_write_id, delete);
             }
         }
         let UpdateOutcome { seq, changed, entry } = updated;
-        let several = members > 1 && !entry.is_blank();
+        let needs_replication = required > 1 && !entry.is_blank();
         let members = options.map(|options| options.members).unwrap_or_default();
-        let (until, losses) = (self.now + timeout(options), self.ledger.losses);
-        let copies = several.then(|| Box::new(Copies { members, until, entry, losses }));
-        let waiter = Waiter::Client { write: self.writes_made, dot, key: key.clone(), changed, copies };
+        let (deadline, data_loss_count) = (self.now + request_timeout(options), self.ledger.data_loss_count);
+        let replication = needs_replication
+            .then(|| Box::new(ReplicationTarget { members, deadline, entry, data_loss_count }));
+        let waiter =
+            Waiter::Client { write_id: self.last_write_id, dot, key: key.clone(), changed, replication };
         self.await_durable(host, seq, waiter);
-        Answer::Written(dot)
+        OpResult::Written(dot)
     }
 
     /// The write in the store's critical section: what came of it, and what was held before.
-    fn update(
+    fn apply_write(
         &mut self,
         (host, key): (HostId, &Key),
         change: &WriteOp,
-        seen: Option<&ClientContext>,
+        client_context: Option<&ClientContext>,
         conditions: &Preconditions,
-    ) -> Result<(WriteOutcome, BTreeSet<Dot>), Box<Answer>> {
-        let (limits, refused) = (self.limits, |why: String| Err(Box::new(Answer::Refused(why))));
-        let Some(h) = self.hosts.get(&host) else { return Err(Box::new(gone())) };
-        let Some(member) = h.member() else { return Err(Box::new(gone())) };
-        let now = member.now(self.now, &h.wall);
+    ) -> Result<(WriteOutcome, BTreeSet<Dot>), Box<OpResult>> {
+        let (limits, refuse) = (self.limits, |reason: String| Err(Box::new(OpResult::Refused(reason))));
+        let Some(sim_host) = self.hosts.get(&host) else { return Err(Box::new(no_member_running())) };
+        let Some(member) = sim_host.member() else { return Err(Box::new(no_member_running())) };
+        let now = member.now(self.now, &sim_host.wall_clock);
         let status = member.status.as_ref();
-        let Some(basis) = status.and_then(|status| serving_snapshot(status, AccessKind::Write, limits.rules))
+        let Some(snapshot) =
+            status.and_then(|status| serving_snapshot(status, AccessKind::Write, limits.rules))
         else {
-            return Err(Box::new(gone()));
+            return Err(Box::new(no_member_running()));
         };
-        let (store, time, incarnation) = (&member.store, &member.clock, member.incarnation);
-        let taker = WriteCoordinator {
-            store,
-            clock: time,
-            now: &|| now,
-            incarnation,
-            limits: &limits,
-            snapshot: basis,
-        };
-        let held = store.get(key).ok().flatten().unwrap_or_default();
-        let held = held.siblings().iter().map(Sibling::dot).collect();
+        let (store, clock, incarnation) = (&member.store, &member.clock, member.incarnation);
+        let coordinator =
+            WriteCoordinator { store, clock, now: &|| now, incarnation, limits: &limits, snapshot };
+        let stored_entry = store.get(key).ok().flatten().unwrap_or_default();
+        let stored_dots = stored_entry.siblings().iter().map(Sibling::dot).collect();
         loop {
-            match taker.write(key, change, seen, conditions) {
-                Ok(made) => return Ok((made, held)),
+            match coordinator.write(key, change, client_context, conditions) {
+                Ok(outcome) => return Ok((outcome, stored_dots)),
                 Err(UpdateError::Rejected(WriteRejection::LimitExceeded(refusal))) => {
-                    return refused(refusal.to_string());
+                    return refuse(refusal.to_string());
                 }
                 Err(UpdateError::Rejected(WriteRejection::ConditionFailed(_))) => {
-                    return Err(Box::new(Answer::Unmet("a condition does not hold".into())));
+                    return Err(Box::new(OpResult::RequirementUnmet("a condition does not hold".into())));
                 }
                 Err(UpdateError::Store(error)) => {
-                    self.disk_failed(host, &error.to_string());
-                    return refused(error.to_string());
+                    self.handle_disk_failure(host, &error.to_string());
+                    return refuse(error.to_string());
                 }
-                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(need))) => {
-                    if !time.reserve(need.at_least, now.wall_ms) {
-                        return refused("the clock's reservation cannot be written".into());
+                Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
+                    if !clock.reserve(needed.at_least, now.wall_ms) {
+                        return refuse("the clock's reservation cannot be written".into());
                     }
                 }
             }
@@ -326,35 +335,41 @@ impl World {
     }
 
     /// Deletes, and values that have expired, of which a client knows that is shown nothing of them.
-    fn seen_to_be_empty(&self, cluster: ClusterId, key: &Key, seen: Option<&ClientContext>) -> Vec<Dot> {
-        let is_empty =
-            |of: &Written| (of.acknowledged || !of.lost) && (of.hash.is_none() || self.ledger.is_expired(of));
-        let covers = |dot| seen.is_some_and(|seen| seen.context().covers(dot));
-        let all = self.ledger.of_key(cluster, key);
-        all.filter(|(dot, of)| is_empty(of) && covers(*dot)).map(|(dot, _)| dot).collect()
+    fn covered_valueless_dots(
+        &self,
+        cluster: ClusterId,
+        key: &Key,
+        client_context: Option<&ClientContext>,
+    ) -> Vec<Dot> {
+        let has_no_live_value = |write: &LedgerWrite| {
+            (write.acknowledged || !write.lost) && (write.hash.is_none() || self.ledger.is_expired(write))
+        };
+        let covers = |dot| client_context.is_some_and(|client_context| client_context.context().covers(dot));
+        let writes = self.ledger.writes_for_key(cluster, key);
+        writes.filter(|(dot, write)| has_no_live_value(write) && covers(*dot)).map(|(dot, _)| dot).collect()
     }
 
     /// Takes a write into the ledger and has it looked at.
-    fn written(
+    fn record_write(
         &mut self,
         host: HostId,
         cluster: ClusterId,
         key: &Key,
-        write: Option<(Dot, &Entry)>,
+        new_version: Option<(Dot, &Entry)>,
         replaces: &BTreeSet<Dot>,
     ) {
-        self.writes_made += 1;
-        let Some((dot, entry)) = write else { return };
-        self.trace.number(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
+        self.last_write_id += 1;
+        let Some((dot, entry)) = new_version else { return };
+        self.trace.hash_number(self.now, host, "wrote", dot.hlc.as_u64() ^ dot.writer.0);
         self.check_new_dot(host, dot);
         let Some(node) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.node) else {
             return;
         };
-        let lost = self.lies_under_unknown(host, dot);
-        let made = entry.sibling(dot);
+        let lost = self.is_below_unknown_watermark(host, dot);
+        let new_sibling = entry.sibling(dot);
         let (hash, expiry) =
-            (made.map(|sibling| *sibling.hash()), made.map_or(Expiry::NEVER, Sibling::expiry));
-        let written = Written {
+            (new_sibling.map(|sibling| *sibling.hash()), new_sibling.map_or(Expiry::NEVER, Sibling::expiry));
+        let ledger_write = LedgerWrite {
             cluster,
             key: key.clone(),
             host,
@@ -363,38 +378,38 @@ impl World {
             expiry,
             replaced_by: Vec::new(),
             acknowledged: false,
-            hurt: false,
+            lost_a_copy: false,
             lost,
             quarantined: false,
-            deleted: false,
-            may_return: false,
-            with_most_of: BTreeSet::new(),
+            deleted_without_dot: false,
+            may_resurrect: false,
+            acked_by_majority_of: BTreeSet::new(),
         };
-        self.ledger.write(dot, written, replaces);
-        self.check_lives(host, dot, expiry);
+        self.ledger.record_write(dot, ledger_write, replaces);
+        self.check_not_expired(host, dot, expiry);
         self.check_key(host, key);
         self.check_root(host);
     }
 
     /// A write is durable: its client is told.
-    pub(crate) fn acknowledge(&mut self, host: HostId, write: u64, dot: Option<Dot>) {
-        self.trace.number(self.now, host, "acknowledged", write);
-        self.count.acknowledged += 1;
-        if let Some(written) = dot.and_then(|dot| self.ledger.dots.get_mut(&dot)) {
-            written.acknowledged = true;
+    pub(crate) fn acknowledge(&mut self, host: HostId, write_id: u64, dot: Option<Dot>) {
+        self.trace.hash_number(self.now, host, "acknowledged", write_id);
+        self.stats.acknowledged += 1;
+        if let Some(ledger_write) = dot.and_then(|dot| self.ledger.writes.get_mut(&dot)) {
+            ledger_write.acknowledged = true;
         }
-        if let Some(token) = self.tokens_to_come.remove(&write) {
-            self.keep_token(token);
+        if let Some(token) = self.pending_write_tokens.remove(&write_id) {
+            self.remember_token(token);
         }
-        if let Some(claim) = self.ledger.pending.remove(&write) {
-            self.check_claim(&claim);
-            self.ledger.claims.push(claim);
+        if let Some(delete) = self.ledger.pending_deletes.remove(&write_id) {
+            self.check_acked_delete(&delete);
+            self.ledger.acked_deletes.push(delete);
         }
     }
 }
 
-pub(crate) fn gone() -> Answer {
-    Answer::Refused("no member runs there".into())
+pub(crate) fn no_member_running() -> OpResult {
+    OpResult::Refused("no member runs there".into())
 }
 
 // What clients want beside a key and a value: that several members take part, or that a condition holds. What the program's
@@ -402,7 +417,7 @@ pub(crate) fn gone() -> Answer {
 
 /// What a request says beside its key, its value and its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct RequestOptions {
     /// `w` of a write, `r` of a read.
     pub members: HowMany,
     /// How long it waits for them.
@@ -411,9 +426,9 @@ pub struct Options {
     pub condition: Option<Condition>,
 }
 
-impl Options {
+impl RequestOptions {
     /// So many members, and the time that requests have where they do not say.
-    pub fn of(members: HowMany) -> Self {
+    pub fn new(members: HowMany) -> Self {
         Self { members, timeout: Duration::from_secs(5), condition: None }
     }
 }
@@ -422,10 +437,10 @@ impl Options {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     /// `If-None-Match: *`: there is no value.
-    New,
+    IfNoneMatch,
     /// `If-Match`, with the tags that came with the token: what its holder was shown is still there, and nothing else. Where
     /// there is no token, `*`.
-    Same {
+    IfMatch {
         /// Whether the token is sent, too.
         with_token: bool,
     },
@@ -433,65 +448,65 @@ pub enum Condition {
 
 /// What a write wants of other members once it is durable.
 #[derive(Clone, Debug)]
-pub(crate) struct Copies {
+pub(crate) struct ReplicationTarget {
     /// How many are to have it, the coordinator counted in.
     pub(crate) members: HowMany,
-    pub(crate) until: Duration,
+    pub(crate) deadline: Duration,
     pub(crate) entry: Entry,
     /// How often a disk or a record had been lost when it was written.
-    pub(crate) losses: u64,
+    pub(crate) data_loss_count: u64,
 }
 
 /// A write that other members are to store, too.
 #[derive(Debug)]
-pub(crate) struct Sent {
+pub(crate) struct PendingWrite {
     key: Key,
-    kept: Option<Kept>,
+    expectation: Option<ReplicationExpectation>,
     /// What its client gets with the answer.
-    token: Option<Token>,
+    token: Option<ClientToken>,
 }
 
 /// A client that waits for other members.
 #[derive(Debug)]
-pub(crate) enum Question {
+pub(crate) enum PendingOp {
     /// Until they store its write.
-    Stored(Box<Sent>),
+    Write(Box<PendingWrite>),
     /// Until they have said what they hold.
-    Shown(Box<Asked>),
+    Read(Box<PendingRead>),
 }
 
 /// How long a request waits for other members.
-pub(crate) fn timeout(options: Option<Options>) -> Duration {
+pub(crate) fn request_timeout(options: Option<RequestOptions>) -> Duration {
     options.map_or(Duration::ZERO, |options| options.timeout)
 }
 
 /// What must hold for a write to be done.
-pub(crate) fn conditions(request: Request<'_>) -> Preconditions {
+pub(crate) fn request_conditions(request: OpRequest<'_>) -> Preconditions {
     match request.options.and_then(|options| options.condition) {
         None => Preconditions::default(),
-        Some(Condition::New) => Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
-        Some(Condition::Same { .. }) => {
+        Some(Condition::IfNoneMatch) => Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
+        Some(Condition::IfMatch { .. }) => {
             // Who was shown nothing has no tag to send.
-            let tags = request.token.map(|token| token.tags.clone()).filter(|tags| !tags.is_empty());
-            Preconditions { if_match: Some(tags.map_or(Tags::Any, Tags::These)), if_none_match: None }
+            let etags = request.token.map(|token| token.etags.clone()).filter(|etags| !etags.is_empty());
+            Preconditions { if_match: Some(etags.map_or(Tags::Any, Tags::These)), if_none_match: None }
         }
     }
 }
 
-impl<'a> Request<'a> {
+impl<'a> OpRequest<'a> {
     /// The token that goes with a write.
-    pub(crate) fn sent_token(&self) -> Option<&'a Token> {
+    pub(crate) fn sent_token(&self) -> Option<&'a ClientToken> {
         let condition = self.options.and_then(|options| options.condition);
-        self.token.filter(|_| condition != Some(Condition::Same { with_token: false }))
+        self.token.filter(|_| condition != Some(Condition::IfMatch { with_token: false }))
     }
 }
 
 impl World {
     /// How many members a request wants, as its node counts them; or why as many will not answer.
-    pub(crate) fn members_wanted(
+    pub(crate) fn required_members(
         &self,
         host: HostId,
-        options: Option<Options>,
+        options: Option<RequestOptions>,
     ) -> Result<usize, TooFewMembers> {
         let how_many = options.map(|options| options.members).unwrap_or_default();
         let status = self.hosts.get(&host).and_then(|h| h.member()).and_then(|member| member.status.as_ref());
@@ -499,52 +514,57 @@ impl World {
     }
 
     /// The number under which a client is answered.
-    pub(crate) fn question(&mut self, question: Question) -> ReplyId {
-        self.questions_made += 1;
-        let reply = ReplyId(self.questions_made);
-        self.questions.insert(reply, question);
+    pub(crate) fn register_pending_op(&mut self, question: PendingOp) -> ReplyId {
+        self.last_reply_id += 1;
+        let reply = ReplyId(self.last_reply_id);
+        self.pending_ops.insert(reply, question);
         reply
     }
 
     /// Hands an event to a host's core after what happens now.
-    pub(crate) fn tell_soon(&mut self, host: HostId, event: Event) {
-        let (now, run) = (self.now, self.run_of(host));
-        self.event_queue.push(now, Due::Tell { host, run, event: Box::new(event) });
+    pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
+        let (now, epoch) = (self.now, self.epoch_of(host));
+        self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
     }
 
     /// A write is durable at its coordinator, and other members are to store it, too. They are told of it by that.
-    pub(crate) fn ask_to_store(
+    pub(crate) fn start_replication(
         &mut self,
         host: HostId,
         (key, dot): (Key, Option<Dot>),
-        copies: Copies,
-        token: Option<Token>,
+        replication: ReplicationTarget,
+        token: Option<ClientToken>,
     ) {
-        let Copies { members, until, entry, losses } = copies;
-        let kept = dot.and_then(|dot| self.to_be_kept(host, dot, members, losses));
-        let reply = self.question(Question::Stored(Box::new(Sent { key: key.clone(), kept, token })));
-        let within = until.saturating_sub(self.now);
-        let wanted = QuorumWrite { reply, key, entry, quorum: members, timeout: within, trace: None };
-        self.tell_soon(host, Event::QuorumWrite(Box::new(wanted)));
+        let ReplicationTarget { members, deadline, entry, data_loss_count } = replication;
+        let expectation =
+            dot.and_then(|dot| self.replication_expectation(host, dot, members, data_loss_count));
+        let reply = self.register_pending_op(PendingOp::Write(Box::new(PendingWrite {
+            key: key.clone(),
+            expectation,
+            token,
+        })));
+        let remaining = deadline.saturating_sub(self.now);
+        let request = QuorumWrite { reply, key, entry, quorum: members, timeout: remaining, trace: None };
+        self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
     }
 
     /// A core has answered a client, or an operator, whom nobody waits for here.
-    pub(crate) fn answered(&mut self, host: HostId, reply: ReplyId, answer: CoreResponse) {
-        match (self.questions.remove(&reply), answer) {
-            (Some(Question::Stored(sent)), CoreResponse::Write(stored)) => {
-                let Sent { key, kept, token } = *sent;
-                match stored {
-                    Ok(()) => token.into_iter().for_each(|token| self.keep_token(token)),
+    pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
+        match (self.pending_ops.remove(&reply), response) {
+            (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
+                let PendingWrite { key, expectation, token } = *pending;
+                match result {
+                    Ok(()) => token.into_iter().for_each(|token| self.remember_token(token)),
                     Err(QuorumError::TooFewResponses(_)) => {}
                     // Nobody may have been told of it yet.
-                    Err(_) => self.gather_news(host, key.clone()),
+                    Err(_) => self.queue_write_notification(host, key.clone()),
                 }
-                if let Some(kept) = kept {
-                    self.check_copies(host, &key, &kept, stored);
+                if let Some(expectation) = expectation {
+                    self.check_copies(host, &key, &expectation, result);
                 }
             }
-            (Some(Question::Shown(asked)), CoreResponse::Read(Ok(held))) => {
-                self.shown_by_members(host, *asked, held.as_ref());
+            (Some(PendingOp::Read(pending)), CoreResponse::Read(Ok(stored_entry))) => {
+                self.complete_quorum_read(host, *pending, stored_entry.as_ref());
             }
             _ => {}
         }

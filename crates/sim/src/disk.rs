@@ -16,38 +16,38 @@ use storage::{Engine, EngineError, MemoryEngine, Space, ValuePart, read_all};
 
 /// The small files: each is replaced whole, and durable once that is done.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Small {
+pub(crate) struct SmallFiles {
     /// The node's id.
     pub(crate) node: Option<NodeId>,
     /// The member's record.
-    pub(crate) member: Option<Record>,
+    pub(crate) meta: Option<MetaFile>,
     /// The clock's reservation.
-    pub(crate) reserved: Hlc,
+    pub(crate) clock_reservation: Hlc,
     /// Kept by no node: for a run in which an incarnation is no new writer.
     pub(crate) writer: Option<WriterId>,
     /// Nothing more can be written.
-    pub(crate) full: bool,
+    pub(crate) is_full: bool,
 }
 
 /// A member's record as it lies on the disk, and what it says. Its bytes are made when they are looked at.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
-    says: Rc<Meta>,
+pub(crate) struct MetaFile {
+    meta: Rc<Meta>,
 }
 
-impl Record {
+impl MetaFile {
     pub(crate) fn new(meta: Rc<Meta>) -> Self {
-        Self { says: meta }
+        Self { meta }
     }
 
     /// What it says, for who looks on.
-    pub(crate) fn says(&self) -> Rc<Meta> {
-        Rc::clone(&self.says)
+    pub(crate) fn meta(&self) -> Rc<Meta> {
+        Rc::clone(&self.meta)
     }
 
     /// Reads it, as a node does that starts.
-    pub(crate) fn read(&self) -> Option<Meta> {
-        Meta::decode(&self.says.encode()).ok()
+    pub(crate) fn decode(&self) -> Option<Meta> {
+        Meta::decode(&self.meta.encode()).ok()
     }
 }
 
@@ -56,33 +56,33 @@ impl Record {
 pub(crate) struct Disk {
     /// None while there is no engine's folder.
     pub(crate) engine: Option<Arc<MemoryEngine>>,
-    pub(crate) small: Rc<RefCell<Small>>,
+    pub(crate) files: Rc<RefCell<SmallFiles>>,
     /// The next flush fails.
-    pub(crate) flush_fails: bool,
+    pub(crate) fail_next_flush: bool,
     /// How many times longer than usual a flush takes; 0 counts as 1.
-    pub(crate) slow: u32,
+    pub(crate) slowdown: u32,
     /// No sync returns before this time.
     pub(crate) hangs_until: Duration,
     /// Records that were damaged at rest: their place, and their bytes since. A backup may bring one back.
-    rotten: BTreeSet<(Box<[u8]>, Bytes)>,
+    corrupted: BTreeSet<(Box<[u8]>, Bytes)>,
     /// Records that a checker has read, by their place. While one is held here, no other lies at its address.
-    read: RefCell<BTreeMap<Box<[u8]>, Read>>,
+    decode_cache: RefCell<BTreeMap<Box<[u8]>, DecodedRecord>>,
     /// What an operator has put aside.
     backup: Option<Backup>,
 }
 
 /// A record, and what it says.
-type Read = (Bytes, Entry);
+type DecodedRecord = (Bytes, Entry);
 
 #[derive(Debug)]
 struct Backup {
     engine: Option<MemoryEngine>,
-    small: Small,
+    files: SmallFiles,
 }
 
 /// What a crash leaves of the writes that were not flushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum SurvivingWrites {
     /// None.
     Nothing,
     /// The first so many thousandths.
@@ -92,36 +92,36 @@ pub enum Kept {
 }
 
 /// Where the record of a key lies among the entries.
-pub(crate) fn place(key: &Key) -> Box<[u8]> {
+pub(crate) fn storage_key(key: &Key) -> Box<[u8]> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }
 
 /// Whose record lies there.
-pub(crate) fn key_at(place: &[u8]) -> Option<Key> {
-    Key::new(place.get(8..)?.to_vec()).ok()
+pub(crate) fn parse_storage_key(storage_key: &[u8]) -> Option<Key> {
+    Key::new(storage_key.get(8..)?.to_vec()).ok()
 }
 
 /// Where records lie among the entries, in order.
-pub(crate) fn places(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>, EngineError> {
-    let mut places = Vec::new();
-    let mut visit = |at: &[u8], _: &[u8]| {
-        places.push(at.into());
+pub(crate) fn list_storage_keys(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>, EngineError> {
+    let mut storage_keys = Vec::new();
+    let mut visit = |raw_key: &[u8], _: &[u8]| {
+        storage_keys.push(raw_key.into());
         ControlFlow::Continue(())
     };
     engine.range(Space::Entries, Bound::Unbounded, Bound::Unbounded, ValuePart::Prefix(0), &mut visit)?;
-    Ok(places)
+    Ok(storage_keys)
 }
 
 impl Disk {
     /// The process or the machine stopped without a warning.
-    pub(crate) fn crash(&mut self, kept: Kept) {
+    pub(crate) fn crash(&mut self, surviving: SurvivingWrites) {
         let Some(engine) = &self.engine else { return };
-        match kept {
-            Kept::Nothing => engine.crash(),
-            Kept::Prefix(thousandths) => {
-                engine.crash_keeping(engine.unflushed_count() * usize::from(thousandths) / 1_000);
+        match surviving {
+            SurvivingWrites::Nothing => engine.crash(),
+            SurvivingWrites::Prefix(permille) => {
+                engine.crash_keeping(engine.unflushed_count() * usize::from(permille) / 1_000);
             }
-            Kept::Torn(seed) => {
+            SurvivingWrites::Torn(seed) => {
                 let mut rng = StdRng::seed_from_u64(seed);
                 engine.crash_torn(&mut || rng.random());
             }
@@ -131,76 +131,82 @@ impl Disk {
     /// Puts aside what is on the disk, as a backup that is taken of a running machine sees it.
     pub(crate) fn back_up(&mut self) {
         let engine = self.engine.as_ref().map(|engine| engine.durable_copy());
-        self.backup = Some(Backup { engine, small: self.small.borrow().clone() });
+        self.backup = Some(Backup { engine, files: self.files.borrow().clone() });
     }
 
     /// Replaces everything by the backup, if there is one.
     pub(crate) fn restore(&mut self) {
-        let Some(Backup { engine, small }) = &self.backup else { return };
+        let Some(Backup { engine, files }) = &self.backup else { return };
         self.engine = engine.as_ref().map(|engine| Arc::new(engine.durable_copy()));
-        *self.small.borrow_mut() = small.clone();
+        *self.files.borrow_mut() = files.clone();
     }
 
     /// The place of a record, counted in thousandths of all, and its key; none where there is no record.
-    pub(crate) fn record(&self, thousandths: u16) -> Option<(Box<[u8]>, Key)> {
-        let places = places(self.engine.as_ref()?).ok()?;
-        let at = places.get(places.len() * usize::from(thousandths.min(999)) / 1_000)?.clone();
-        let key = key_at(&at)?;
-        Some((at, key))
+    pub(crate) fn pick_record(&self, permille: u16) -> Option<(Box<[u8]>, Key)> {
+        let storage_keys = list_storage_keys(self.engine.as_ref()?).ok()?;
+        let raw_key = storage_keys.get(storage_keys.len() * usize::from(permille.min(999)) / 1_000)?.clone();
+        let key = parse_storage_key(&raw_key)?;
+        Some((raw_key, key))
     }
 
     /// One bit of a record is another from now on.
-    pub(crate) fn rot(&mut self, at: &[u8], bit: u32) {
+    pub(crate) fn flip_bit(&mut self, raw_key: &[u8], bit: u32) {
         let Some(engine) = &self.engine else { return };
-        let Ok(Some(record)) = engine.get(Space::Entries, at) else { return };
+        let Ok(Some(record)) = engine.get(Space::Entries, raw_key) else { return };
         let mut bytes = record.to_vec();
-        let place = bit as usize % (bytes.len() * 8).max(1);
-        if let Some(byte) = bytes.get_mut(place / 8) {
-            *byte ^= 1 << (place % 8);
+        let bit_index = bit as usize % (bytes.len() * 8).max(1);
+        if let Some(byte) = bytes.get_mut(bit_index / 8) {
+            *byte ^= 1 << (bit_index % 8);
         }
         let bytes = Bytes::from(bytes);
-        engine.corrupt(Space::Entries, at, Some(bytes.clone()));
-        self.rotten.insert((at.into(), bytes));
+        engine.corrupt(Space::Entries, raw_key, Some(bytes.clone()));
+        self.corrupted.insert((raw_key.into(), bytes));
     }
 
     /// Which damaged records are in this engine still.
-    pub(crate) fn rotten_in(&self, engine: &MemoryEngine) -> Vec<Box<[u8]>> {
-        let is_there = |at: &[u8], bytes: &Bytes| {
-            engine.get(Space::Entries, at).is_ok_and(|found| found.as_ref() == Some(bytes))
+    pub(crate) fn corrupted_keys_in(&self, engine: &MemoryEngine) -> Vec<Box<[u8]>> {
+        let is_present = |raw_key: &[u8], bytes: &Bytes| {
+            engine.get(Space::Entries, raw_key).is_ok_and(|stored| stored.as_ref() == Some(bytes))
         };
-        let there = self.rotten.iter().filter(|(at, bytes)| is_there(at, bytes));
-        there.map(|(at, _)| at.clone()).collect()
+        let present = self.corrupted.iter().filter(|(raw_key, bytes)| is_present(raw_key, bytes));
+        present.map(|(raw_key, _)| raw_key.clone()).collect()
     }
 
     /// Reads a record for a checker: once, as long as it stays the same.
-    pub(crate) fn read(&self, at: &[u8], record: &Bytes, digest_key: &DigestKey) -> Result<Entry, String> {
-        if let Some((known, entry)) = self.read.borrow().get(at)
-            && std::ptr::eq(&**known, &**record)
+    pub(crate) fn decode_record(
+        &self,
+        raw_key: &[u8],
+        record: &Bytes,
+        digest_key: &DigestKey,
+    ) -> Result<Entry, String> {
+        if let Some((cached, entry)) = self.decode_cache.borrow().get(raw_key)
+            && std::ptr::eq(&**cached, &**record)
         {
             return Ok(entry.clone());
         }
-        let alone = MemoryEngine::new();
-        alone.corrupt(Space::Entries, at, Some(record.clone()));
-        let rows = read_all(&alone, digest_key).map_err(|error| error.to_string())?;
+        let scratch_engine = MemoryEngine::new();
+        scratch_engine.corrupt(Space::Entries, raw_key, Some(record.clone()));
+        let rows = read_all(&scratch_engine, digest_key).map_err(|error| error.to_string())?;
         let (_, entry) = rows.into_iter().next().ok_or("there is no record")?;
-        self.read.borrow_mut().insert(at.into(), (record.clone(), entry.clone()));
+        self.decode_cache.borrow_mut().insert(raw_key.into(), (record.clone(), entry.clone()));
         Ok(entry)
     }
 
     /// The record under a key that a crash now would leave. One that is damaged counts as none, also where only the next flush
     /// puts it in the place of a sound one.
-    pub(crate) fn sound_record(&self, key: &Key) -> Option<Bytes> {
-        let (engine, at) = (self.engine.as_ref()?, place(key));
-        let record = engine.durable_value(Space::Entries, &at)?;
-        let live = engine.get(Space::Entries, &at).ok().flatten();
-        let mut damaged = self.rotten.iter().filter(|(place, _)| *place == at).map(|(_, bytes)| bytes);
-        let is_sound = !damaged.any(|bytes| *bytes == record || Some(bytes) == live.as_ref());
-        is_sound.then_some(record)
+    pub(crate) fn intact_durable_record(&self, key: &Key) -> Option<Bytes> {
+        let (engine, raw_key) = (self.engine.as_ref()?, storage_key(key));
+        let record = engine.durable_value(Space::Entries, &raw_key)?;
+        let current = engine.get(Space::Entries, &raw_key).ok().flatten();
+        let mut corrupted_versions =
+            self.corrupted.iter().filter(|(other_key, _)| *other_key == raw_key).map(|(_, bytes)| bytes);
+        let is_intact = !corrupted_versions.any(|bytes| *bytes == record || Some(bytes) == current.as_ref());
+        is_intact.then_some(record)
     }
 
     /// Nothing is on it any more.
     pub(crate) fn wipe(&mut self) {
         self.engine = None;
-        *self.small.borrow_mut() = Small::default();
+        *self.files.borrow_mut() = SmallFiles::default();
     }
 }

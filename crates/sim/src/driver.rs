@@ -16,40 +16,40 @@ use model::{Entry, Key, NodeId};
 use rand::RngExt;
 use storage::{FLUSH_DELAY_MAX, Seq, Store};
 
-use crate::disk::Record;
-use crate::host::{Death, HostId, Member, Out, State, Waiter};
-use crate::world::{Due, World};
+use crate::disk::MetaFile;
+use crate::host::{HostId, HostState, Member, OutboundPeer, ScheduledCrash, Waiter};
+use crate::world::{SimEvent, World};
 
 /// Microseconds until a record is on a disk that is well.
-const RECORD_TAKES: std::ops::Range<u64> = 200..3_000;
+const META_WRITE_MICROS: std::ops::Range<u64> = 200..3_000;
 /// Microseconds until a merge ends that runs beside the core.
-const MERGE_TAKES: std::ops::Range<u64> = 1..3_000;
+const MERGE_MICROS: std::ops::Range<u64> = 1..3_000;
 /// However slow a disk is.
-const RECORD_TAKES_AT_MOST: Duration = Duration::from_secs(3);
+const META_WRITE_TIME_MAX: Duration = Duration::from_secs(3);
 /// The shortest time between a timer that is overdue and its next look.
-const TURN: Duration = Duration::from_micros(20);
+const TIMER_DELAY_MIN: Duration = Duration::from_micros(20);
 
 /// The world as one host's core has it.
-struct OnHost<'a> {
+struct HostRuntime<'a> {
     world: &'a mut World,
     id: HostId,
 }
 
-impl OnHost<'_> {
+impl HostRuntime<'_> {
     fn member(&mut self) -> Option<&mut Member> {
         self.world.hosts.get_mut(&self.id)?.member_mut()
     }
 }
 
-impl Runtime for OnHost<'_> {
+impl Runtime for HostRuntime<'_> {
     fn wait_for_merges(&mut self) -> Result<(), String> {
-        self.world.end_merges(self.id);
+        self.world.finish_all_merges(self.id);
         Ok(())
     }
 
     fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
         match concurrent {
-            true => self.world.begin_merge(self.id, op, entries),
+            true => self.world.start_merge(self.id, op, entries),
             false => self.world.merge(self.id, op, &entries),
         }
         Ok(())
@@ -68,41 +68,46 @@ impl Runtime for OnHost<'_> {
     }
 
     fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
-        self.world.persist(self.id, Rc::from(meta)).then_some(()).ok_or_else(|| "the disk is full".into())
+        self.world
+            .persist_meta(self.id, Rc::from(meta))
+            .then_some(())
+            .ok_or_else(|| "the disk is full".into())
     }
 
     fn send_heartbeat(&mut self, _: NodeId, address: &str, bytes: Bytes) {
         self.world.send_heartbeat(self.id, address, &bytes);
     }
 
-    fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
-        self.world.send(self.id, to, frame, out)
+    fn send(&mut self, to: NodeId, frame: &Frame, out_frame: OutFrame) -> Result<(), QueueFull> {
+        self.world.send(self.id, to, frame, out_frame)
     }
 
     fn set_address(&mut self, peer: NodeId, address: String) {
-        let Some(out) = self.member().map(|member| member.outs.entry(peer).or_default()) else { return };
-        if out.address != address {
-            out.address = address;
-            out.backoff.reset();
-            self.world.is_there(self.id, peer);
+        let Some(outbound) = self.member().map(|member| member.outbound.entry(peer).or_default()) else {
+            return;
+        };
+        if outbound.address != address {
+            outbound.address = address;
+            outbound.backoff.reset();
+            self.world.expedite_dial(self.id, peer);
         }
     }
 
     fn disconnect(&mut self, peer: NodeId, forget: bool) {
-        self.world.close(self.id, peer);
+        self.world.disconnect(self.id, peer);
         if forget && let Some(member) = self.member() {
-            member.outs.remove(&peer);
+            member.outbound.remove(&peer);
         }
     }
 
-    fn respond_to_join(&mut self, reply: ReplyId, answer: Bytes) {
-        self.world.reply(self.id, reply, answer);
+    fn respond_to_join(&mut self, reply: ReplyId, response: Bytes) {
+        self.world.handle_core_reply(self.id, reply, response);
     }
 
-    fn respond(&mut self, reply: ReplyId, answer: CoreResponse) {
+    fn respond(&mut self, reply: ReplyId, response: CoreResponse) {
         let Self { world, id } = self;
-        world.trace.say(world.now, || format!("{id} answers {answer:?}"));
-        world.answered(*id, reply, answer);
+        world.trace.log(world.now, || format!("{id} answers {response:?}"));
+        world.handle_core_response(*id, reply, response);
     }
 
     fn update_status(&mut self, status: Status) {
@@ -113,328 +118,343 @@ impl Runtime for OnHost<'_> {
 
     /// Its clients learn from the status, which comes with the same actions; their writes are at once.
     fn close_writes(&mut self) {
-        let (host, run) = (self.id, self.world.run_of(self.id));
+        let (host, epoch) = (self.id, self.world.epoch_of(self.id));
         self.world
             .event_queue
-            .push(self.world.now, Due::Tell { host, run, event: Box::new(Event::WritesClosed) });
+            .push(self.world.now, SimEvent::CoreEvent { host, epoch, event: Box::new(Event::WritesClosed) });
     }
 
     fn notify_left(&mut self) {
-        self.world.has_left(self.id);
+        self.world.decommission(self.id);
     }
 }
 
 impl World {
     /// Hands an event to a host's core, if there is one.
-    pub(crate) fn tell(&mut self, id: HostId, event: Event) {
+    pub(crate) fn handle_core_event(&mut self, id: HostId, event: Event) {
         if event_waits_for_merges(&event) {
-            self.end_merges(id);
+            self.finish_all_merges(id);
         }
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let wall = host.wall;
-        let State::Member(member) = &mut host.state else { return };
-        let kind = kind(&event);
-        self.trace.number(now, id, kind, 0);
-        self.trace.say(now, || format!("{id} {}", words(&event)));
-        let env = Env { now: member.now(now, &wall), store: &member.store, clock: &member.clock };
+        let wall_clock = host.wall_clock;
+        let HostState::Member(member) = &mut host.state else { return };
+        let kind = event_kind(&event);
+        self.trace.hash_number(now, id, kind, 0);
+        self.trace.log(now, || format!("{id} {}", describe_event(&event)));
+        let env = Env { now: member.now(now, &wall_clock), store: &member.store, clock: &member.clock };
         let actions = member.core.handle(event, env);
         self.check_bounded(id);
-        self.act(id, actions);
-        self.rewake(id);
+        self.execute_actions(id, actions);
+        self.reset_timer(id);
     }
 
     /// A timer of a host is due.
-    pub(crate) fn wake(&mut self, id: HostId) {
+    pub(crate) fn handle_timer(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
         match &mut host.state {
-            State::Down => {}
-            State::Bootstrap(newcomer) => {
-                if newcomer.wake.is_some_and(|at| at <= now) {
-                    newcomer.wake = None;
-                    self.look(id);
+            HostState::Down => {}
+            HostState::Bootstrap(node) => {
+                if node.timer_deadline.is_some_and(|deadline| deadline <= now) {
+                    node.timer_deadline = None;
+                    self.poll_bootstrap(id);
                 }
             }
-            State::Member(member) => {
-                if member.wake.is_some_and(|at| at <= now) {
-                    member.wake = None;
-                    self.tell(id, Event::Wake);
+            HostState::Member(member) => {
+                if member.timer_deadline.is_some_and(|deadline| deadline <= now) {
+                    member.timer_deadline = None;
+                    self.handle_core_event(id, Event::Wake);
                 }
             }
         }
     }
 
     /// Sets a host's timer again.
-    pub(crate) fn rewake(&mut self, id: HostId) {
+    pub(crate) fn reset_timer(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let run = host.run;
-        let (wake, at) = match &mut host.state {
-            State::Down => return,
-            State::Bootstrap(newcomer) => {
-                (&mut newcomer.wake, newcomer.bootstrap.next_deadline().map(|at| newcomer.since + at))
-            }
-            State::Member(member) => {
-                (&mut member.wake, member.core.next_deadline().map(|at| member.since + at))
-            }
+        let epoch = host.epoch;
+        let (timer, deadline) = match &mut host.state {
+            HostState::Down => return,
+            HostState::Bootstrap(node) => (
+                &mut node.timer_deadline,
+                node.bootstrap.next_deadline().map(|deadline| node.started_at + deadline),
+            ),
+            HostState::Member(member) => (
+                &mut member.timer_deadline,
+                member.core.next_deadline().map(|deadline| member.started_at + deadline),
+            ),
         };
-        let Some(at) = at.map(|at| at.max(now + TURN)) else { return };
-        if wake.is_none_or(|set| at < set || set <= now) {
-            *wake = Some(at);
-            self.event_queue.push(at, Due::Wake { host: id, run });
+        let Some(deadline) = deadline.map(|deadline| deadline.max(now + TIMER_DELAY_MIN)) else { return };
+        if timer.is_none_or(|current| deadline < current || current <= now) {
+            *timer = Some(deadline);
+            self.event_queue.push(deadline, SimEvent::Timer { host: id, epoch });
         }
     }
 
-    pub(crate) fn act(&mut self, id: HostId, actions: Vec<Action>) {
+    pub(crate) fn execute_actions(&mut self, id: HostId, actions: Vec<Action>) {
         for action in actions {
-            if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.dies(id) {
+            if self.hosts.get(&id).is_none_or(|host| host.member().is_none()) || self.crash_if_scheduled(id) {
                 return;
             }
-            if let Err(why) = runtime::execute(&mut OnHost { world: self, id }, action) {
-                return self.crash_of_itself(id, &why);
+            if let Err(reason) = runtime::execute(&mut HostRuntime { world: self, id }, action) {
+                return self.exit_with_error(id, &reason);
             }
         }
     }
 
     fn send_heartbeat(&mut self, id: HostId, address: &str, bytes: &Bytes) {
-        let Some(to) = self.net.at(address) else { return };
-        if let Some(watch) = &mut self.watch {
-            watch.datagram(id, bytes.len());
+        let Some(to) = self.net.resolve(address) else { return };
+        if let Some(monitor) = &mut self.monitor {
+            monitor.record_datagram(id, bytes.len());
         }
-        let Some(queued) = self.datagram_queued_for(id, to) else { return };
-        for delay in self.net.datagram(id, to, bytes.len()) {
-            self.event_queue.push(self.now + queued + delay, Due::Datagram { to, bytes: bytes.clone() });
+        let Some(queue_delay) = self.datagram_queue_delay(id, to) else { return };
+        for delay in self.net.datagram_delays(id, to, bytes.len()) {
+            self.event_queue
+                .push(self.now + queue_delay + delay, SimEvent::Datagram { to, bytes: bytes.clone() });
         }
     }
 
     /// Whether the process is killed before what it would do next.
-    fn dies(&mut self, id: HostId) -> bool {
+    fn crash_if_scheduled(&mut self, id: HostId) -> bool {
         let Some(host) = self.hosts.get_mut(&id) else { return false };
-        let Some(Death { kept, off, .. }) = host.dies.take_if(|death| death.after == 0) else {
-            if let Some(death) = &mut host.dies {
-                death.after -= 1;
+        let Some(ScheduledCrash { surviving, downtime, .. }) =
+            host.scheduled_crash.take_if(|scheduled| scheduled.actions_remaining == 0)
+        else {
+            if let Some(scheduled) = &mut host.scheduled_crash {
+                scheduled.actions_remaining -= 1;
             }
             return false;
         };
-        self.crash(id, kept, false);
-        self.back_later(id, off, false);
+        self.crash(id, surviving, false);
+        self.schedule_restart(id, downtime, false);
         true
     }
 
     /// Puts a member's record on its disk; says whether the disk took it.
-    pub(crate) fn persist(&mut self, id: HostId, meta: Rc<Meta>) -> bool {
+    pub(crate) fn persist_meta(&mut self, id: HostId, meta: Rc<Meta>) -> bool {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return false };
-        if host.disk.small.borrow().full {
+        if host.disk.files.borrow().is_full {
             return false;
         }
-        if host.disk.slow > 1 {
-            let micros = host.rng.random_range(RECORD_TAKES) * u64::from(host.disk.slow);
-            let time = Duration::from_micros(micros).min(RECORD_TAKES_AT_MOST);
-            host.paused_until = host.paused_until.max(now + time);
+        if host.disk.slowdown > 1 {
+            let micros = host.rng.random_range(META_WRITE_MICROS) * u64::from(host.disk.slowdown);
+            let latency = Duration::from_micros(micros).min(META_WRITE_TIME_MAX);
+            host.paused_until = host.paused_until.max(now + latency);
         }
         host.paused_until = host.paused_until.max(host.disk.hangs_until);
-        let before = host.record();
-        host.disk.small.borrow_mut().member = Some(Record::new(Rc::clone(&meta)));
-        self.check_record(id, before.as_deref(), &meta);
+        let previous = host.stored_meta();
+        host.disk.files.borrow_mut().meta = Some(MetaFile::new(Rc::clone(&meta)));
+        self.check_meta_update(id, previous.as_deref(), &meta);
         self.check_horizon(id, &meta);
         true
     }
 
-    fn begin_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
-        let run = self.run_of(id);
+    fn start_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
+        let epoch = self.epoch_of(id);
         // Numbers of its own, so that the disk's are the same with and without it.
-        let mut rng = self.rng_source.of("merge", (u64::from(id.0), op));
+        let mut rng = self.rng_source.derive("merge", (u64::from(id.0), op));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.merges.insert(rng.random_range(0..=member.merges.len()), (op, entries));
-        let takes = Duration::from_micros(rng.random_range(MERGE_TAKES));
-        self.event_queue.push(self.now + takes, Due::Merged { host: id, run, op });
+        member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
+        let duration = Duration::from_micros(rng.random_range(MERGE_MICROS));
+        self.event_queue.push(self.now + duration, SimEvent::MergeCompleted { host: id, epoch, op });
     }
 
     /// A merge ends by itself, unless somebody has waited for it before.
-    pub(crate) fn end_merge(&mut self, id: HostId, op: u64) {
+    pub(crate) fn finish_merge(&mut self, id: HostId, op: u64) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        let Some(place) = member.merges.iter().position(|(other, _)| *other == op) else { return };
-        let (_, entries) = member.merges.remove(place);
+        let Some(index) = member.pending_merges.iter().position(|(other, _)| *other == op) else { return };
+        let (_, entries) = member.pending_merges.remove(index);
         self.merge(id, op, &entries);
     }
 
     /// All merges under way end, in the order that chance has given them.
-    fn end_merges(&mut self, id: HostId) {
+    fn finish_all_merges(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        for (op, entries) in std::mem::take(&mut member.merges) {
+        for (op, entries) in std::mem::take(&mut member.pending_merges) {
             self.merge(id, op, &entries);
         }
     }
 
     pub(crate) fn merge(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
-        let (now, run) = (self.now, self.run_of(id));
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        let (event, clashes) = store::merge(&member.store, op, entries);
-        if clashes > 0 {
-            self.clash(id);
+        let (event, dot_collisions) = store::merge(&member.store, op, entries);
+        if dot_collisions > 0 {
+            self.report_dot_conflict(id);
         }
-        self.event_queue.push(now, Due::Tell { host: id, run, event: Box::new(event) });
+        self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
         entries.iter().for_each(|(key, _)| self.check_key(id, key));
         self.check_root(id);
-        self.flush_some_time(id);
+        self.schedule_background_flush(id);
     }
 
     /// Takes a step of forgetting, or of upkeep. The checkers look at what it changed.
     fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
-        let (now, run) = (self.now, self.run_of(id));
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
         let event = step(&member.store).unwrap_or(Event::Wake);
-        self.see_forgotten(id);
-        self.flush_some_time(id);
-        self.event_queue.push(now, Due::Tell { host: id, run, event: Box::new(event) });
+        self.check_gc_step(id);
+        self.schedule_background_flush(id);
+        self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
     }
 
     /// Takes siblings out of the store that this node alone holds. The file that they go to is durable before.
     fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
-        let (now, run) = (self.now, self.run_of(id));
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         let event = store::remove_quarantined(&member.store, op, entries);
         self.check_quarantined(id, entries);
-        self.event_queue.push(now, Due::Tell { host: id, run, event: Box::new(event) });
+        self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
         entries.iter().for_each(|(key, _)| self.check_key(id, key));
         self.check_root(id);
-        self.flush_some_time(id);
+        self.schedule_background_flush(id);
     }
 
     /// Somebody waits until a write is durable.
     pub(crate) fn await_durable(&mut self, id: HostId, seq: Seq, waiter: Waiter) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         if let Some(reason) = member.store.stop_reason() {
-            return self.tell_stopped(id, &reason);
+            return self.notify_store_stopped(id, &reason);
         }
         if member.is_durable(seq) {
-            return self.release(id, waiter);
+            return self.wake_waiter(id, waiter);
         }
-        member.flusher.waiting.push(seq, waiter);
-        self.want_flush(id, seq);
+        member.flusher.waiters.push(seq, waiter);
+        self.request_flush(id, seq);
     }
 
-    pub(crate) fn tell_stopped(&mut self, id: HostId, reason: &str) {
-        let (now, run) = (self.now, self.run_of(id));
+    pub(crate) fn notify_store_stopped(&mut self, id: HostId, reason: &str) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let event = Box::new(Event::StoreStopped { reason: reason.to_owned() });
-        self.event_queue.push(now, Due::Tell { host: id, run, event });
+        self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
     }
 
-    fn release(&mut self, id: HostId, waiter: Waiter) {
-        let (now, run) = (self.now, self.run_of(id));
+    fn wake_waiter(&mut self, id: HostId, waiter: Waiter) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         match waiter {
             Waiter::Core(op) => {
                 let event = Box::new(Event::Durable { op });
-                self.event_queue.push(now, Due::Tell { host: id, run, event });
+                self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event });
             }
-            Waiter::Client { write, dot, key, copies: Some(copies), .. } => {
-                let token = self.tokens_to_come.remove(&write);
-                self.acknowledge(id, write, dot);
-                self.ask_to_store(id, (key, dot), *copies, token);
+            Waiter::Client { write_id, dot, key, replication: Some(replication), .. } => {
+                let token = self.pending_write_tokens.remove(&write_id);
+                self.acknowledge(id, write_id, dot);
+                self.start_replication(id, (key, dot), *replication, token);
             }
-            Waiter::Client { write, dot, key, changed, .. } => {
-                self.acknowledge(id, write, dot);
+            Waiter::Client { write_id, dot, key, changed, .. } => {
+                self.acknowledge(id, write_id, dot);
                 if changed {
-                    self.gather_news(id, key);
+                    self.queue_write_notification(id, key);
                 }
             }
         }
     }
 
-    pub(crate) fn gather_news(&mut self, id: HostId, key: Key) {
-        let (now, run) = (self.now, self.run_of(id));
+    pub(crate) fn queue_write_notification(&mut self, id: HostId, key: Key) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        if member.news.push(key) {
-            let at = now.max(member.news_last + WRITE_BATCH_INTERVAL);
-            self.event_queue.push(at, Due::News { host: id, run });
+        if member.unannounced_writes.push(key) {
+            let at = now.max(member.last_write_notification + WRITE_BATCH_INTERVAL);
+            self.event_queue.push(at, SimEvent::WriteNotification { host: id, epoch });
         }
     }
 
     /// The core learns of clients' writes.
-    pub(crate) fn news(&mut self, id: HostId, take: fn(&mut WrittenKeys) -> Vec<Key>) {
-        let (now, run) = (self.now, self.run_of(id));
+    pub(crate) fn notify_writes(&mut self, id: HostId, take_keys: fn(&mut WrittenKeys) -> Vec<Key>) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.news_last = now;
-        let keys = take(&mut member.news);
-        if !member.news.is_empty() {
-            self.event_queue.push(now + WRITE_BATCH_INTERVAL, Due::News { host: id, run });
+        member.last_write_notification = now;
+        let keys = take_keys(&mut member.unannounced_writes);
+        if !member.unannounced_writes.is_empty() {
+            self.event_queue
+                .push(now + WRITE_BATCH_INTERVAL, SimEvent::WriteNotification { host: id, epoch });
         }
-        self.tell(id, Event::LocalWrites { keys });
+        self.handle_core_event(id, Event::LocalWrites { keys });
     }
 
     /// Something must become durable: the flush under way does it, or one is begun.
-    pub(crate) fn want_flush(&mut self, id: HostId, seq: Seq) {
-        let (now, run) = (self.now, self.run_of(id));
+    pub(crate) fn request_flush(&mut self, id: HostId, seq: Seq) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let slow = host.disk.slow.max(1);
-        let micros = host.rng.random_range(60..1_500_u64) * u64::from(slow);
+        let slowdown = host.disk.slowdown.max(1);
+        let micros = host.rng.random_range(60..1_500_u64) * u64::from(slowdown);
         let Some(member) = host.member_mut() else { return };
         let flusher = &mut member.flusher;
-        flusher.wanted = flusher.wanted.max(seq);
-        if flusher.running.is_none()
-            && flusher.wanted > flusher.durable
+        flusher.requested = flusher.requested.max(seq);
+        if flusher.in_progress.is_none()
+            && flusher.requested > flusher.durable
             && member.store.stop_reason().is_none()
         {
-            member.flusher.running = Some((member.store.last_seq(), member.engine.unflushed_count()));
-            self.event_queue.push(now + Duration::from_micros(micros), Due::Flushed { host: id, run });
+            member.flusher.in_progress = Some((member.store.last_seq(), member.engine.unflushed_count()));
+            self.event_queue
+                .push(now + Duration::from_micros(micros), SimEvent::FlushCompleted { host: id, epoch });
         }
     }
 
-    fn flush_some_time(&mut self, id: HostId) {
-        let (now, run) = (self.now, self.run_of(id));
+    fn schedule_background_flush(&mut self, id: HostId) {
+        let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        if !std::mem::replace(&mut member.flusher.idle, true) {
-            self.event_queue.push(now + FLUSH_DELAY_MAX, Due::IdleFlush { host: id, run });
+        if !std::mem::replace(&mut member.flusher.background_flush_scheduled, true) {
+            self.event_queue.push(now + FLUSH_DELAY_MAX, SimEvent::BackgroundFlush { host: id, epoch });
         }
     }
 
-    pub(crate) fn idle_flush(&mut self, id: HostId) {
+    pub(crate) fn handle_background_flush(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        member.flusher.idle = false;
-        let written = member.store.last_seq();
-        self.want_flush(id, written);
+        member.flusher.background_flush_scheduled = false;
+        let written_seq = member.store.last_seq();
+        self.request_flush(id, written_seq);
     }
 
     /// A flush has ended, well or not.
-    pub(crate) fn flushed(&mut self, id: HostId) {
+    pub(crate) fn handle_flush_completed(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        let fails = std::mem::take(&mut host.disk.flush_fails);
+        let should_fail = std::mem::take(&mut host.disk.fail_next_flush);
         let Some(member) = host.member_mut() else { return };
-        let Some((upto, writes)) = member.flusher.running.take() else { return };
-        if fails {
+        let Some((flushed_seq, write_count)) = member.flusher.in_progress.take() else { return };
+        if should_fail {
             member.engine.fail_next_flush();
             let reason = match member.store.flush() {
                 Err(error) => error.to_string(),
                 // Nothing was left to flush: nothing failed.
                 Ok(_) => return,
             };
-            return self.disk_failed(id, &reason);
+            return self.handle_disk_failure(id, &reason);
         }
-        member.engine.flush_first(writes);
-        member.flusher.durable = upto;
-        let (ready, wanted) = (member.flusher.waiting.release(Some(upto)), member.flusher.wanted);
-        self.trace.number(self.now, id, "flushed", upto.0);
-        ready.for_each(|waiter| self.release(id, waiter));
-        self.pump_all(id);
-        self.want_flush(id, wanted);
+        member.engine.flush_first(write_count);
+        member.flusher.durable = flushed_seq;
+        let (ready, requested_seq) =
+            (member.flusher.waiters.release(Some(flushed_seq)), member.flusher.requested);
+        self.trace.hash_number(self.now, id, "flushed", flushed_seq.0);
+        ready.for_each(|waiter| self.wake_waiter(id, waiter));
+        self.drain_all_queues(id);
+        self.request_flush(id, requested_seq);
     }
 
     /// The store has stopped: whoever waits is told, and what rests on what will never be durable never leaves.
-    pub(crate) fn disk_failed(&mut self, id: HostId, reason: &str) {
-        self.trace.say(self.now, || format!("{id} store stopped: {reason}"));
+    pub(crate) fn handle_disk_failure(&mut self, id: HostId, reason: &str) {
+        self.trace.log(self.now, || format!("{id} store stopped: {reason}"));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
-        drop(member.flusher.waiting.release(None));
+        drop(member.flusher.waiters.release(None));
         let durable = member.flusher.durable;
-        let stuck = |out: &Out| out.queue.max_required_seq().is_some_and(|after| after > durable);
-        let peers: Vec<_> = member.outs.iter().filter(|(_, out)| stuck(out)).map(|(peer, _)| *peer).collect();
-        self.tell_stopped(id, reason);
-        peers.into_iter().for_each(|peer| self.close(id, peer));
+        let is_stuck = |outbound: &OutboundPeer| {
+            outbound.queue.max_required_seq().is_some_and(|required_seq| required_seq > durable)
+        };
+        let peers: Vec<_> = member
+            .outbound
+            .iter()
+            .filter(|(_, outbound)| is_stuck(outbound))
+            .map(|(peer, _)| *peer)
+            .collect();
+        self.notify_store_stopped(id, reason);
+        peers.into_iter().for_each(|peer| self.disconnect(id, peer));
     }
 }
 
-fn kind(event: &Event) -> &'static str {
+fn event_kind(event: &Event) -> &'static str {
     match event {
         Event::Wake => "wake",
         Event::Heartbeat { .. } => "heartbeat",
@@ -463,10 +483,10 @@ fn kind(event: &Event) -> &'static str {
     }
 }
 
-fn words(event: &Event) -> String {
+fn describe_event(event: &Event) -> String {
     let mut text = format!("{event:?}");
-    if let Some((at, _)) = text.char_indices().nth(300) {
-        text.truncate(at);
+    if let Some((offset, _)) = text.char_indices().nth(300) {
+        text.truncate(offset);
     }
     text
 }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use gossip::membership::MembershipVersion;
 use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, WriterId};
 
-use crate::checks::{Agreed, Holdings};
+use crate::checks::{AgreedHorizon, MemberHistories};
 use crate::host::HostId;
 
 /// One write.
 #[derive(Clone, Debug)]
-pub(crate) struct Written {
+pub(crate) struct LedgerWrite {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     pub(crate) host: HostId,
@@ -25,162 +25,172 @@ pub(crate) struct Written {
     pub(crate) replaced_by: Vec<Dot>,
     pub(crate) acknowledged: bool,
     /// A disk, or a record, that held it was lost by a fault.
-    pub(crate) hurt: bool,
+    pub(crate) lost_a_copy: bool,
     /// Every disk that held it was lost by a fault.
     pub(crate) lost: bool,
     /// It lies in a quarantine file.
     pub(crate) quarantined: bool,
     /// It was deleted by a delete that made no dot.
-    pub(crate) deleted: bool,
+    pub(crate) deleted_without_dot: bool,
     /// Every member was behind at a time when it had been replaced: it may return.
-    pub(crate) may_return: bool,
+    pub(crate) may_resurrect: bool,
     /// Of these members more than half had it on disk when its client was told so; empty: nobody was told that.
-    pub(crate) with_most_of: BTreeSet<NodeId>,
+    pub(crate) acked_by_majority_of: BTreeSet<NodeId>,
 }
 
-impl Written {
+impl LedgerWrite {
     /// Whether nobody needs to hold it any more, though no write has replaced it.
-    pub(crate) fn is_excused(&self) -> bool {
-        self.lost || self.quarantined || self.deleted
+    pub(crate) fn is_exempt(&self) -> bool {
+        self.lost || self.quarantined || self.deleted_without_dot
     }
 }
 
 /// A delete that a client was told is done.
 #[derive(Clone, Debug)]
-pub(crate) struct Claim {
+pub(crate) struct AckedDelete {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     pub(crate) host: HostId,
     /// What the client was shown and deleted.
-    pub(crate) gone: BTreeSet<Dot>,
+    pub(crate) deleted_dots: BTreeSet<Dot>,
 }
 
 /// All writes.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    pub(crate) dots: BTreeMap<Dot, Written>,
+    pub(crate) writes: BTreeMap<Dot, LedgerWrite>,
     by_key: BTreeMap<(ClusterId, Key), BTreeSet<Dot>>,
-    pub(crate) last_of_writer: BTreeMap<WriterId, Hlc>,
-    pub(crate) last_of_node: BTreeMap<NodeId, Hlc>,
-    pub(crate) claims: Vec<Claim>,
+    pub(crate) last_hlc_by_writer: BTreeMap<WriterId, Hlc>,
+    pub(crate) last_hlc_by_node: BTreeMap<NodeId, Hlc>,
+    pub(crate) acked_deletes: Vec<AckedDelete>,
     /// Writes whose clients wait: number to what was claimed to be gone.
-    pub(crate) pending: BTreeMap<u64, Claim>,
+    pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
     /// Every promise that ever was on a disk: promiser, target, evictor.
-    pub(crate) promised: BTreeSet<(NodeId, NodeId, NodeId)>,
+    pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
     /// Of each member of a cluster, the latest time that it ever published.
     pub(crate) published: BTreeMap<(ClusterId, NodeId), Hlc>,
     /// How far the members of a cluster agree on what has expired.
-    pub(crate) agreed: BTreeMap<ClusterId, Agreed>,
+    pub(crate) agreed_horizons: BTreeMap<ClusterId, AgreedHorizon>,
     /// What each member held, by its own times.
-    pub(crate) holdings: Holdings,
+    pub(crate) histories: MemberHistories,
     /// What tombstones had seen that are off some disk.
     pub(crate) purged: BTreeMap<(ClusterId, Key), Context>,
     /// The greatest watermark, and the greatest horizon, that each cluster ever had on a disk.
-    pub(crate) watermarks: BTreeMap<ClusterId, Hlc>,
-    pub(crate) horizons: BTreeMap<ClusterId, Hlc>,
+    pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
+    pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
     /// Which members a membership's version stands for.
-    pub(crate) versions: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
+    pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
     /// What was last looked at of each host for that: the version, how many ids there were, how many removed.
-    pub(crate) versions_of: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
+    pub(crate) last_checked_version: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
     /// Nodes that somebody has removed, whether they know it or not.
     pub(crate) removed: BTreeSet<NodeId>,
     /// Nodes that somebody has let in.
-    pub(crate) let_in: BTreeSet<(ClusterId, NodeId)>,
+    pub(crate) admitted: BTreeSet<(ClusterId, NodeId)>,
     /// Who has had whom in the membership on its disk.
-    pub(crate) knew: BTreeSet<(NodeId, NodeId)>,
+    pub(crate) known_member_pairs: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose disks were put back, until a session has completed since.
-    pub(crate) put_back: BTreeSet<NodeId>,
+    pub(crate) restored_unvalidated: BTreeSet<NodeId>,
     /// The same, ever.
-    pub(crate) ever_put_back: BTreeSet<NodeId>,
+    pub(crate) ever_restored: BTreeSet<NodeId>,
     /// The same, until they know how far the watermark is.
-    pub(crate) unaware: BTreeSet<NodeId>,
+    pub(crate) restored_with_stale_watermark: BTreeSet<NodeId>,
     /// How often a disk was lost, or a record, or a node has left.
-    pub(crate) losses: u64,
+    pub(crate) data_loss_count: u64,
     /// Values of which a client was told that nothing is stored.
-    pub(crate) not_stored: BTreeSet<(Key, Bytes)>,
+    pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
     /// Who was the first at a host to write on the condition that this is still there.
-    pub(crate) matched: BTreeMap<(HostId, Dot), Dot>,
+    pub(crate) if_match_winners: BTreeMap<(HostId, Dot), Dot>,
     /// What operators have forced: who was to remove whom, or itself.
-    pub(crate) forced: BTreeSet<(NodeId, NodeId)>,
+    pub(crate) forced_removals: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Ledger {
     /// Takes a write in. `replaces` is what it was meant to replace: what its client was shown, or all that its
     /// coordinator held.
-    pub(crate) fn write(&mut self, dot: Dot, written: Written, replaces: &BTreeSet<Dot>) {
-        self.by_key.entry((written.cluster, written.key.clone())).or_default().insert(dot);
-        self.dots.insert(dot, written);
-        for old in replaces {
-            if let Some(old) = self.dots.get_mut(old) {
-                old.replaced_by.push(dot);
+    pub(crate) fn record_write(&mut self, dot: Dot, write: LedgerWrite, replaces: &BTreeSet<Dot>) {
+        self.by_key.entry((write.cluster, write.key.clone())).or_default().insert(dot);
+        self.writes.insert(dot, write);
+        for replaced in replaces {
+            if let Some(replaced) = self.writes.get_mut(replaced) {
+                replaced.replaced_by.push(dot);
             }
         }
     }
 
     /// Every member of a cluster was behind, and they go on with what they hold: what had been deleted may return, and what
     /// had been lost.
-    pub(crate) fn deletes_may_return(&mut self, cluster: ClusterId) {
-        for written in self.dots.values_mut().filter(|written| written.cluster == cluster) {
-            written.may_return |= written.deleted || written.lost || !written.replaced_by.is_empty();
+    pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId) {
+        for write in self.writes.values_mut().filter(|write| write.cluster == cluster) {
+            write.may_resurrect |= write.deleted_without_dot || write.lost || !write.replaced_by.is_empty();
         }
     }
 
     /// Whether it did no harm if this one were back.
-    pub(crate) fn may_return(&self, dot: Dot) -> bool {
-        self.dots.get(&dot).is_some_and(|written| written.may_return)
+    pub(crate) fn may_resurrect(&self, dot: Dot) -> bool {
+        self.writes.get(&dot).is_some_and(|write| write.may_resurrect)
     }
 
     /// These are gone, and no write says so.
-    pub(crate) fn delete_without_a_dot(&mut self, gone: &BTreeSet<Dot>) {
-        for dot in gone {
-            if let Some(written) = self.dots.get_mut(dot) {
-                written.deleted = true;
+    pub(crate) fn record_dotless_delete(&mut self, deleted_dots: &BTreeSet<Dot>) {
+        for dot in deleted_dots {
+            if let Some(write) = self.writes.get_mut(dot) {
+                write.deleted_without_dot = true;
             }
         }
     }
 
     /// Whether a value has expired for everybody.
-    pub(crate) fn is_expired(&self, written: &Written) -> bool {
-        self.agreed.get(&written.cluster).is_some_and(|agreed| written.expiry.is_expired_at(agreed.horizon))
+    pub(crate) fn is_expired(&self, write: &LedgerWrite) -> bool {
+        self.agreed_horizons
+            .get(&write.cluster)
+            .is_some_and(|agreed| write.expiry.is_expired_at(agreed.horizon))
     }
 
     /// Whether a write was replaced by one of these, or by one that was replaced so in its turn.
-    pub(crate) fn is_replaced(&self, written: &Written, by: &dyn Fn(Dot, &Written) -> bool) -> bool {
-        let mut left: Vec<Dot> = written.replaced_by.clone();
-        let mut looked = BTreeSet::new();
-        while let Some(dot) = left.pop() {
-            let Some(later) = self.dots.get(&dot).filter(|_| looked.insert(dot)) else { continue };
-            if by(dot, later) {
+    pub(crate) fn is_replaced(
+        &self,
+        write: &LedgerWrite,
+        predicate: &dyn Fn(Dot, &LedgerWrite) -> bool,
+    ) -> bool {
+        let mut stack: Vec<Dot> = write.replaced_by.clone();
+        let mut visited = BTreeSet::new();
+        while let Some(dot) = stack.pop() {
+            let Some(successor) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
+            if predicate(dot, successor) {
                 return true;
             }
-            left.extend(&later.replaced_by);
+            stack.extend(&successor.replaced_by);
         }
         false
     }
 
     /// Whether nobody needs to remember a write any more at this watermark: it has expired, it deleted, or was replaced by
     /// one that deleted, has expired, or is nowhere any more. `known` says which other writes are accounted for.
-    pub(crate) fn is_forgotten(&self, dot: Dot, watermark: Hlc, known: &dyn Fn(Dot) -> bool) -> bool {
-        let mut left = vec![dot];
-        let mut looked = BTreeSet::new();
-        while let Some(dot) = left.pop() {
-            let Some(written) = self.dots.get(&dot).filter(|_| looked.insert(dot)) else { continue };
-            let is_gone = looked.len() > 1 && written.is_excused();
-            let is_empty = written.hash.is_none() || self.is_expired(written) || is_gone;
-            if (is_empty && dot.hlc <= watermark) || (looked.len() > 1 && known(dot)) {
+    pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
+        let mut stack = vec![dot];
+        let mut visited = BTreeSet::new();
+        while let Some(dot) = stack.pop() {
+            let Some(write) = self.writes.get(&dot).filter(|_| visited.insert(dot)) else { continue };
+            let is_exempt_successor = visited.len() > 1 && write.is_exempt();
+            let has_no_live_value = write.hash.is_none() || self.is_expired(write) || is_exempt_successor;
+            if (has_no_live_value && dot.hlc <= watermark) || (visited.len() > 1 && is_covered(dot)) {
                 return true;
             }
-            if looked.len() == 1 && self.is_expired(written) {
+            if visited.len() == 1 && self.is_expired(write) {
                 return true;
             }
-            left.extend(&written.replaced_by);
+            stack.extend(&write.replaced_by);
         }
         false
     }
 
     /// The writes of a key.
-    pub(crate) fn of_key(&self, cluster: ClusterId, key: &Key) -> impl Iterator<Item = (Dot, &Written)> {
+    pub(crate) fn writes_for_key(
+        &self,
+        cluster: ClusterId,
+        key: &Key,
+    ) -> impl Iterator<Item = (Dot, &LedgerWrite)> {
         let dots = self.by_key.get(&(cluster, key.clone())).into_iter().flatten();
-        dots.filter_map(|dot| Some((*dot, self.dots.get(dot)?)))
+        dots.filter_map(|dot| Some((*dot, self.writes.get(dot)?)))
     }
 }

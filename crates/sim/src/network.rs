@@ -17,9 +17,9 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use storage::Seq;
 
-use crate::host::{HostId, Out};
-use crate::thin::ThinLink;
-use crate::world::{Due, RngSource, World};
+use crate::host::{HostId, OutboundPeer};
+use crate::throttle::ThrottledLink;
+use crate::world::{RngSource, SimEvent, World};
 
 /// How the network treats what is sent, apart from faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,62 +27,62 @@ pub struct NetworkConfig {
     /// The shortest way takes this long.
     pub delay_min: Duration,
     /// Most take no longer than this.
-    pub delay_usual: Duration,
-    /// Of so many thousandths each takes up to `delay_long`.
-    pub long_permille: u32,
+    pub delay_typical: Duration,
+    /// Of so many thousandths each takes up to `delay_tail`.
+    pub tail_permille: u32,
     /// The longest way.
-    pub delay_long: Duration,
+    pub delay_tail: Duration,
     /// Datagrams lost, in thousandths.
-    pub lost_permille: u32,
+    pub loss_permille: u32,
     /// Datagrams that come twice, in thousandths.
-    pub doubled_permille: u32,
+    pub duplicate_permille: u32,
     /// How many bytes of frames pass in a millisecond.
-    pub bytes_a_ms: u32,
+    pub bytes_per_ms: u32,
     /// A frame that is lost, as datagrams are, is sent again after this time; zero where no frame is ever lost.
-    pub resent_after: Duration,
+    pub retransmit_timeout: Duration,
 }
 
 impl Default for NetworkConfig {
     fn default() -> Self {
         Self {
             delay_min: Duration::from_micros(80),
-            delay_usual: Duration::from_micros(900),
-            long_permille: 20,
-            delay_long: Duration::from_millis(40),
-            lost_permille: 0,
-            doubled_permille: 0,
-            bytes_a_ms: 100_000,
-            resent_after: Duration::ZERO,
+            delay_typical: Duration::from_micros(900),
+            tail_permille: 20,
+            delay_tail: Duration::from_millis(40),
+            loss_permille: 0,
+            duplicate_permille: 0,
+            bytes_per_ms: 100_000,
+            retransmit_timeout: Duration::ZERO,
         }
     }
 }
 
 /// Nobody goes on sending for longer than this.
-const RESENT_MAX: Duration = Duration::from_secs(20);
+const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
 /// One direction between two machines.
-pub(crate) type Way = (HostId, HostId);
+pub(crate) type NetworkPath = (HostId, HostId);
 
 /// The network.
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(crate) config: NetworkConfig,
     /// How many faults block a way now.
-    blocked: BTreeMap<Way, u32>,
+    blocked: BTreeMap<NetworkPath, u32>,
     /// How many faults lose all datagrams that a machine sends, and all that are for it.
-    muted: BTreeMap<HostId, (u32, u32)>,
+    datagram_filters: BTreeMap<HostId, (u32, u32)>,
     /// How many times longer than usual a way takes.
-    slow: BTreeMap<Way, u32>,
+    slowdowns: BTreeMap<NetworkPath, u32>,
     /// The ways with little bandwidth.
-    pub(crate) thin: BTreeMap<Way, ThinLink>,
+    pub(crate) throttles: BTreeMap<NetworkPath, ThrottledLink>,
     /// The ways on which connections stall, each with the longest frame that passes.
-    pub(crate) stalls: BTreeMap<Way, usize>,
+    pub(crate) stalls: BTreeMap<NetworkPath, usize>,
     /// Who listens where.
     listeners: BTreeMap<String, HostId>,
     /// Names that lead to a machine wherever it is, as a name service's do.
-    names: BTreeMap<String, HostId>,
+    dns_names: BTreeMap<String, HostId>,
     rng_source: RngSource,
-    rngs: BTreeMap<Way, StdRng>,
+    rngs: BTreeMap<NetworkPath, StdRng>,
     shares_rng: bool,
 }
 
@@ -91,12 +91,12 @@ impl Network {
         Self {
             config,
             blocked: BTreeMap::new(),
-            muted: BTreeMap::new(),
-            slow: BTreeMap::new(),
-            thin: BTreeMap::new(),
+            datagram_filters: BTreeMap::new(),
+            slowdowns: BTreeMap::new(),
+            throttles: BTreeMap::new(),
             stalls: BTreeMap::new(),
             listeners: BTreeMap::new(),
-            names: BTreeMap::new(),
+            dns_names: BTreeMap::new(),
             rng_source,
             rngs: BTreeMap::new(),
             shares_rng: false,
@@ -115,18 +115,18 @@ impl Network {
 
     /// A machine is reached at this address from now on, and at no other.
     pub(crate) fn listen(&mut self, host: HostId, address: &str) {
-        self.listeners.retain(|_, other| *other != host);
+        self.listeners.retain(|_, listener| *listener != host);
         self.listeners.insert(address.to_owned(), host);
     }
 
     /// A machine has this name for ever.
-    pub(crate) fn name(&mut self, host: HostId, name: String) {
-        self.names.insert(name, host);
+    pub(crate) fn register_dns_name(&mut self, host: HostId, name: String) {
+        self.dns_names.insert(name, host);
     }
 
     /// Who is reached there, by address or name.
-    pub(crate) fn at(&self, address: &str) -> Option<HostId> {
-        self.listeners.get(address).or_else(|| self.names.get(address)).copied()
+    pub(crate) fn resolve(&self, address: &str) -> Option<HostId> {
+        self.listeners.get(address).or_else(|| self.dns_names.get(address)).copied()
     }
 
     /// Nothing passes from one to the other any more; once more for each call.
@@ -136,118 +136,131 @@ impl Network {
 
     /// Undoes one [`Network::block`].
     pub(crate) fn unblock(&mut self, from: HostId, to: HostId) {
-        if let Some(times) = self.blocked.get_mut(&(from, to)) {
-            *times = times.saturating_sub(1);
+        if let Some(count) = self.blocked.get_mut(&(from, to)) {
+            *count = count.saturating_sub(1);
         }
     }
 
     /// Whether nothing passes this way.
     pub(crate) fn is_blocked(&self, from: HostId, to: HostId) -> bool {
-        self.blocked.get(&(from, to)).is_some_and(|times| *times > 0)
+        self.blocked.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
     /// Whether a connection between the two is dead in either direction: then neither goes on.
-    pub(crate) fn is_cut(&self, one: HostId, other: HostId) -> bool {
-        self.is_blocked(one, other) || self.is_blocked(other, one)
+    pub(crate) fn is_partitioned(&self, a: HostId, b: HostId) -> bool {
+        self.is_blocked(a, b) || self.is_blocked(b, a)
     }
 
     /// Datagrams that a machine sends, or that are for it, are lost from now on, or not any more; connections are as before.
     /// Once more for each call.
-    pub(crate) fn mute(&mut self, host: HostId, (sent, received): (bool, bool), on: bool) {
-        let muted = self.muted.entry(host).or_default();
-        for (times, _) in [(&mut muted.0, sent), (&mut muted.1, received)].into_iter().filter(|(_, is)| *is) {
-            *times = if on { *times + 1 } else { times.saturating_sub(1) };
+    pub(crate) fn set_datagram_filter(
+        &mut self,
+        host: HostId,
+        (outgoing, incoming): (bool, bool),
+        enabled: bool,
+    ) {
+        let filters = self.datagram_filters.entry(host).or_default();
+        for (count, _) in [(&mut filters.0, outgoing), (&mut filters.1, incoming)]
+            .into_iter()
+            .filter(|(_, is_selected)| *is_selected)
+        {
+            *count = if enabled { *count + 1 } else { count.saturating_sub(1) };
         }
     }
 
-    fn is_muted(&self, from: HostId, to: HostId) -> bool {
-        self.muted.get(&from).is_some_and(|(sent, _)| *sent > 0)
-            || self.muted.get(&to).is_some_and(|(_, received)| *received > 0)
+    fn is_datagram_filtered(&self, from: HostId, to: HostId) -> bool {
+        self.datagram_filters.get(&from).is_some_and(|(outgoing, _)| *outgoing > 0)
+            || self.datagram_filters.get(&to).is_some_and(|(_, incoming)| *incoming > 0)
     }
 
     /// Everything takes so many times longer both ways; 1 is as usual.
-    pub(crate) fn set_slow(&mut self, one: HostId, other: HostId, times: u32) {
-        for way in [(one, other), (other, one)] {
-            self.slow.insert(way, times.max(1));
+    pub(crate) fn set_slowdown(&mut self, a: HostId, b: HostId, factor: u32) {
+        for path in [(a, b), (b, a)] {
+            self.slowdowns.insert(path, factor.max(1));
         }
     }
 
     /// How many times longer than usual everything takes between the two.
-    fn slowness(&self, one: HostId, other: HostId) -> u32 {
-        self.slow.get(&(one, other)).copied().unwrap_or(1)
+    fn slowdown(&self, a: HostId, b: HostId) -> u32 {
+        self.slowdowns.get(&(a, b)).copied().unwrap_or(1)
     }
 
     /// Which ways are slow.
-    fn slow_ways(&self) -> Vec<Way> {
-        self.slow.iter().filter(|(_, times)| **times > 1).map(|(way, _)| *way).collect()
+    fn slowed_paths(&self) -> Vec<NetworkPath> {
+        self.slowdowns.iter().filter(|(_, factor)| **factor > 1).map(|(path, _)| *path).collect()
     }
 
     /// No way is blocked or slow, and nothing is lost or doubled by chance. Whoever is muted stays so: without a datagram all must
     /// become equal, too.
-    pub(crate) fn heal(&mut self) {
+    pub(crate) fn clear_faults(&mut self) {
         self.blocked.clear();
-        self.slow.clear();
+        self.slowdowns.clear();
         self.stalls.clear();
-        (self.config.lost_permille, self.config.doubled_permille) = (0, 0);
+        (self.config.loss_permille, self.config.duplicate_permille) = (0, 0);
     }
 
     fn rng(&mut self, from: HostId, to: HostId) -> &mut StdRng {
         let rng_source = self.rng_source;
         let to = if self.shares_rng { HostId(0) } else { to };
-        let make = || rng_source.of("network", (u64::from(from.0), u64::from(to.0)));
-        self.rngs.entry((from, to)).or_insert_with(make)
+        let new_rng = || rng_source.derive("network", (u64::from(from.0), u64::from(to.0)));
+        self.rngs.entry((from, to)).or_insert_with(new_rng)
     }
 
     /// How long so many bytes take this way, this time.
-    pub(crate) fn delay(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
-        let NetworkConfig { delay_min, delay_usual, long_permille, delay_long, bytes_a_ms, .. } = self.config;
+    pub(crate) fn sample_delay(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
+        let NetworkConfig { delay_min, delay_typical, tail_permille, delay_tail, bytes_per_ms, .. } =
+            self.config;
         let rng = self.rng(from, to);
-        let long = rng.random_range(0..1_000) < long_permille;
-        let (least, most) = if long { (delay_usual, delay_long) } else { (delay_min, delay_usual) };
-        let way = rng.random_range(least.as_micros() as u64..=most.max(least).as_micros() as u64);
-        let bulk = bytes as u64 * 1_000 / u64::from(bytes_a_ms.max(1));
-        let latency = self.thin.get(&(from, to)).map_or(Duration::ZERO, |thin| thin.round_trip / 2);
-        Duration::from_micros(way + bulk) * self.slowness(from, to) + latency
+        let is_tail = rng.random_range(0..1_000) < tail_permille;
+        let (min, max) = if is_tail { (delay_typical, delay_tail) } else { (delay_min, delay_typical) };
+        let base_micros = rng.random_range(min.as_micros() as u64..=max.max(min).as_micros() as u64);
+        let transfer_micros = bytes as u64 * 1_000 / u64::from(bytes_per_ms.max(1));
+        let latency =
+            self.throttles.get(&(from, to)).map_or(Duration::ZERO, |throttle| throttle.round_trip / 2);
+        Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to) + latency
     }
 
     /// How much longer a frame takes since it was lost and sent again, perhaps more than once.
-    pub(crate) fn resent(&mut self, from: HostId, to: HostId) -> Duration {
-        let NetworkConfig { lost_permille, resent_after, .. } = self.config;
-        let mut longer = Duration::ZERO;
-        if !resent_after.is_zero() && lost_permille > 0 {
-            let mut wait = resent_after;
-            while self.rng(from, to).random_range(0..1_000) < lost_permille && longer < RESENT_MAX {
-                longer += wait;
-                wait *= 2;
+    pub(crate) fn retransmit_delay(&mut self, from: HostId, to: HostId) -> Duration {
+        let NetworkConfig { loss_permille, retransmit_timeout, .. } = self.config;
+        let mut extra_delay = Duration::ZERO;
+        if !retransmit_timeout.is_zero() && loss_permille > 0 {
+            let mut timeout = retransmit_timeout;
+            while self.rng(from, to).random_range(0..1_000) < loss_permille
+                && extra_delay < RETRANSMIT_DELAY_MAX
+            {
+                extra_delay += timeout;
+                timeout *= 2;
             }
         }
-        longer
+        extra_delay
     }
 
     /// After what times a datagram arrives: none if it is lost, two if it comes twice.
-    pub(crate) fn datagram(&mut self, from: HostId, to: HostId, bytes: usize) -> Vec<Duration> {
-        let NetworkConfig { lost_permille, doubled_permille, .. } = self.config;
+    pub(crate) fn datagram_delays(&mut self, from: HostId, to: HostId, bytes: usize) -> Vec<Duration> {
+        let NetworkConfig { loss_permille, duplicate_permille, .. } = self.config;
         let rng = self.rng(from, to);
         // Drawn whether or not it matters, so that a fault does not shift what comes behind it.
-        let (lost, doubled) = (rng.random_range(0..1_000), rng.random_range(0..1_000));
-        let times = [self.delay(from, to, bytes), self.delay(from, to, bytes) * 3];
-        let lost = lost < lost_permille || self.is_blocked(from, to) || self.is_muted(from, to);
-        let come = match (lost, doubled < doubled_permille) {
+        let (loss_roll, duplicate_roll) = (rng.random_range(0..1_000), rng.random_range(0..1_000));
+        let delays = [self.sample_delay(from, to, bytes), self.sample_delay(from, to, bytes) * 3];
+        let is_lost =
+            loss_roll < loss_permille || self.is_blocked(from, to) || self.is_datagram_filtered(from, to);
+        let copies = match (is_lost, duplicate_roll < duplicate_permille) {
             (true, _) => 0,
             (false, false) => 1,
             (false, true) => 2,
         };
-        times.into_iter().take(come).collect()
+        delays.into_iter().take(copies).collect()
     }
 
     /// How much of a pause a machine waits before it tries to connect again: a half to all of it.
-    pub(crate) fn share_of_pause(&mut self, host: HostId) -> f64 {
-        0.5 + self.draw(host, host, 500) as f64 / 1_000.0
+    pub(crate) fn backoff_jitter(&mut self, host: HostId) -> f64 {
+        0.5 + self.random_below(host, host, 500) as f64 / 1_000.0
     }
 
     /// A draw between 0 and `below`, for what happens this way.
-    pub(crate) fn draw(&mut self, from: HostId, to: HostId, below: u64) -> u64 {
-        self.rng(from, to).random_range(0..below.max(1))
+    pub(crate) fn random_below(&mut self, from: HostId, to: HostId, bound: u64) -> u64 {
+        self.rng(from, to).random_range(0..bound.max(1))
     }
 }
 
@@ -257,251 +270,280 @@ impl World {
     pub(crate) fn dial(&mut self, host: HostId, peer: NodeId) {
         let (now, mut is_due) = (self.now, false);
         // What was put forward comes twice.
-        self.with_out(host, peer, |out| {
-            is_due = out.dials_at.take_if(|at| *at <= now).is_some();
-            out.is_there &= !is_due;
+        self.with_outbound(host, peer, |outbound| {
+            is_due = outbound.next_dial_at.take_if(|at| *at <= now).is_some();
+            outbound.skip_backoff &= !is_due;
         });
-        let Some(h) = self.hosts.get(&host).filter(|_| is_due) else { return };
-        let (run, Some(member)) = (h.run, h.member()) else { return };
-        let Some(out) = member.outs.get(&peer) else { return };
-        let (cluster, from_node, from_incarnation) = (member.cluster, member.node, member.incarnation);
-        let Some(to) = self.net.at(&out.address).filter(|to| !self.net.is_cut(host, *to)) else {
+        let Some(sim_host) = self.hosts.get(&host).filter(|_| is_due) else { return };
+        let (epoch, Some(member)) = (sim_host.epoch, sim_host.member()) else { return };
+        let Some(outbound) = member.outbound.get(&peer) else { return };
+        let (cluster, dialer_node, dialer_incarnation) = (member.cluster, member.node, member.incarnation);
+        let Some(to) = self.net.resolve(&outbound.address).filter(|to| !self.net.is_partitioned(host, *to))
+        else {
             return self
                 .event_queue
-                .push(now + CONNECT_TIMEOUT, Due::DialFailed { host, run, peer, refused: false });
+                .push(now + CONNECT_TIMEOUT, SimEvent::DialFailed { host, epoch, peer, refused: false });
         };
-        self.links_made += 1;
-        let id = LinkId(self.links_made);
-        let delay = self.net.delay(host, to, 200);
-        let link = Link {
-            from: host,
-            to,
-            from_run: run,
-            to_run: 0,
+        self.last_connection_id += 1;
+        let id = ConnectionId(self.last_connection_id);
+        let delay = self.net.sample_delay(host, to, 200);
+        let conn = SimConnection {
+            dialer: host,
+            acceptor: to,
+            dialer_epoch: epoch,
+            acceptor_epoch: 0,
             cluster,
-            from_node,
-            from_incarnation,
-            to_node: peer,
-            to_incarnation: None,
-            from_open: false,
-            to_open: false,
+            dialer_node,
+            dialer_incarnation,
+            acceptor_node: peer,
+            acceptor_incarnation: None,
+            dialer_open: false,
+            acceptor_open: false,
             in_flight: VecDeque::new(),
             last_arrival: now,
-            stalled: None,
-            reports_progress: false,
-            broken: false,
-            from_told: false,
-            to_told: false,
+            stalled_since: None,
+            progress_report_scheduled: false,
+            is_broken: false,
+            dialer_notified: false,
+            acceptor_notified: false,
         };
-        self.links.insert(id, link);
-        self.with_out(host, peer, |out| out.link = Some(id));
-        self.event_queue.push(now + delay, Due::Hello { link: id });
+        self.connections.insert(id, conn);
+        self.with_outbound(host, peer, |outbound| outbound.conn = Some(id));
+        self.event_queue.push(now + delay, SimEvent::Hello { conn: id });
     }
 
-    fn with_out(&mut self, host: HostId, peer: NodeId, change: impl FnOnce(&mut Out)) {
+    fn with_outbound(&mut self, host: HostId, peer: NodeId, update: impl FnOnce(&mut OutboundPeer)) {
         let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
-        if let Some(out) = member.and_then(|m| m.outs.get_mut(&peer)) {
-            change(out);
+        if let Some(outbound) = member.and_then(|member| member.outbound.get_mut(&peer)) {
+            update(outbound);
         }
     }
 
     /// The peer has moved, or has connected to this host: the next attempt need not wait.
-    pub(crate) fn is_there(&mut self, host: HostId, peer: NodeId) {
-        let (soon, mut is_sooner) = (self.now + AT_ONCE, false);
-        self.with_out(host, peer, |out| {
-            out.not_before = Duration::ZERO;
-            out.is_there = out.dials_at.is_none();
-            is_sooner = out.dials_at.is_some_and(|at| at > soon);
-            out.dials_at = out.dials_at.map(|at| at.min(soon));
+    pub(crate) fn expedite_dial(&mut self, host: HostId, peer: NodeId) {
+        let (soon, mut was_expedited) = (self.now + LOCAL_DELAY, false);
+        self.with_outbound(host, peer, |outbound| {
+            outbound.backoff_until = Duration::ZERO;
+            outbound.skip_backoff = outbound.next_dial_at.is_none();
+            was_expedited = outbound.next_dial_at.is_some_and(|at| at > soon);
+            outbound.next_dial_at = outbound.next_dial_at.map(|at| at.min(soon));
         });
-        if is_sooner {
-            self.event_queue.push(soon, Due::Dial { host, run: self.run_of(host), peer });
+        if was_expedited {
+            self.event_queue.push(soon, SimEvent::Dial { host, epoch: self.epoch_of(host), peer });
         }
     }
 
     /// A dialer's first words have arrived.
-    pub(crate) fn hello(&mut self, id: LinkId) {
-        let Some(link) = self.links.get(&id) else { return };
-        let (from, to, peer, incarnation) = (link.from, link.to, link.from_node, link.from_incarnation);
-        let (wanted, cluster, dialer_run) = (link.to_node, link.cluster, link.from_run);
+    pub(crate) fn handle_hello(&mut self, id: ConnectionId) {
+        let Some(conn) = self.connections.get(&id) else { return };
+        let (from, to, peer, incarnation) =
+            (conn.dialer, conn.acceptor, conn.dialer_node, conn.dialer_incarnation);
+        let (expected_node, cluster, dialer_epoch) = (conn.acceptor_node, conn.cluster, conn.dialer_epoch);
         let now = self.now;
-        let back = self.net.delay(to, from, 100);
-        let run = self.run_of(to);
+        let return_delay = self.net.sample_delay(to, from, 100);
+        let epoch = self.epoch_of(to);
         let Some(host) = self.hosts.get_mut(&to) else { return };
-        let (address, listens) = (host.address.clone(), !host.is_down());
+        let (address, is_listening) = (host.address.clone(), !host.is_down());
         if host.member().is_none() {
             // Nobody listens, or has not joined yet.
-            return self.dial_fails(id, now + back, listens);
+            return self.fail_dial(id, now + return_delay, is_listening);
         }
-        let speaks = |host: HostId| self.hosts.get(&host).map(|host| host.speaks);
-        if let (Some(one), Some(other)) = (speaks(from), speaks(to))
-            && !one.overlaps(other)
+        let wire_versions = |host: HostId| self.hosts.get(&host).map(|host| host.wire_versions);
+        if let (Some(dialer_versions), Some(acceptor_versions)) = (wire_versions(from), wire_versions(to))
+            && !dialer_versions.overlaps(acceptor_versions)
         {
-            let said = |versions: WireVersions| format!("{} to {}", versions.oldest, versions.newest);
-            self.trace.say(now, || {
+            let describe = |versions: WireVersions| format!("{} to {}", versions.oldest, versions.newest);
+            self.trace.log(now, || {
                 format!(
                     "{to} refuses {from}: wire versions {} were offered, {} are spoken",
-                    said(one),
-                    said(other)
+                    describe(dialer_versions),
+                    describe(acceptor_versions)
                 )
             });
-            return self.dial_fails(id, now + back, true);
+            return self.fail_dial(id, now + return_delay, true);
         }
-        let contact = self.hosts.get(&from).map_or(address, |h| h.address.clone());
+        let dialer_address = self.hosts.get(&from).map_or(address, |h| h.address.clone());
         let Some(member) = self.hosts.get_mut(&to).and_then(|h| h.member_mut()) else { return };
-        if member.cluster != cluster || member.node == peer || member.node != wanted {
-            return self.dial_fails(id, now + back, true);
+        if member.cluster != cluster || member.node == peer || member.node != expected_node {
+            return self.fail_dial(id, now + return_delay, true);
         }
-        let own_incarnation = member.incarnation;
-        let before = member.accepted.insert(peer, id);
-        let out = member.outs.get(&peer);
-        let own = out.and_then(|out| out.link);
-        let awaited = out.is_some_and(|out| !out.open && out.address == contact);
-        let next = Connection { dialed: false, incarnation };
-        if let Some(before) = before.filter(|before| self.gives_way((*before, Side::To), next)) {
+        let local_incarnation = member.incarnation;
+        let previous_inbound = member.inbound.insert(peer, id);
+        let outbound = member.outbound.get(&peer);
+        let outbound_id = outbound.and_then(|outbound| outbound.conn);
+        let should_dial_back =
+            outbound.is_some_and(|outbound| !outbound.is_open && outbound.address == dialer_address);
+        let new_connection = Connection { dialed: false, incarnation };
+        if let Some(previous_inbound) = previous_inbound.filter(|previous_inbound| {
+            self.is_superseded((*previous_inbound, Side::Acceptor), new_connection)
+        }) {
             // The end of the other is told first.
-            self.lose_side(before, Side::To);
-            self.event_queue.push(now + back, Due::Lost { link: before, side: Side::From });
+            self.handle_connection_lost(previous_inbound, Side::Acceptor);
+            self.event_queue.push(
+                now + return_delay,
+                SimEvent::ConnectionLost { conn: previous_inbound, side: Side::Dialer },
+            );
         }
-        if awaited {
-            self.is_there(to, peer);
+        if should_dial_back {
+            self.expedite_dial(to, peer);
         }
-        if let Some(own) = own.filter(|own| self.gives_way((*own, Side::From), next)) {
-            self.break_link(own, Some(to), false);
+        if let Some(outbound_id) =
+            outbound_id.filter(|outbound_id| self.is_superseded((*outbound_id, Side::Dialer), new_connection))
+        {
+            self.break_connection(outbound_id, Some(to), false);
         }
-        let cut = self.net.is_cut(from, to);
-        let Some(link) = self.links.get_mut(&id) else { return };
-        (link.to_run, link.to_open, link.to_incarnation, link.from_told) =
-            (run, true, Some(own_incarnation), cut);
-        self.tell(to, Event::Connected { peer, incarnation, address: Some(contact), supports_gc: true });
-        if cut {
+        let is_partitioned = self.net.is_partitioned(from, to);
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        (conn.acceptor_epoch, conn.acceptor_open, conn.acceptor_incarnation, conn.dialer_notified) =
+            (epoch, true, Some(local_incarnation), is_partitioned);
+        self.handle_core_event(
+            to,
+            Event::Connected { peer, incarnation, address: Some(dialer_address), supports_gc: true },
+        );
+        if is_partitioned {
             self.event_queue.push(
                 now + CONNECT_TIMEOUT,
-                Due::DialFailed { host: from, run: dialer_run, peer: wanted, refused: false },
+                SimEvent::DialFailed { host: from, epoch: dialer_epoch, peer: expected_node, refused: false },
             );
-            self.event_queue.push(now + IDLE_TIMEOUT, Due::Lost { link: id, side: Side::To });
+            self.event_queue
+                .push(now + IDLE_TIMEOUT, SimEvent::ConnectionLost { conn: id, side: Side::Acceptor });
             return;
         }
-        self.event_queue.push(now + back, Due::Welcome { link: id });
+        self.event_queue.push(now + return_delay, SimEvent::Welcome { conn: id });
     }
 
     /// Whether a connection ends, which a host has at this side, as the peer's next one begins.
-    fn gives_way(&self, (link, side): (LinkId, Side), next: Connection) -> bool {
-        let Some(link) = self.links.get(&link) else { return false };
-        let (dialed, peer) = match side {
-            Side::From => (true, link.to_incarnation),
-            Side::To => (false, Some(link.from_incarnation)),
+    fn is_superseded(&self, (id, side): (ConnectionId, Side), new_connection: Connection) -> bool {
+        let Some(conn) = self.connections.get(&id) else { return false };
+        let (dialed, peer_incarnation) = match side {
+            Side::Dialer => (true, conn.acceptor_incarnation),
+            Side::Acceptor => (false, Some(conn.dialer_incarnation)),
         };
-        peer.is_some_and(|incarnation| Connection { dialed, incarnation }.superseded_by(next).is_some())
+        peer_incarnation.is_some_and(|incarnation| {
+            Connection { dialed, incarnation }.superseded_by(new_connection).is_some()
+        })
     }
 
-    fn dial_fails(&mut self, id: LinkId, at: Duration, refused: bool) {
-        let Some(link) = self.links.remove(&id) else { return };
-        let at = if self.net.is_cut(link.from, link.to) { self.now + CONNECT_TIMEOUT } else { at };
-        let due = Due::DialFailed { host: link.from, run: link.from_run, peer: link.to_node, refused };
-        self.event_queue.push(at, due);
+    fn fail_dial(&mut self, id: ConnectionId, at: Duration, refused: bool) {
+        let Some(conn) = self.connections.remove(&id) else { return };
+        let at =
+            if self.net.is_partitioned(conn.dialer, conn.acceptor) { self.now + CONNECT_TIMEOUT } else { at };
+        let event = SimEvent::DialFailed {
+            host: conn.dialer,
+            epoch: conn.dialer_epoch,
+            peer: conn.acceptor_node,
+            refused,
+        };
+        self.event_queue.push(at, event);
     }
 
     /// The dialer hears that it is welcome.
-    pub(crate) fn welcome(&mut self, id: LinkId) {
+    pub(crate) fn handle_welcome(&mut self, id: ConnectionId) {
         let now = self.now;
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let (from, peer, incarnation, run) = (link.from, link.to_node, link.to_incarnation, link.from_run);
-        let broken = link.broken;
-        let Some(incarnation) = incarnation.filter(|_| !broken && run == self.run_of(from)) else {
-            return self.break_link(id, None, false);
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let (from, peer, incarnation, epoch) =
+            (conn.dialer, conn.acceptor_node, conn.acceptor_incarnation, conn.dialer_epoch);
+        let is_broken = conn.is_broken;
+        let Some(incarnation) = incarnation.filter(|_| !is_broken && epoch == self.epoch_of(from)) else {
+            return self.break_connection(id, None, false);
         };
         let Some(member) = self.hosts.get_mut(&from).and_then(|h| h.member_mut()) else { return };
-        let accepted = member.accepted.get(&peer).copied();
-        match member.outs.get_mut(&peer) {
-            Some(out) if out.link == Some(id) => {
-                (out.open, out.since, out.dialing, out.is_there) = (true, now, false, false);
+        let inbound_id = member.inbound.get(&peer).copied();
+        match member.outbound.get_mut(&peer) {
+            Some(outbound) if outbound.conn == Some(id) => {
+                (outbound.is_open, outbound.connected_at, outbound.is_dialing, outbound.skip_backoff) =
+                    (true, now, false, false);
             }
-            _ => return self.break_link(id, Some(from), false),
+            _ => return self.break_connection(id, Some(from), false),
         }
-        if let Some(link) = self.links.get_mut(&id) {
-            link.from_open = true;
+        if let Some(conn) = self.connections.get_mut(&id) {
+            conn.dialer_open = true;
         }
-        let next = Connection { dialed: true, incarnation };
-        if let Some(other) = accepted.filter(|other| self.gives_way((*other, Side::To), next)) {
-            self.break_link(other, Some(from), false);
+        let new_connection = Connection { dialed: true, incarnation };
+        if let Some(existing) =
+            inbound_id.filter(|existing| self.is_superseded((*existing, Side::Acceptor), new_connection))
+        {
+            self.break_connection(existing, Some(from), false);
         }
-        self.tell(from, Event::Connected { peer, incarnation, address: None, supports_gc: true });
-        self.pump(from, peer);
+        self.handle_core_event(
+            from,
+            Event::Connected { peer, incarnation, address: None, supports_gc: true },
+        );
+        self.drain_queue(from, peer);
     }
 
     /// No connection could be made.
-    pub(crate) fn dial_failed(&mut self, host: HostId, peer: NodeId, refused: bool) {
+    pub(crate) fn handle_dial_failed(&mut self, host: HostId, peer: NodeId, refused: bool) {
         let now = self.now;
-        let share = self.net.share_of_pause(host);
-        let mut overdue = false;
-        self.with_out(host, peer, |out| {
-            if out.open {
+        let jitter = self.net.backoff_jitter(host);
+        let mut is_overdue = false;
+        self.with_outbound(host, peer, |outbound| {
+            if outbound.is_open {
                 return;
             }
-            (out.link, out.dialing) = (None, false);
+            (outbound.conn, outbound.is_dialing) = (None, false);
             if refused {
-                out.backoff.set_to_max();
+                outbound.backoff.set_to_max();
             }
-            out.not_before = now + out.backoff.next_delay(share);
-            if std::mem::take(&mut out.is_there) {
-                out.not_before = now;
+            outbound.backoff_until = now + outbound.backoff.next_delay(jitter);
+            if std::mem::take(&mut outbound.skip_backoff) {
+                outbound.backoff_until = now;
             }
-            overdue = out.queue.oldest_queued_at().is_some_and(|since| now >= since + QUEUE_TIMEOUT);
-            if overdue {
-                out.lose();
+            is_overdue = outbound.queue.oldest_queued_at().is_some_and(|since| now >= since + QUEUE_TIMEOUT);
+            if is_overdue {
+                outbound.clear_queue();
             }
         });
-        if overdue {
-            self.tell(host, Event::Disconnected { peer, dialed: true });
+        if is_overdue {
+            self.handle_core_event(host, Event::Disconnected { peer, dialed: true });
         }
-        self.pump(host, peer);
+        self.drain_queue(host, peer);
     }
 }
 
 // Connections between members: one a direction, in order, each frame at most once. As the program's transport does it.
 
 /// What a machine needs to take note of something of its own.
-const AT_ONCE: Duration = Duration::from_micros(5);
+const LOCAL_DELAY: Duration = Duration::from_micros(5);
 
 /// A connection, by the order in which they were dialed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct LinkId(pub(crate) u64);
+pub(crate) struct ConnectionId(pub(crate) u64);
 
 /// Which end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
     /// Who dialed it, and sends frames on it.
-    From,
+    Dialer,
     /// Who accepted it, and receives them.
-    To,
+    Acceptor,
 }
 
 /// A connection.
 #[derive(Debug)]
-pub(crate) struct Link {
-    pub(crate) from: HostId,
-    pub(crate) to: HostId,
-    pub(crate) from_run: u64,
-    pub(crate) to_run: u64,
+pub(crate) struct SimConnection {
+    pub(crate) dialer: HostId,
+    pub(crate) acceptor: HostId,
+    pub(crate) dialer_epoch: u64,
+    pub(crate) acceptor_epoch: u64,
     pub(crate) cluster: ClusterId,
-    pub(crate) from_node: NodeId,
-    pub(crate) from_incarnation: WriterId,
-    pub(crate) to_node: NodeId,
-    pub(crate) to_incarnation: Option<WriterId>,
+    pub(crate) dialer_node: NodeId,
+    pub(crate) dialer_incarnation: WriterId,
+    pub(crate) acceptor_node: NodeId,
+    pub(crate) acceptor_incarnation: Option<WriterId>,
     /// Each end's view of it: whether its core knows of it.
-    pub(crate) from_open: bool,
-    pub(crate) to_open: bool,
+    pub(crate) dialer_open: bool,
+    pub(crate) acceptor_open: bool,
     pub(crate) in_flight: VecDeque<(Duration, Bytes)>,
     pub(crate) last_arrival: Duration,
     /// Since when nothing passes.
-    pub(crate) stalled: Option<Duration>,
-    /// Whether a [`Due::Receiving`] is queued.
-    pub(crate) reports_progress: bool,
-    pub(crate) broken: bool,
+    pub(crate) stalled_since: Option<Duration>,
+    /// Whether a [`SimEvent::ProgressReport`] is queued.
+    pub(crate) progress_report_scheduled: bool,
+    pub(crate) is_broken: bool,
     /// Which ends have learned that it is no more.
-    pub(crate) from_told: bool,
-    pub(crate) to_told: bool,
+    pub(crate) dialer_notified: bool,
+    pub(crate) acceptor_notified: bool,
 }
 
 impl World {
@@ -511,285 +553,306 @@ impl World {
         host: HostId,
         to: NodeId,
         frame: &Frame,
-        out: OutFrame,
+        out_frame: OutFrame,
     ) -> Result<(), QueueFull> {
-        if let Some(watch) = &mut self.watch {
-            watch.frame(host, frame, out.bytes.len());
+        if let Some(monitor) = &mut self.monitor {
+            monitor.record_frame(host, frame, out_frame.bytes.len());
         }
         let member = self.hosts.get_mut(&host).and_then(|h| h.member_mut());
-        let Some(peer) = member.and_then(|member| member.outs.get_mut(&to)) else { return Ok(()) };
-        peer.queue.push(out, self.now, (QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX))?;
-        self.pump(host, to);
+        let Some(outbound) = member.and_then(|member| member.outbound.get_mut(&to)) else { return Ok(()) };
+        outbound.queue.push(out_frame, self.now, (QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX))?;
+        self.drain_queue(host, to);
         Ok(())
     }
 
     /// Sends what may leave, and sees to it that the rest will.
-    pub(crate) fn pump(&mut self, host: HostId, peer: NodeId) {
-        let gated = self.config.rules.is_enabled(Rule::H2);
+    pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
+        let require_durable = self.config.rules.is_enabled(Rule::H2);
         let now = self.now;
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         // Where that rule is switched off, nothing waits for the disk.
-        let durable = if gated { member.flusher.durable } else { Seq(u64::MAX) };
-        let run_dial;
-        let mut leaving = Vec::new();
-        let mut wanted = None;
+        let durable = if require_durable { member.flusher.durable } else { Seq(u64::MAX) };
+        let dial_at;
+        let mut outgoing = Vec::new();
+        let mut awaited_seq = None;
         {
-            let Some(out) = member.outs.get_mut(&peer) else { return };
-            if let (Some(link), true) = (out.link, out.open) {
-                let generation = out.queue.generation();
+            let Some(outbound) = member.outbound.get_mut(&peer) else { return };
+            if let (Some(conn), true) = (outbound.conn, outbound.is_open) {
+                let generation = outbound.queue.generation();
                 loop {
-                    let batch = out.queue.take_batch(generation, durable);
-                    out.queue.mark_written(generation, &batch);
+                    let batch = outbound.queue.take_batch(generation, durable);
+                    outbound.queue.mark_written(generation, &batch);
                     if batch.frames.is_empty() {
                         break;
                     }
-                    leaving.extend(batch.frames.into_iter().map(|bytes| (link, bytes)));
+                    outgoing.extend(batch.frames.into_iter().map(|bytes| (conn, bytes)));
                 }
-                wanted = out.queue.first_required_seq(generation);
-                run_dial = None;
-            } else if !out.queue.is_empty() && out.link.is_none() && !out.dialing {
-                out.dialing = true;
-                out.dials_at = Some(out.not_before.max(now + AT_ONCE));
-                run_dial = out.dials_at;
+                awaited_seq = outbound.queue.first_required_seq(generation);
+                dial_at = None;
+            } else if !outbound.queue.is_empty() && outbound.conn.is_none() && !outbound.is_dialing {
+                outbound.is_dialing = true;
+                outbound.next_dial_at = Some(outbound.backoff_until.max(now + LOCAL_DELAY));
+                dial_at = outbound.next_dial_at;
             } else {
-                run_dial = None;
+                dial_at = None;
             }
         }
-        let run = self.run_of(host);
-        for (link, bytes) in leaving {
-            self.fly(link, bytes);
+        let epoch = self.epoch_of(host);
+        for (conn, bytes) in outgoing {
+            self.transmit(conn, bytes);
         }
-        if let Some(at) = run_dial {
-            self.event_queue.push(at, Due::Dial { host, run, peer });
+        if let Some(at) = dial_at {
+            self.event_queue.push(at, SimEvent::Dial { host, epoch, peer });
         }
-        if let Some(seq) = wanted {
-            self.want_flush(host, seq);
+        if let Some(seq) = awaited_seq {
+            self.request_flush(host, seq);
         }
     }
 
     /// Pumps all of a host's queues: something has become durable.
-    pub(crate) fn pump_all(&mut self, host: HostId) {
+    pub(crate) fn drain_all_queues(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        let waiting = member.outs.iter().filter(|(_, out)| !out.queue.is_empty());
-        for peer in waiting.map(|(peer, _)| *peer).collect::<Vec<_>>() {
-            self.pump(host, peer);
+        let backlogged = member.outbound.iter().filter(|(_, outbound)| !outbound.queue.is_empty());
+        for peer in backlogged.map(|(peer, _)| *peer).collect::<Vec<_>>() {
+            self.drain_queue(host, peer);
         }
     }
 
-    fn fly(&mut self, id: LinkId, bytes: Bytes) {
+    fn transmit(&mut self, id: ConnectionId, bytes: Bytes) {
         let now = self.now;
         // What is sent into one that has ended, and of which this side has not heard, is lost.
-        let Some(link) = self.links.get_mut(&id).filter(|link| !link.broken) else { return };
-        let delay = self.net.delay(link.from, link.to, bytes.len());
-        let delay = delay + self.net.resent(link.from, link.to);
-        let at =
-            (now + delay).max(link.last_arrival) + self.net.transmission(link.from, link.to, bytes.len());
-        link.last_arrival = at;
-        let first = link.in_flight.is_empty();
-        link.in_flight.push_back((at, bytes));
-        if first && link.stalled.is_none() {
-            self.event_queue.push(at, Due::Deliver { link: id });
+        let Some(conn) = self.connections.get_mut(&id).filter(|conn| !conn.is_broken) else { return };
+        let delay = self.net.sample_delay(conn.dialer, conn.acceptor, bytes.len());
+        let delay = delay + self.net.retransmit_delay(conn.dialer, conn.acceptor);
+        let at = (now + delay).max(conn.last_arrival)
+            + self.net.transmission_time(conn.dialer, conn.acceptor, bytes.len());
+        conn.last_arrival = at;
+        let was_idle = conn.in_flight.is_empty();
+        conn.in_flight.push_back((at, bytes));
+        if was_idle && conn.stalled_since.is_none() {
+            self.event_queue.push(at, SimEvent::Delivery { conn: id });
         }
-        self.watch_progress(id);
+        self.schedule_progress_report(id);
     }
 
     /// Everything takes its usual time between the two again, the rest of what is under way, too.
-    pub(crate) fn end_slowness(&mut self, one: HostId, other: HostId) {
-        let (now, times) = (self.now, self.net.slowness(one, other));
-        self.net.set_slow(one, other, 1);
-        let between =
-            |link: &Link| (link.from, link.to) == (one, other) || (link.from, link.to) == (other, one);
-        for (id, link) in self.links.iter_mut().filter(|(_, link)| between(link)) {
-            let sooner = |at: Duration| now + at.saturating_sub(now) / times.max(1);
-            link.in_flight.iter_mut().for_each(|(at, _)| *at = sooner(*at));
-            link.last_arrival = sooner(link.last_arrival);
-            if let Some((at, _)) = link.in_flight.front().filter(|_| link.stalled.is_none()) {
-                self.event_queue.push(*at, Due::Deliver { link: *id });
+    pub(crate) fn end_slowdown(&mut self, a: HostId, b: HostId) {
+        let (now, factor) = (self.now, self.net.slowdown(a, b));
+        self.net.set_slowdown(a, b, 1);
+        let connects_pair = |conn: &SimConnection| {
+            (conn.dialer, conn.acceptor) == (a, b) || (conn.dialer, conn.acceptor) == (b, a)
+        };
+        for (id, conn) in self.connections.iter_mut().filter(|(_, conn)| connects_pair(conn)) {
+            let speed_up = |at: Duration| now + at.saturating_sub(now) / factor.max(1);
+            conn.in_flight.iter_mut().for_each(|(at, _)| *at = speed_up(*at));
+            conn.last_arrival = speed_up(conn.last_arrival);
+            if let Some((at, _)) = conn.in_flight.front().filter(|_| conn.stalled_since.is_none()) {
+                self.event_queue.push(*at, SimEvent::Delivery { conn: *id });
             }
         }
     }
 
     /// The same of all.
-    pub(crate) fn end_all_slowness(&mut self) {
-        self.net.slow_ways().into_iter().for_each(|(one, other)| self.end_slowness(one, other));
+    pub(crate) fn end_all_slowdowns(&mut self) {
+        self.net.slowed_paths().into_iter().for_each(|(a, b)| self.end_slowdown(a, b));
     }
 
     /// The next frame of a connection arrives.
-    pub(crate) fn deliver(&mut self, id: LinkId) {
+    pub(crate) fn deliver(&mut self, id: ConnectionId) {
         let now = self.now;
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let (from, to, peer, incarnation) = (link.from, link.to, link.from_node, link.from_incarnation);
-        if link.stalled.is_some() || link.in_flight.front().is_none_or(|(at, _)| *at > now) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let (from, to, peer, incarnation) =
+            (conn.dialer, conn.acceptor, conn.dialer_node, conn.dialer_incarnation);
+        if conn.stalled_since.is_some() || conn.in_flight.front().is_none_or(|(at, _)| *at > now) {
             return;
         }
-        let length = link.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
-        let stalls = self.net.stalls.get(&(from, to)).is_some_and(|passes| length > *passes);
-        if (stalls || self.net.is_cut(from, to)) && !link.broken {
-            link.stalled = Some(now);
-            return self.event_queue.push(now + IDLE_TIMEOUT, Due::Silent { link: id, since: now });
+        let length = conn.in_flight.front().map_or(0, |(_, bytes)| bytes.len());
+        let should_stall =
+            self.net.stalls.get(&(from, to)).is_some_and(|max_frame_bytes| length > *max_frame_bytes);
+        if (should_stall || self.net.is_partitioned(from, to)) && !conn.is_broken {
+            conn.stalled_since = Some(now);
+            return self
+                .event_queue
+                .push(now + IDLE_TIMEOUT, SimEvent::SilenceTimeout { conn: id, since: now });
         }
-        let Some((_, bytes)) = link.in_flight.pop_front() else { return };
-        if let Some((at, _)) = link.in_flight.front() {
-            self.event_queue.push((*at).max(now), Due::Deliver { link: id });
+        let Some((_, bytes)) = conn.in_flight.pop_front() else { return };
+        if let Some((at, _)) = conn.in_flight.front() {
+            self.event_queue.push((*at).max(now), SimEvent::Delivery { conn: id });
         }
-        let (open, run) = (link.to_open, link.to_run);
-        if run != self.run_of(to) {
+        let (is_open, epoch) = (conn.acceptor_open, conn.acceptor_epoch);
+        if epoch != self.epoch_of(to) {
             // A process that knows nothing of this connection says so; a machine that is off says nothing.
             if self.hosts.get(&to).is_some_and(|host| !host.is_down()) {
-                self.break_link(id, Some(to), false);
+                self.break_connection(id, Some(to), false);
             }
             return;
         }
-        if !open {
+        if !is_open {
             return;
         }
-        self.count.frames += 1;
+        self.stats.frames += 1;
         match wire::decode(&bytes).map(Frame::into_unpacked) {
             Ok(frame) => {
-                self.trace.bytes(now, to, "frame", &bytes);
-                if let Some(watch) = self.watch.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {
-                    watch.rumor(now, from, to);
+                self.trace.hash_bytes(now, to, "frame", &bytes);
+                if let Some(monitor) = self.monitor.as_mut().filter(|_| matches!(frame, Frame::Rumor(_))) {
+                    monitor.record_rumor(now, from, to);
                 }
-                self.tell(to, Event::Frame { from: peer, incarnation, frame });
+                self.handle_core_event(to, Event::Frame { from: peer, incarnation, frame });
             }
-            Err(_) => self.close(to, peer),
+            Err(_) => self.disconnect(to, peer),
         }
     }
 
     /// What stood still goes on, where nothing is in the way any more.
-    pub(crate) fn links_go_on(&mut self) {
+    pub(crate) fn resume_stalled_connections(&mut self) {
         let now = self.now;
-        let ready: Vec<LinkId> =
-            self.links.iter().filter(|(_, l)| l.stalled.is_some()).map(|(id, _)| *id).collect();
-        for id in ready {
-            let Some(link) = self.links.get_mut(&id) else { continue };
-            if self.net.is_cut(link.from, link.to) {
+        let stalled_ids: Vec<ConnectionId> = self
+            .connections
+            .iter()
+            .filter(|(_, conn)| conn.stalled_since.is_some())
+            .map(|(id, _)| *id)
+            .collect();
+        for id in stalled_ids {
+            let Some(conn) = self.connections.get_mut(&id) else { continue };
+            if self.net.is_partitioned(conn.dialer, conn.acceptor) {
                 continue;
             }
-            link.stalled = None;
-            let delay = self.net.delay(link.from, link.to, 0);
+            conn.stalled_since = None;
+            let delay = self.net.sample_delay(conn.dialer, conn.acceptor, 0);
             let at = now + delay;
-            link.in_flight.iter_mut().for_each(|(due, _)| *due = (*due).max(at));
-            link.last_arrival = link.last_arrival.max(at);
-            self.event_queue.push(at, Due::Deliver { link: id });
+            conn.in_flight.iter_mut().for_each(|(arrival, _)| *arrival = (*arrival).max(at));
+            conn.last_arrival = conn.last_arrival.max(at);
+            self.event_queue.push(at, SimEvent::Delivery { conn: id });
         }
     }
 
     /// A connection on which nothing has passed for too long.
-    pub(crate) fn silent(&mut self, id: LinkId, since: Duration) {
-        if self.links.get(&id).is_some_and(|link| link.stalled == Some(since)) {
-            self.break_link(id, None, true);
+    pub(crate) fn handle_silence_timeout(&mut self, id: ConnectionId, since: Duration) {
+        if self.connections.get(&id).is_some_and(|conn| conn.stalled_since == Some(since)) {
+            self.break_connection(id, None, true);
         }
     }
 
     /// Ends both connections with a peer, as this host's transport is told to.
-    pub(crate) fn close(&mut self, host: HostId, peer: NodeId) {
-        let (now, share) = (self.now, self.net.share_of_pause(host));
+    pub(crate) fn disconnect(&mut self, host: HostId, peer: NodeId) {
+        let (now, jitter) = (self.now, self.net.backoff_jitter(host));
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        let accepted = member.accepted.get(&peer).copied();
-        let mut own = None;
-        if let Some(out) = member.outs.get_mut(&peer) {
-            own = out.link.filter(|_| out.open);
-            if own.is_some() {
+        let inbound_id = member.inbound.get(&peer).copied();
+        let mut outbound_id = None;
+        if let Some(outbound) = member.outbound.get_mut(&peer) {
+            outbound_id = outbound.conn.filter(|_| outbound.is_open);
+            if outbound_id.is_some() {
                 // What is sent from now on goes by the next one.
-                out.disconnected(now, share);
+                outbound.handle_disconnect(now, jitter);
             } else {
-                out.lose();
+                outbound.clear_queue();
             }
         }
-        for id in [accepted, own].into_iter().flatten() {
-            self.break_link(id, Some(host), false);
+        for id in [inbound_id, outbound_id].into_iter().flatten() {
+            self.break_connection(id, Some(host), false);
         }
     }
 
     /// A connection ends: `by` knows at once, the other side when it can. `silent`: both just notice.
-    pub(crate) fn break_link(&mut self, id: LinkId, by: Option<HostId>, silent: bool) {
+    pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, silent: bool) {
         let now = self.now;
-        let Some(link) = self.links.get_mut(&id) else { return };
-        let (from, to) = (link.from, link.to);
-        if std::mem::replace(&mut link.broken, true) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let (from, to) = (conn.dialer, conn.acceptor);
+        if std::mem::replace(&mut conn.is_broken, true) {
             // One end had not noticed yet, and gives it up by itself.
-            let side = if by == Some(from) { Side::From } else { Side::To };
-            if by.is_some() {
-                self.event_queue.push(now + AT_ONCE, Due::Lost { link: id, side });
+            let side = if closed_by == Some(from) { Side::Dialer } else { Side::Acceptor };
+            if closed_by.is_some() {
+                self.event_queue.push(now + LOCAL_DELAY, SimEvent::ConnectionLost { conn: id, side });
             }
             return;
         }
-        let cut = self.net.is_cut(from, to);
+        let is_partitioned = self.net.is_partitioned(from, to);
         // Some of what was under way may still come, and everything behind it never will.
-        let kept =
-            if cut || by == Some(to) { 0 } else { self.net.draw(from, to, link.in_flight.len() as u64 + 1) };
+        let frames_delivered = if is_partitioned || closed_by == Some(to) {
+            0
+        } else {
+            self.net.random_below(from, to, conn.in_flight.len() as u64 + 1)
+        };
         // A thin link has not delivered its backlog, and the reset does not wait for it.
-        let kept = if self.net.thin.contains_key(&(from, to)) { 0 } else { kept };
-        link.in_flight.truncate(kept as usize);
-        link.stalled = None;
-        let behind = link.in_flight.back().map_or(now, |(at, _)| *at);
-        for (side, host, other) in [(Side::From, from, to), (Side::To, to, from)] {
-            let at = if by == Some(host) || silent {
-                now + AT_ONCE
-            } else if cut {
+        let frames_delivered =
+            if self.net.throttles.contains_key(&(from, to)) { 0 } else { frames_delivered };
+        conn.in_flight.truncate(frames_delivered as usize);
+        conn.stalled_since = None;
+        let last_arrival = conn.in_flight.back().map_or(now, |(at, _)| *at);
+        for (side, host, remote_host) in [(Side::Dialer, from, to), (Side::Acceptor, to, from)] {
+            let at = if closed_by == Some(host) || silent {
+                now + LOCAL_DELAY
+            } else if is_partitioned {
                 now + IDLE_TIMEOUT
             } else {
-                (now + self.net.delay(other, host, 0)).max(behind + AT_ONCE)
+                (now + self.net.sample_delay(remote_host, host, 0)).max(last_arrival + LOCAL_DELAY)
             };
-            self.event_queue.push(at, Due::Lost { link: id, side });
+            self.event_queue.push(at, SimEvent::ConnectionLost { conn: id, side });
         }
     }
 
     /// One end learns that a connection is no more.
-    pub(crate) fn lose_side(&mut self, id: LinkId, side: Side) {
-        let Some(link) = self.links.get_mut(&id) else { return };
-        link.broken = true;
-        let (host, run, peer, open) = match side {
-            Side::From => {
-                link.from_told = true;
-                (link.from, link.from_run, link.to_node, std::mem::take(&mut link.from_open))
+    pub(crate) fn handle_connection_lost(&mut self, id: ConnectionId, side: Side) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        conn.is_broken = true;
+        let (host, epoch, peer, is_open) = match side {
+            Side::Dialer => {
+                conn.dialer_notified = true;
+                (conn.dialer, conn.dialer_epoch, conn.acceptor_node, std::mem::take(&mut conn.dialer_open))
             }
-            Side::To => {
-                link.to_told = true;
-                (link.to, link.to_run, link.from_node, std::mem::take(&mut link.to_open))
+            Side::Acceptor => {
+                conn.acceptor_notified = true;
+                (
+                    conn.acceptor,
+                    conn.acceptor_epoch,
+                    conn.dialer_node,
+                    std::mem::take(&mut conn.acceptor_open),
+                )
             }
         };
-        if link.from_told && link.to_told {
-            self.links.remove(&id);
+        if conn.dialer_notified && conn.acceptor_notified {
+            self.connections.remove(&id);
         }
-        if run != self.run_of(host) {
+        if epoch != self.epoch_of(host) {
             return;
         }
-        let (now, share) = (self.now, self.net.share_of_pause(host));
+        let (now, jitter) = (self.now, self.net.backoff_jitter(host));
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         match side {
-            Side::To => {
-                if member.accepted.get(&peer) == Some(&id) {
-                    member.accepted.remove(&peer);
+            Side::Acceptor => {
+                if member.inbound.get(&peer) == Some(&id) {
+                    member.inbound.remove(&peer);
                 }
             }
-            Side::From => {
-                if let Some(out) = member.outs.get_mut(&peer).filter(|out| out.link == Some(id)) {
-                    out.disconnected(now, share);
+            Side::Dialer => {
+                if let Some(outbound) =
+                    member.outbound.get_mut(&peer).filter(|outbound| outbound.conn == Some(id))
+                {
+                    outbound.handle_disconnect(now, jitter);
                 }
             }
         }
-        if open {
-            self.tell(host, Event::Disconnected { peer, dialed: side == Side::From });
-            self.pump(host, peer);
+        if is_open {
+            self.handle_core_event(host, Event::Disconnected { peer, dialed: side == Side::Dialer });
+            self.drain_queue(host, peer);
         }
     }
 
     /// All connections of a host whose process has ended. `silent`: the machine went with it, and nobody is told.
-    pub(crate) fn drop_links(&mut self, host: HostId, silent: bool) {
-        let of_host = |link: &Link| link.from == host || link.to == host;
-        let ids: Vec<LinkId> = self.links.iter().filter(|(_, l)| of_host(l)).map(|(id, _)| *id).collect();
+    pub(crate) fn drop_connections(&mut self, host: HostId, silent: bool) {
+        let involves_host = |conn: &SimConnection| conn.dialer == host || conn.acceptor == host;
+        let ids: Vec<ConnectionId> =
+            self.connections.iter().filter(|(_, conn)| involves_host(conn)).map(|(id, _)| *id).collect();
         for id in ids {
             if silent {
                 let at = self.now + IDLE_TIMEOUT;
-                let Some(link) = self.links.get_mut(&id) else { continue };
-                let side = if link.from == host { Side::To } else { Side::From };
-                link.from_told |= side == Side::To;
-                link.to_told |= side == Side::From;
-                self.event_queue.push(at, Due::Lost { link: id, side });
+                let Some(conn) = self.connections.get_mut(&id) else { continue };
+                let side = if conn.dialer == host { Side::Acceptor } else { Side::Dialer };
+                conn.dialer_notified |= side == Side::Acceptor;
+                conn.acceptor_notified |= side == Side::Dialer;
+                self.event_queue.push(at, SimEvent::ConnectionLost { conn: id, side });
             } else {
-                self.break_link(id, Some(host), false);
+                self.break_connection(id, Some(host), false);
             }
         }
     }

@@ -18,19 +18,19 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::checks::Violation;
-use crate::client::{Op, Question};
+use crate::client::{Op, PendingOp};
 use crate::clock::WallClock;
 use crate::disk::Disk;
 use crate::fault::Fault;
-use crate::host::{Host, HostId, HostSettings, State};
-use crate::ledger::{Ledger, Written};
-use crate::lifecycle::Ask;
-use crate::network::{Link, LinkId, Network, NetworkConfig, Side};
+use crate::host::{Host, HostId, HostSettings, HostState};
+use crate::ledger::{Ledger, LedgerWrite};
+use crate::lifecycle::SeedRequest;
+use crate::network::{ConnectionId, Network, NetworkConfig, Side, SimConnection};
 use crate::trace::Trace;
 
 /// What holds for a whole run.
 #[derive(Clone, Debug, Default)]
-pub struct Setting {
+pub struct SimConfig {
     /// Where all randomness comes from.
     pub seed: u64,
     /// Which rules hold.
@@ -42,12 +42,12 @@ pub struct Setting {
     /// What a write may be, at most. Its rules are taken from `rules`.
     pub limits: WriteLimits,
     /// Whether clients keep the tokens that come with answers to writes, too.
-    pub written_tokens: bool,
+    pub keep_write_tokens: bool,
 }
 
 /// What happened in a run, in numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Count {
+pub struct RunStats {
     /// Events handled.
     pub steps: u64,
     /// Faults injected.
@@ -67,7 +67,7 @@ pub struct Count {
     pub quarantined: u64,
 }
 
-impl Count {
+impl RunStats {
     /// Both together.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
@@ -86,125 +86,125 @@ impl Count {
 
 /// What is due.
 #[derive(Debug)]
-pub(crate) enum Due {
+pub(crate) enum SimEvent {
     Start { host: HostId },
-    Wake { host: HostId, run: u64 },
-    Tell { host: HostId, run: u64, event: Box<Event> },
+    Timer { host: HostId, epoch: u64 },
+    CoreEvent { host: HostId, epoch: u64, event: Box<Event> },
     Datagram { to: HostId, bytes: Bytes },
-    Flushed { host: HostId, run: u64 },
-    IdleFlush { host: HostId, run: u64 },
-    Merged { host: HostId, run: u64, op: u64 },
-    News { host: HostId, run: u64 },
-    Dial { host: HostId, run: u64, peer: NodeId },
-    DialFailed { host: HostId, run: u64, peer: NodeId, refused: bool },
-    Hello { link: LinkId },
-    Welcome { link: LinkId },
-    Deliver { link: LinkId },
-    Receiving { link: LinkId },
-    Silent { link: LinkId, since: Duration },
-    Lost { link: LinkId, side: Side },
-    AskArrives { ask: u64, to: HostId },
-    AskAnswered { ask: u64, answer: Bytes },
-    AskTimeout { ask: u64 },
-    CheckSeeds { host: HostId, run: u64, first: bool },
+    FlushCompleted { host: HostId, epoch: u64 },
+    BackgroundFlush { host: HostId, epoch: u64 },
+    MergeCompleted { host: HostId, epoch: u64, op: u64 },
+    WriteNotification { host: HostId, epoch: u64 },
+    Dial { host: HostId, epoch: u64, peer: NodeId },
+    DialFailed { host: HostId, epoch: u64, peer: NodeId, refused: bool },
+    Hello { conn: ConnectionId },
+    Welcome { conn: ConnectionId },
+    Delivery { conn: ConnectionId },
+    ProgressReport { conn: ConnectionId },
+    SilenceTimeout { conn: ConnectionId, since: Duration },
+    ConnectionLost { conn: ConnectionId, side: Side },
+    SeedRequest { request_id: u64, to: HostId },
+    SeedResponse { request_id: u64, response: Bytes },
+    SeedTimeout { request_id: u64 },
+    SeedCheck { host: HostId, epoch: u64, is_first: bool },
     Op(Op),
     Fault(Fault),
-    FaultEnds(Fault),
+    FaultEnd(Fault),
 }
 
 /// A cluster, or several, and all that surrounds them.
 pub struct World {
     pub(crate) now: Duration,
-    pub(crate) event_queue: EventQueue<Due>,
+    pub(crate) event_queue: EventQueue<SimEvent>,
     pub(crate) hosts: BTreeMap<HostId, Host>,
     pub(crate) net: Network,
-    pub(crate) links: BTreeMap<LinkId, Link>,
-    pub(crate) links_made: u64,
-    pub(crate) asks: BTreeMap<u64, Ask>,
-    pub(crate) asks_made: u64,
+    pub(crate) connections: BTreeMap<ConnectionId, SimConnection>,
+    pub(crate) last_connection_id: u64,
+    pub(crate) seed_requests: BTreeMap<u64, SeedRequest>,
+    pub(crate) last_seed_request_id: u64,
     pub(crate) ledger: Ledger,
     pub(crate) rng_source: RngSource,
     pub(crate) config: CoreConfig,
     pub(crate) limits: WriteLimits,
     pub(crate) trace: Trace,
-    pub(crate) count: Count,
-    pub(crate) broken: Option<Violation>,
-    pub(crate) tokens: Vec<crate::client::Token>,
-    /// As [`Setting::written_tokens`].
-    pub(crate) written_tokens: bool,
+    pub(crate) stats: RunStats,
+    pub(crate) violation: Option<Violation>,
+    pub(crate) context_tokens: Vec<crate::client::ClientToken>,
+    /// As [`SimConfig::keep_write_tokens`].
+    pub(crate) keep_write_tokens: bool,
     /// Of writes that are not acknowledged yet.
-    pub(crate) tokens_to_come: BTreeMap<u64, crate::client::Token>,
-    pub(crate) writes_made: u64,
+    pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ClientToken>,
+    pub(crate) last_write_id: u64,
     /// Clients that wait for other members, by the number under which they are answered.
-    pub(crate) questions: BTreeMap<ReplyId, Question>,
-    pub(crate) questions_made: u64,
+    pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
+    pub(crate) last_reply_id: u64,
     /// Whether a store has stopped that nobody has looked at yet.
     pub(crate) store_stopped: Arc<AtomicBool>,
-    pub(crate) watch: Option<Box<crate::experiments::watch::Watch>>,
+    pub(crate) monitor: Option<Box<crate::experiments::monitor::Monitor>>,
 }
 
 impl World {
     /// A world without machines.
-    pub fn new(setting: &Setting) -> Self {
-        let rng_source = RngSource::new(setting.seed);
+    pub fn new(config: &SimConfig) -> Self {
+        let rng_source = RngSource::new(config.seed);
         Self {
             now: Duration::ZERO,
             event_queue: EventQueue::default(),
             hosts: BTreeMap::new(),
-            net: Network::new(setting.network, rng_source),
-            links: BTreeMap::new(),
-            links_made: 0,
-            asks: BTreeMap::new(),
-            asks_made: 0,
+            net: Network::new(config.network, rng_source),
+            connections: BTreeMap::new(),
+            last_connection_id: 0,
+            seed_requests: BTreeMap::new(),
+            last_seed_request_id: 0,
             ledger: Ledger::default(),
             rng_source,
-            config: CoreConfig { rules: setting.rules, ..setting.core.clone() },
-            limits: WriteLimits { rules: setting.rules, ..setting.limits },
+            config: CoreConfig { rules: config.rules, ..config.core.clone() },
+            limits: WriteLimits { rules: config.rules, ..config.limits },
             trace: Trace::default(),
-            count: Count::default(),
-            broken: None,
-            tokens: Vec::new(),
-            written_tokens: setting.written_tokens,
-            tokens_to_come: BTreeMap::new(),
-            writes_made: 0,
-            questions: BTreeMap::new(),
-            questions_made: 0,
+            stats: RunStats::default(),
+            violation: None,
+            context_tokens: Vec::new(),
+            keep_write_tokens: config.keep_write_tokens,
+            pending_write_tokens: BTreeMap::new(),
+            last_write_id: 0,
+            pending_ops: BTreeMap::new(),
+            last_reply_id: 0,
             store_stopped: Arc::default(),
-            watch: None,
+            monitor: None,
         }
     }
 
     /// Keeps what happens in words, too: for people who look into a failure.
-    pub fn keep_words(&mut self) {
-        self.trace.keep_words();
+    pub fn enable_log(&mut self) {
+        self.trace.enable_log();
     }
 
     /// Does without [`World::trace_hash`], which takes a good part of a run's time.
-    pub(crate) fn stop_hashing(&mut self) {
-        self.trace.stop_hashing();
+    pub(crate) fn disable_trace_hash(&mut self) {
+        self.trace.disable_hash();
     }
 
     /// A machine with an empty disk, switched off. It is reached at the address of its number.
     pub fn add_host(&mut self, id: HostId, settings: HostSettings) {
         let address = address(id, 0);
         self.net.listen(id, &address);
-        self.net.name(id, seed_name(id));
+        self.net.register_dns_name(id, seed_name(id));
         let host = Host {
             settings,
             address,
-            moves: 0,
+            move_count: 0,
             disk: Disk::default(),
-            wall: WallClock::default(),
-            state: State::Down,
-            run: 0,
+            wall_clock: WallClock::default(),
+            state: HostState::Down,
+            epoch: 0,
             paused_until: Duration::ZERO,
-            dies: None,
-            given_up: None,
-            handed_over: false,
-            rng: self.rng_source.of("host", (u64::from(id.0), 0)),
-            speaks: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-            same_incarnation: None,
-            formed: false,
+            scheduled_crash: None,
+            exit_reason: None,
+            handed_off: false,
+            rng: self.rng_source.derive("host", (u64::from(id.0), 0)),
+            wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
+            reused_incarnation: None,
+            is_preformed: false,
         };
         self.hosts.insert(id, host);
     }
@@ -215,11 +215,15 @@ impl World {
     }
 
     /// What happened so far, in numbers.
-    pub fn count(&self) -> Count {
-        let acknowledged = || self.ledger.dots.values().filter(|written| written.acknowledged);
-        let lost = acknowledged().filter(|written| written.lost).count() as u64;
-        let alone = |written: &&Written| written.quarantined && written.replaced_by.is_empty();
-        Count { lost, quarantined: acknowledged().filter(alone).count() as u64, ..self.count }
+    pub fn stats(&self) -> RunStats {
+        let acknowledged = || self.ledger.writes.values().filter(|write| write.acknowledged);
+        let lost = acknowledged().filter(|write| write.lost).count() as u64;
+        let is_only_in_quarantine = |write: &&LedgerWrite| write.quarantined && write.replaced_by.is_empty();
+        RunStats {
+            lost,
+            quarantined: acknowledged().filter(is_only_in_quarantine).count() as u64,
+            ..self.stats
+        }
     }
 
     /// A hash over everything that happened: equal for equal runs.
@@ -228,20 +232,20 @@ impl World {
     }
 
     /// What happened, in words, the latest last; empty unless they are kept.
-    pub fn words(&self) -> impl Iterator<Item = &str> {
-        self.trace.words()
+    pub fn log_lines(&self) -> impl Iterator<Item = &str> {
+        self.trace.log_lines()
     }
 
     /// Which run of processes a host is in.
-    pub(crate) fn run_of(&self, host: HostId) -> u64 {
-        self.hosts.get(&host).map_or(0, |host| host.run)
+    pub(crate) fn epoch_of(&self, host: HostId) -> u64 {
+        self.hosts.get(&host).map_or(0, |host| host.epoch)
     }
 
     /// Notes the first thing that must not be.
-    pub(crate) fn fail(&mut self, violation: Violation) {
-        if self.broken.is_none() {
-            self.trace.say(self.now, || format!("VIOLATION {violation}"));
-            self.broken = Some(violation);
+    pub(crate) fn record_violation(&mut self, violation: Violation) {
+        if self.violation.is_none() {
+            self.trace.log(self.now, || format!("VIOLATION {violation}"));
+            self.violation = Some(violation);
         }
     }
 
@@ -249,85 +253,101 @@ impl World {
     ///
     /// # Errors
     /// The first thing found that must not be.
-    pub fn run_for(&mut self, time: Duration) -> Result<(), Violation> {
-        let end = self.now + time;
-        while self.broken.is_none() {
-            let Some((at, due)) = self.event_queue.pop(end) else { break };
+    pub fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
+        let deadline = self.now + duration;
+        while self.violation.is_none() {
+            let Some((at, event)) = self.event_queue.pop(deadline) else { break };
             self.now = self.now.max(at);
-            if let Some(until) = self.paused(&due) {
-                self.event_queue.push(until, due);
+            if let Some(until) = self.paused_until(&event) {
+                self.event_queue.push(until, event);
                 continue;
             }
-            self.count.steps += 1;
-            self.happen(due);
-            self.heal_stopped();
+            self.stats.steps += 1;
+            self.dispatch(event);
+            self.recover_corrupted_stores();
         }
-        match &self.broken {
+        match &self.violation {
             Some(violation) => Err(violation.clone()),
             None => {
-                self.now = self.now.max(end);
+                self.now = self.now.max(deadline);
                 Ok(())
             }
         }
     }
 
     /// Until when the one concerned handles nothing, if that is so.
-    fn paused(&self, due: &Due) -> Option<Duration> {
-        let host = match due {
-            Due::Flushed { host, .. } => {
+    fn paused_until(&self, event: &SimEvent) -> Option<Duration> {
+        let host = match event {
+            SimEvent::FlushCompleted { host, .. } => {
                 let until = self.hosts.get(host).map(|host| host.paused_until.max(host.disk.hangs_until));
                 return until.filter(|until| *until > self.now);
             }
-            Due::Wake { host, .. }
-            | Due::Tell { host, .. }
-            | Due::IdleFlush { host, .. }
-            | Due::Merged { host, .. }
-            | Due::News { host, .. }
-            | Due::Dial { host, .. }
-            | Due::DialFailed { host, .. }
-            | Due::CheckSeeds { host, .. }
-            | Due::Datagram { to: host, .. }
-            | Due::AskArrives { to: host, .. } => *host,
-            Due::Hello { link }
-            | Due::Deliver { link }
-            | Due::Receiving { link }
-            | Due::Lost { link, side: Side::To } => self.links.get(link)?.to,
-            Due::Welcome { link } | Due::Lost { link, side: Side::From } => self.links.get(link)?.from,
+            SimEvent::Timer { host, .. }
+            | SimEvent::CoreEvent { host, .. }
+            | SimEvent::BackgroundFlush { host, .. }
+            | SimEvent::MergeCompleted { host, .. }
+            | SimEvent::WriteNotification { host, .. }
+            | SimEvent::Dial { host, .. }
+            | SimEvent::DialFailed { host, .. }
+            | SimEvent::SeedCheck { host, .. }
+            | SimEvent::Datagram { to: host, .. }
+            | SimEvent::SeedRequest { to: host, .. } => *host,
+            SimEvent::Hello { conn }
+            | SimEvent::Delivery { conn }
+            | SimEvent::ProgressReport { conn }
+            | SimEvent::ConnectionLost { conn, side: Side::Acceptor } => self.connections.get(conn)?.acceptor,
+            SimEvent::Welcome { conn } | SimEvent::ConnectionLost { conn, side: Side::Dialer } => {
+                self.connections.get(conn)?.dialer
+            }
             _ => return None,
         };
         self.hosts.get(&host).map(|host| host.paused_until).filter(|until| *until > self.now)
     }
 
-    fn happen(&mut self, due: Due) {
-        match due {
-            Due::Start { host } => self.start(host),
-            Due::Wake { host, run } if run == self.run_of(host) => self.wake(host),
-            Due::Tell { host, run, event } if run == self.run_of(host) => self.tell(host, *event),
-            Due::Datagram { to, bytes } => {
-                self.trace.bytes(self.now, to, "datagram", &bytes);
-                self.tell(to, Event::Heartbeat { bytes });
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Start { host } => self.start(host),
+            SimEvent::Timer { host, epoch } if epoch == self.epoch_of(host) => self.handle_timer(host),
+            SimEvent::CoreEvent { host, epoch, event: core_event } if epoch == self.epoch_of(host) => {
+                self.handle_core_event(host, *core_event)
             }
-            Due::Flushed { host, run } if run == self.run_of(host) => self.flushed(host),
-            Due::IdleFlush { host, run } if run == self.run_of(host) => self.idle_flush(host),
-            Due::Merged { host, run, op } if run == self.run_of(host) => self.end_merge(host, op),
-            Due::News { host, run } if run == self.run_of(host) => self.news(host, WrittenKeys::take_oldest),
-            Due::Dial { host, run, peer } if run == self.run_of(host) => self.dial(host, peer),
-            Due::DialFailed { host, run, peer, refused } if run == self.run_of(host) => {
-                self.dial_failed(host, peer, refused);
+            SimEvent::Datagram { to, bytes } => {
+                self.trace.hash_bytes(self.now, to, "datagram", &bytes);
+                self.handle_core_event(to, Event::Heartbeat { bytes });
             }
-            Due::Hello { link } => self.hello(link),
-            Due::Welcome { link } => self.welcome(link),
-            Due::Deliver { link } => self.deliver(link),
-            Due::Receiving { link } => self.report_progress(link),
-            Due::Silent { link, since } => self.silent(link, since),
-            Due::Lost { link, side } => self.lose_side(link, side),
-            Due::AskArrives { ask, to } => self.ask_arrives(ask, to),
-            Due::AskAnswered { ask, answer } => self.ask_answered(ask, &answer),
-            Due::AskTimeout { ask } => self.ask_timeout(ask),
-            Due::CheckSeeds { host, run, first } if run == self.run_of(host) => self.check_seeds(host, first),
-            Due::Op(op) => self.client(op),
-            Due::Fault(fault) => self.inject(&fault),
-            Due::FaultEnds(fault) => self.end_fault(&fault),
+            SimEvent::FlushCompleted { host, epoch } if epoch == self.epoch_of(host) => {
+                self.handle_flush_completed(host)
+            }
+            SimEvent::BackgroundFlush { host, epoch } if epoch == self.epoch_of(host) => {
+                self.handle_background_flush(host)
+            }
+            SimEvent::MergeCompleted { host, epoch, op } if epoch == self.epoch_of(host) => {
+                self.finish_merge(host, op)
+            }
+            SimEvent::WriteNotification { host, epoch } if epoch == self.epoch_of(host) => {
+                self.notify_writes(host, WrittenKeys::take_oldest)
+            }
+            SimEvent::Dial { host, epoch, peer } if epoch == self.epoch_of(host) => self.dial(host, peer),
+            SimEvent::DialFailed { host, epoch, peer, refused } if epoch == self.epoch_of(host) => {
+                self.handle_dial_failed(host, peer, refused);
+            }
+            SimEvent::Hello { conn } => self.handle_hello(conn),
+            SimEvent::Welcome { conn } => self.handle_welcome(conn),
+            SimEvent::Delivery { conn } => self.deliver(conn),
+            SimEvent::ProgressReport { conn } => self.report_progress(conn),
+            SimEvent::SilenceTimeout { conn, since } => self.handle_silence_timeout(conn, since),
+            SimEvent::ConnectionLost { conn, side } => self.handle_connection_lost(conn, side),
+            SimEvent::SeedRequest { request_id, to } => self.handle_seed_request(request_id, to),
+            SimEvent::SeedResponse { request_id, response } => {
+                self.handle_seed_response(request_id, &response)
+            }
+            SimEvent::SeedTimeout { request_id } => self.handle_seed_timeout(request_id),
+            SimEvent::SeedCheck { host, epoch, is_first } if epoch == self.epoch_of(host) => {
+                self.check_seeds(host, is_first)
+            }
+            SimEvent::Op(op) => self.execute_op(op),
+            SimEvent::Fault(fault) => self.inject(&fault),
+            SimEvent::FaultEnd(fault) => self.end_fault(&fault),
             // Meant for a process that has ended.
             _ => {}
         }
@@ -340,16 +360,16 @@ pub(crate) fn seed_name(host: HostId) -> String {
 }
 
 /// Where a machine is reached after so many moves.
-pub(crate) fn address(host: HostId, moves: u32) -> String {
-    match moves {
+pub(crate) fn address(host: HostId, move_count: u32) -> String {
+    match move_count {
         0 => format!("{host}:7711"),
-        moves => format!("{host}-{moves}:7711"),
+        move_count => format!("{host}-{move_count}:7711"),
     }
 }
 
 /// Where clients reach who is reached there.
-pub(crate) fn http_address(gossip: &str) -> String {
-    gossip.replace(":7711", ":7710")
+pub(crate) fn http_address(gossip_address: &str) -> String {
+    gossip_address.replace(":7711", ":7710")
 }
 
 /// That a member is reached there, as of then.
@@ -362,31 +382,31 @@ pub(crate) fn contact(address: &str, stamp: Hlc) -> Contact {
 /// Everything that will happen, in order.
 #[derive(Debug)]
 pub(crate) struct EventQueue<T> {
-    due: BTreeMap<(Duration, u64), T>,
-    numbered: u64,
+    events: BTreeMap<(Duration, u64), T>,
+    last_seq: u64,
 }
 
 impl<T> Default for EventQueue<T> {
     fn default() -> Self {
-        Self { due: BTreeMap::new(), numbered: 0 }
+        Self { events: BTreeMap::new(), last_seq: 0 }
     }
 }
 
 impl<T> EventQueue<T> {
     /// Puts something in. What is due at one time happens in the order in which it was put in.
-    pub(crate) fn push(&mut self, at: Duration, what: T) {
-        self.numbered += 1;
-        self.due.insert((at, self.numbered), what);
+    pub(crate) fn push(&mut self, at: Duration, event: T) {
+        self.last_seq += 1;
+        self.events.insert((at, self.last_seq), event);
     }
 
     /// Takes out what is due next, if that is no later than `end`.
-    pub(crate) fn pop(&mut self, end: Duration) -> Option<(Duration, T)> {
-        let first = self.due.first_entry()?;
-        if first.key().0 > end {
+    pub(crate) fn pop(&mut self, deadline: Duration) -> Option<(Duration, T)> {
+        let first = self.events.first_entry()?;
+        if first.key().0 > deadline {
             return None;
         }
-        let ((at, _), what) = first.remove_entry();
-        Some((at, what))
+        let ((at, _), event) = first.remove_entry();
+        Some((at, event))
     }
 }
 
@@ -407,12 +427,12 @@ impl RngSource {
     }
 
     /// The generator of a concern; `which` tells several of one concern apart.
-    pub(crate) fn of(&self, concern: &str, which: (u64, u64)) -> StdRng {
+    pub(crate) fn derive(&self, purpose: &str, index: (u64, u64)) -> StdRng {
         let mut hasher = blake3::Hasher::new();
-        for number in [self.seed, which.0, which.1] {
+        for number in [self.seed, index.0, index.1] {
             hasher.update(&number.to_be_bytes());
         }
-        hasher.update(concern.as_bytes());
+        hasher.update(purpose.as_bytes());
         StdRng::from_seed(*hasher.finalize().as_bytes())
     }
 }

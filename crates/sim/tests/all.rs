@@ -2,9 +2,9 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 mod experiments;
-mod found;
-mod many;
-mod month;
+mod large_cluster;
+mod long_outage;
+mod regressions;
 mod rules_off;
 mod scenarios;
 mod seeds;

@@ -7,127 +7,137 @@ use gossip::core::CoreConfig;
 use gossip::liveness::LivenessConfig;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use sim::experiments::cluster::{self, ClusterSetting};
-use sim::experiments::demers::{TABLE_1987, row};
-use sim::experiments::detection::{DetectionSetting, detection};
-use sim::experiments::spread::{Spread, SpreadSetting, spread};
-use sim::experiments::{Cut, story};
+use sim::experiments::cluster::{self, ClusterConfig};
+use sim::experiments::demers::{TABLE_1987, measure_epidemics};
+use sim::experiments::detection::{DetectionConfig, measure_detection};
+use sim::experiments::spread::{SpreadConfig, SpreadReport, measure_spread};
+use sim::experiments::{Partition, story};
 
-fn rumors(nodes: usize, lost_permille: u32, cut: Option<Cut>) -> Spread {
-    spread(&SpreadSetting { nodes, writes: 10, fanout: 4, lost_permille, cut, seed: 3 })
+fn run_rumors(nodes: usize, loss_permille: u32, partition: Option<Partition>) -> SpreadReport {
+    measure_spread(&SpreadConfig { nodes, writes: 10, fanout: 4, loss_permille, partition, seed: 3 })
 }
 
-fn whole(nodes: u16, cut: Option<Cut>) -> cluster::Whole {
+fn run_full_nodes(nodes: u16, partition: Option<Partition>) -> cluster::ClusterReport {
     let core = CoreConfig { gc_enabled: false, ..CoreConfig::default() };
-    let time = Duration::from_secs(8);
-    let setting = ClusterSetting { nodes, writes: 5, lost_permille: 10, cut, time, core, seed: 3 };
-    cluster::run(&setting, &mut |_| {}).unwrap()
+    let min_duration = Duration::from_secs(8);
+    let config =
+        ClusterConfig { nodes, writes: 5, loss_permille: 10, partition, min_duration, core, seed: 3 };
+    cluster::run(&config, &mut |_| {}).unwrap()
 }
 
 #[test]
-fn a_rumor_needs_about_as_many_rounds_as_the_number_of_nodes_has_digits() {
-    let (small, large) = (rumors(30, 0, None), rumors(300, 0, None));
+fn rumor_rounds_grow_logarithmically() {
+    let (small, large) = (run_rumors(30, 0, None), run_rumors(300, 0, None));
     assert!(small.rounds < large.rounds && large.rounds <= 16, "{small:?} {large:?}");
     assert!(large.residue < 0.03 && large.traffic < 6.0, "{large:?}");
     // One that tells all others itself sends 2,990.
-    assert!(large.busiest < 300, "{large:?}");
-    assert_eq!(large, rumors(300, 0, None));
+    assert!(large.max_messages_sent < 300, "{large:?}");
+    assert_eq!(large, run_rumors(300, 0, None));
 }
 
 #[test]
-fn rumors_do_not_cross_a_cut_and_all_of_them_are_lost_where_everything_is() {
-    let cut = rumors(40, 0, Some(Cut { percent: 50, time: Duration::from_secs(60) }));
-    assert!((0.45..0.55).contains(&cut.residue), "{cut:?}");
-    let lost = rumors(40, 1_000, None);
-    assert!((lost.residue - 39.0 / 40.0).abs() < 1e-9, "{lost:?}");
+fn rumors_do_not_cross_partition_or_survive_total_loss() {
+    let partitioned = run_rumors(40, 0, Some(Partition { percent: 50, duration: Duration::from_secs(60) }));
+    assert!((0.45..0.55).contains(&partitioned.residue), "{partitioned:?}");
+    let all_lost = run_rumors(40, 1_000, None);
+    assert!((all_lost.residue - 39.0 / 40.0).abs() < 1e-9, "{all_lost:?}");
 }
 
 /// The rumor that ships keeps the law of the paper, and comes as far for as much traffic.
 #[test]
-fn the_rumor_lies_beside_the_table_of_1987() {
-    for theirs in TABLE_1987.iter().take(3) {
-        let ours = row(theirs.k, 1, 20, 1);
-        assert!((ours.residue - (-ours.traffic).exp()).abs() < 0.02, "{ours:?}");
-        assert!((ours.traffic - theirs.traffic).abs() < 0.8, "{ours:?} {theirs:?}");
-        assert!((ours.last - theirs.last).abs() < 3.0, "{ours:?} {theirs:?}");
+fn rumor_spread_matches_demers_table() {
+    for published in TABLE_1987.iter().take(3) {
+        let measured = measure_epidemics(published.k, 1, 20, 1);
+        assert!((measured.residue - (-measured.traffic).exp()).abs() < 0.02, "{measured:?}");
+        assert!((measured.traffic - published.traffic).abs() < 0.8, "{measured:?} {published:?}");
+        assert!((measured.t_last - published.t_last).abs() < 3.0, "{measured:?} {published:?}");
     }
 }
 
 #[test]
-fn whole_nodes_get_every_write_although_datagrams_are_lost() {
-    let found = whole(12, None);
-    assert!(found.last < Duration::from_secs(3) && found.count.checks > 50, "{found:?}");
-    assert_eq!(found, whole(12, None));
+fn full_nodes_converge_despite_datagram_loss() {
+    let report = run_full_nodes(12, None);
+    assert!(report.max_convergence < Duration::from_secs(3) && report.stats.checks > 50, "{report:?}");
+    assert_eq!(report, run_full_nodes(12, None));
 }
 
 #[test]
-fn whole_nodes_become_one_again_after_a_cut() {
-    let cut = whole(12, Some(Cut { percent: 50, time: Duration::from_secs(15) }));
-    assert!(cut.mean > Duration::from_secs(1) && cut.last < Duration::from_secs(10), "{cut:?}");
+fn full_nodes_converge_after_partition() {
+    let partitioned = run_full_nodes(12, Some(Partition { percent: 50, duration: Duration::from_secs(15) }));
+    assert!(
+        partitioned.mean_latency > Duration::from_secs(1)
+            && partitioned.max_convergence < Duration::from_secs(10),
+        "{partitioned:?}"
+    );
 }
 
 #[test]
-fn heartbeats_find_the_dead_and_leave_the_living() {
+fn detects_crashes_without_false_positives() {
     for nodes in [3, 8] {
-        let time = Duration::from_secs(600);
+        let duration = Duration::from_secs(600);
         let liveness = LivenessConfig::default();
-        let setting = DetectionSetting { nodes, lost_permille: 10, time, deaths: 5, liveness, seed: 1 };
-        let found = detection(&setting, &mut |_| {});
-        assert_eq!((found.wrong, found.missed), (0, 0), "{found:?}");
-        assert!(found.first <= found.all_mean && found.all_last <= Duration::from_secs(5), "{found:?}");
+        let config = DetectionConfig { nodes, loss_permille: 10, duration, crashes: 5, liveness, seed: 1 };
+        let report = measure_detection(&config, &mut |_| {});
+        assert_eq!((report.false_positives, report.undetected), (0, 0), "{report:?}");
+        assert!(
+            report.mean_first_detection <= report.mean_full_detection
+                && report.max_full_detection <= Duration::from_secs(5),
+            "{report:?}"
+        );
         // The counter can count: with nearly everything lost many are held for down.
-        let deaf = DetectionSetting { lost_permille: 900, deaths: 0, ..setting };
-        assert!(detection(&deaf, &mut |_| {}).wrong > 0);
+        let lossy = DetectionConfig { loss_permille: 900, crashes: 0, ..config };
+        assert!(measure_detection(&lossy, &mut |_| {}).false_positives > 0);
     }
 }
 
 #[test]
-fn four_servers_have_the_file_after_a_few_rounds_whatever_the_seed() {
+fn story_reaches_all_four_servers_in_few_rounds() {
     for seed in 0..5 {
-        let story = story::tell(seed).unwrap();
+        let story = story::run_story(seed).unwrap();
         let last = story.rounds.last().unwrap();
-        assert_eq!(last.having, [1, 2, 3, 4], "seed {seed}");
-        assert!((2..=6).contains(&last.number) && story.rounds[0].passes.len() == 1, "{story:?}");
+        assert_eq!(last.holders, [1, 2, 3, 4], "seed {seed}");
+        assert!((2..=6).contains(&last.number) && story.rounds[0].deliveries.len() == 1, "{story:?}");
         assert!(story.roots.iter().all(|root| *root == story.roots[0]));
-        assert_eq!(story, story::tell(seed).unwrap());
+        assert_eq!(story, story::run_story(seed).unwrap());
     }
 }
 
 /// The rumor of the paper, by its section 1.4: all contacts of a round happen at once, and a useful one begins the count of
 /// useless ones again. The share never reached, and the rumors a site.
-fn epidemic_of_1987(k: u8, rng: &mut StdRng) -> (f64, f64) {
+fn reference_epidemic(k: u8, rng: &mut StdRng) -> (f64, f64) {
     let sites = 1_000;
-    let mut heard = vec![None; sites];
-    let mut spreads = BTreeMap::from([(0, 0)]);
+    let mut infected_at = vec![None; sites];
+    let mut infective = BTreeMap::from([(0, 0)]);
     let (mut round, mut sent) = (0, 0);
-    heard[0] = Some(0);
-    while !spreads.is_empty() {
+    infected_at[0] = Some(0);
+    while !infective.is_empty() {
         round += 1;
-        for (from, mut useless) in spreads.clone() {
+        for (from, mut redundant_contacts) in infective.clone() {
             let to = (from + rng.random_range(1..sites)) % sites;
             sent += 1;
-            useless = if *heard[to].get_or_insert(round) == round { 0 } else { useless + 1 };
-            if useless < k {
-                spreads.insert(from, useless);
+            redundant_contacts =
+                if *infected_at[to].get_or_insert(round) == round { 0 } else { redundant_contacts + 1 };
+            if redundant_contacts < k {
+                infective.insert(from, redundant_contacts);
             } else {
-                spreads.remove(&from);
+                infective.remove(&from);
             }
-            if heard[to] == Some(round) {
-                spreads.entry(to).or_insert(0);
+            if infected_at[to] == Some(round) {
+                infective.entry(to).or_insert(0);
             }
         }
     }
-    let missed = heard.iter().filter(|at| at.is_none()).count();
+    let missed = infected_at.iter().filter(|at| at.is_none()).count();
     (missed as f64 / sites as f64, f64::from(sent) / sites as f64)
 }
 
 /// What is printed as the table of 1987 is what its rumor gives.
 #[test]
-fn the_table_of_1987_comes_out_of_the_rumor_of_1987() {
+fn reference_epidemic_reproduces_demers_table() {
     let mut rng = StdRng::seed_from_u64(1);
     for row in TABLE_1987 {
-        let epidemics: Vec<(f64, f64)> = (0..100).map(|_| epidemic_of_1987(row.k, &mut rng)).collect();
-        let mean = |of: fn(&(f64, f64)) -> f64| epidemics.iter().map(of).sum::<f64>() / 100.0;
+        let epidemics: Vec<(f64, f64)> = (0..100).map(|_| reference_epidemic(row.k, &mut rng)).collect();
+        let mean = |field: fn(&(f64, f64)) -> f64| epidemics.iter().map(field).sum::<f64>() / 100.0;
         let (residue, traffic) = (mean(|epidemic| epidemic.0), mean(|epidemic| epidemic.1));
         // To the digits that the paper has.
         assert!((residue / row.residue - 1.0).abs() < 0.15, "k {}: {residue}", row.k);

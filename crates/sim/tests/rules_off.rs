@@ -6,7 +6,7 @@ use sim::{Rule, Rules};
 
 /// The rule, the first seed from 0 on that fails without it, and the check that finds it. If a change of the protocol or of the
 /// plans outdates a row, the test names the seed that replaces it.
-const FOUND_BY: &[(Rule, u64, &str)] = &[
+const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
     (Rule::H1, 1, "purged"),
     (Rule::H2, 6, "dots"),
     (Rule::H3, 0, "covered"),
@@ -33,27 +33,31 @@ const FOUND_BY: &[(Rule, u64, &str)] = &[
 ];
 
 /// The same of what clients want of several members, by clients that do.
-const FOUND_BY_SEVERAL: &[(Rule, u64, &str)] =
+const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] =
     &[(Rule::H41, 0, "copies"), (Rule::H42, 16, "shown"), (Rule::H43, 17, "seen")];
 
 #[test]
-fn random_runs_find_rules_that_are_switched_off() {
-    let rules: std::collections::BTreeSet<&str> = FOUND_BY.iter().map(|(rule, ..)| rule.name()).collect();
-    assert!(rules.len() == FOUND_BY.len() && rules.len() >= 15, "{rules:?}");
-    let with_options =
-        |options| move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, options);
-    let plain = FOUND_BY.iter().map(with_options(false));
+fn random_runs_detect_disabled_rules() {
+    let rules: std::collections::BTreeSet<&str> =
+        DETECTING_SEEDS.iter().map(|(rule, ..)| rule.name()).collect();
+    assert!(rules.len() == DETECTING_SEEDS.len() && rules.len() >= 15, "{rules:?}");
+    let with_options = |request_options| {
+        move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, request_options)
+    };
+    let plain = DETECTING_SEEDS.iter().map(with_options(false));
     let mut outdated = Vec::new();
-    for (rule, seed, check, options) in plain.chain(FOUND_BY_SEVERAL.iter().map(with_options(true))) {
-        let found = |seed, rules| {
-            let plan =
-                Plan::random(seed, PlanOptions { rules, request_options: options, ..PlanOptions::default() });
+    for (rule, seed, check, request_options) in
+        plain.chain(QUORUM_DETECTING_SEEDS.iter().map(with_options(true)))
+    {
+        let failed_check = |seed, rules| {
+            let plan = Plan::random(seed, PlanOptions { rules, request_options, ..PlanOptions::default() });
             run(&plan, false).violation.map(|violation| violation.check)
         };
-        assert_eq!(found(seed, Rules::default()), None, "{rule:?}, seed {seed}, with the rule");
-        let without = Rules::default().without(rule);
-        if found(seed, without) != Some(check) {
-            outdated.push((rule, (0..2_000).find_map(|seed| Some((seed, found(seed, without)?)))));
+        assert_eq!(failed_check(seed, Rules::default()), None, "{rule:?}, seed {seed}, with the rule");
+        let without_rule = Rules::default().without(rule);
+        if failed_check(seed, without_rule) != Some(check) {
+            outdated
+                .push((rule, (0..2_000).find_map(|seed| Some((seed, failed_check(seed, without_rule)?)))));
         }
     }
     assert!(outdated.is_empty(), "other seeds find these rules first: {outdated:?}");

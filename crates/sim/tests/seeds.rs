@@ -5,46 +5,46 @@ use sim::run::{run, shrink};
 use sim::{Rule, Rules};
 
 #[test]
-fn nothing_is_found_in_a_band_of_seeds() {
+fn seed_range_has_no_violations() {
     let mut acknowledged = 0;
     for seed in 0..60 {
         let outcome = run(&Plan::random(seed, PlanOptions::default()), false);
         assert_eq!(outcome.violation, None, "seed {seed}");
-        acknowledged += outcome.count.acknowledged;
+        acknowledged += outcome.stats.acknowledged;
     }
     assert!(acknowledged > 1_000, "clients were hardly answered: {acknowledged}");
 }
 
 #[test]
-fn one_seed_is_one_run_byte_for_byte() {
+fn same_seed_gives_same_trace() {
     for seed in [1, 7, 23] {
         let plan = Plan::random(seed, PlanOptions::default());
-        let (once, again) = (run(&plan, false), run(&Plan::random(seed, PlanOptions::default()), true));
-        assert_eq!((once.trace, once.count), (again.trace, again.count), "seed {seed}");
+        let (first, second) = (run(&plan, false), run(&Plan::random(seed, PlanOptions::default()), true));
+        assert_eq!((first.trace_hash, first.stats), (second.trace_hash, second.stats), "seed {seed}");
     }
-    let trace = |seed| run(&Plan::random(seed, PlanOptions::default()), false).trace;
+    let trace = |seed| run(&Plan::random(seed, PlanOptions::default()), false).trace_hash;
     assert_ne!(trace(1), trace(2));
 }
 
 /// Without a rule random runs find a violation by themselves, and few of their faults are needed for it.
 #[test]
-fn a_failure_is_made_smaller() {
+fn shrinks_failing_plan() {
     let rules = Rules::default().without(Rule::H31);
     let options = PlanOptions { rules, ..PlanOptions::default() };
-    let fails = |plan: &Plan| run(plan, false).violation;
+    let violation_of = |plan: &Plan| run(plan, false).violation;
     let seed = (0..200).find(|seed| {
         let plan = Plan::random(*seed, options);
-        plan.faults.len() > 4 && fails(&plan).is_some()
+        plan.faults.len() > 4 && violation_of(&plan).is_some()
     });
     let plan = Plan::random(seed.expect("a rule is off and nobody notices"), options);
-    let small = shrink(&plan, 400);
-    assert_eq!(fails(&small).unwrap().check, fails(&plan).unwrap().check);
-    assert!(small.faults.len() + small.ops.len() < (plan.faults.len() + plan.ops.len()) / 2);
+    let shrunk = shrink(&plan, 400);
+    assert_eq!(violation_of(&shrunk).unwrap().check, violation_of(&plan).unwrap().check);
+    assert!(shrunk.faults.len() + shrunk.ops.len() < (plan.faults.len() + plan.ops.len()) / 2);
 }
 
 /// Each found something when it was first run, by clients that ask one node alone: with it the part of the rules, or of a
 /// checker, that was mended. A seed is another run once plans are made otherwise; what matters most has a test of its own, too.
-const FOUND: &[(u64, &str)] = &[
+const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (20_013_112, "the goal of a cluster, where a slow member came late"),
     (20_014_924, "two that are put back prove each other"),
     (30_006_270, "a newcomer whose only seed has left"),
@@ -131,16 +131,16 @@ const FOUND: &[(u64, &str)] = &[
 ];
 
 #[test]
-fn seeds_that_have_found_something_find_nothing() {
+fn regression_seeds_pass() {
     let options = PlanOptions { request_options: false, ..PlanOptions::default() };
-    for (seed, what) in FOUND {
+    for (seed, description) in REGRESSION_SEEDS {
         let outcome = run(&Plan::random(*seed, options), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {what}");
+        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
     }
 }
 
 /// The same of clients that want several members to take part.
-const FOUND_BY_SEVERAL: &[(u64, &str)] = &[
+const QUORUM_REGRESSION_SEEDS: &[(u64, &str)] = &[
     (3_000_001_437, "a restored coordinator holds beside a write what it has replaced"),
     (3_000_005_339, "the same where nobody else answers in time"),
     (
@@ -160,31 +160,31 @@ const FOUND_BY_SEVERAL: &[(u64, &str)] = &[
 ];
 
 /// The same where deletes are kept for ever.
-const FOUND_WITHOUT_FORGETTING: &[(u64, &str)] = &[
+const NO_GC_REGRESSION_SEEDS: &[(u64, &str)] = &[
     (3_147_437_017_079_309, "of two that a newcomer knows one was removed, and the other may not let it in"),
     (3_975_184_186_141_413, "a long value on its way as a slow link gets well"),
     (1_798_270_231_662_339, "two clusters have let the same nodes in, and one counts a member of the other"),
 ];
 
 #[test]
-fn seeds_that_have_found_something_without_forgetting_find_nothing() {
-    let options = PlanOptions { forgets_deletes: false, ..PlanOptions::default() };
-    for (seed, what) in FOUND_WITHOUT_FORGETTING {
+fn regression_seeds_without_gc_pass() {
+    let options = PlanOptions { gc_enabled: false, ..PlanOptions::default() };
+    for (seed, description) in NO_GC_REGRESSION_SEEDS {
         let outcome = run(&Plan::random(*seed, options), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {what}");
+        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
     }
 }
 
 #[test]
-fn seeds_that_have_found_something_with_several_members_find_nothing() {
-    for (seed, what) in FOUND_BY_SEVERAL {
+fn quorum_regression_seeds_pass() {
+    for (seed, description) in QUORUM_REGRESSION_SEEDS {
         let outcome = run(&Plan::random(*seed, PlanOptions::default()), false);
-        assert_eq!(outcome.violation, None, "seed {seed}: {what}");
+        assert_eq!(outcome.violation, None, "seed {seed}: {description}");
     }
 }
 
 /// Seeds that have failed with options that no longer exist, or whose options were not recorded.
-const FOUND_WITH_UNKNOWN_OPTIONS: &[u64] = &[
+const UNKNOWN_OPTIONS_REGRESSION_SEEDS: &[u64] = &[
     45,
     268,
     275,
@@ -214,14 +214,14 @@ const FOUND_WITH_UNKNOWN_OPTIONS: &[u64] = &[
 ];
 
 #[test]
-fn seeds_that_have_found_something_find_nothing_in_any_mode() {
+fn regression_seeds_with_unknown_options_pass_in_every_mode() {
     let default = PlanOptions::default();
     for options in [
         default,
         PlanOptions { request_options: false, ..default },
-        PlanOptions { forgets_deletes: false, ..default },
+        PlanOptions { gc_enabled: false, ..default },
     ] {
-        for seed in FOUND_WITH_UNKNOWN_OPTIONS {
+        for seed in UNKNOWN_OPTIONS_REGRESSION_SEEDS {
             assert_eq!(run(&Plan::random(*seed, options), false).violation, None, "seed {seed}, {options:?}");
         }
     }

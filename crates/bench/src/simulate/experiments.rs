@@ -9,11 +9,11 @@ use command::progress::Progress;
 use gossip::core::CoreConfig;
 use gossip::rumor::FANOUT;
 use serde_json::{Value, json};
-use sim::experiments::cluster::{self, ClusterSetting, Whole};
-use sim::experiments::demers::{self, Row, TABLE_1987};
-use sim::experiments::detection::{Detection, DetectionSetting, detection};
-use sim::experiments::spread::{Spread, SpreadSetting, spread};
-use sim::experiments::{Cut, NODES_MAX, WHOLE_NODES_MAX};
+use sim::experiments::cluster::{self, ClusterConfig, ClusterReport};
+use sim::experiments::demers::{self, EpidemicStats, TABLE_1987};
+use sim::experiments::detection::{DetectionConfig, DetectionReport, measure_detection};
+use sim::experiments::spread::{SpreadConfig, SpreadReport, measure_spread};
+use sim::experiments::{FULL_NODES_MAX, Partition, RUMOR_NODES_MAX};
 
 use crate::error::CliError;
 use crate::output::{self, Coloured, Screen};
@@ -43,7 +43,7 @@ pub(super) struct Experiments {
 
     /// Cut so many nodes off from the others for so long from the first write on, such as 30%:10s
     #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = partition)]
-    partition: Option<Cut>,
+    partition: Option<Partition>,
 
     /// Members that a rumor is pushed to in a round
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = FANOUT,
@@ -80,9 +80,9 @@ pub(super) struct Experiments {
 /// What was measured with so many nodes.
 struct Size {
     nodes: usize,
-    rumors: Spread,
+    rumors: SpreadReport,
     /// None where only rumors were asked for.
-    whole: Option<Whole>,
+    whole: Option<ClusterReport>,
 }
 
 /// Everything that was measured.
@@ -91,8 +91,8 @@ struct Found {
     writes: u16,
     sizes: Vec<Size>,
     epidemics: u32,
-    demers: Vec<Row>,
-    detection: Vec<(usize, Detection)>,
+    demers: Vec<EpidemicStats>,
+    detection: Vec<(usize, DetectionReport)>,
 }
 
 impl Experiments {
@@ -148,37 +148,37 @@ fn cannot_write(path: &std::path::Path, error: &std::io::Error) -> CliError {
 
 fn sizes(experiments: &Experiments) -> Result<Vec<usize>, CliError> {
     let sizes = experiments.nodes.as_ref().map(Nodes::sizes).unwrap_or_default();
-    let most = if experiments.rumors_only { NODES_MAX } else { WHOLE_NODES_MAX };
+    let most = if experiments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
     // The largest is what was asked for; the steps up to it were not.
     match sizes.iter().max().filter(|nodes| **nodes > most) {
         Some(nodes) if experiments.rumors_only => {
-            Err(CliError::Refused(format!("{nodes} nodes are too many: {NODES_MAX} at most")))
+            Err(CliError::Refused(format!("{nodes} nodes are too many: {RUMOR_NODES_MAX} at most")))
         }
         Some(nodes) => Err(CliError::Refused(format!(
-            "{nodes} whole nodes are too many: {WHOLE_NODES_MAX} at most, or {NODES_MAX} with --rumors-only"
+            "{nodes} whole nodes are too many: {FULL_NODES_MAX} at most, or {RUMOR_NODES_MAX} with --rumors-only"
         ))),
         None => Ok(sizes),
     }
 }
 
 fn size(experiments: &Experiments, nodes: usize, seed: u64, forgets_deletes: bool) -> Result<Size, CliError> {
-    let rumors = spread(&SpreadSetting {
+    let rumors = measure_spread(&SpreadConfig {
         nodes,
         writes: experiments.writes,
         fanout: usize::from(experiments.fanout),
-        lost_permille: experiments.loss,
-        cut: experiments.partition,
+        loss_permille: experiments.loss,
+        partition: experiments.partition,
         seed,
     });
     if experiments.rumors_only {
         return Ok(Size { nodes, rumors, whole: None });
     }
-    let setting = ClusterSetting {
+    let setting = ClusterConfig {
         nodes: u16::try_from(nodes).unwrap_or(u16::MAX),
         writes: experiments.writes,
-        lost_permille: experiments.loss,
-        cut: experiments.partition,
-        time: experiments.simulated,
+        loss_permille: experiments.loss,
+        partition: experiments.partition,
+        min_duration: experiments.simulated,
         // As `mangrove serve` has it, unless it is told otherwise.
         core: CoreConfig {
             fanout: usize::from(experiments.fanout),
@@ -203,10 +203,10 @@ fn steps(share: f64) -> u64 {
     (share.clamp(0.0, 1.0) * STEPS as f64) as u64
 }
 
-fn table_of_1987(epidemics: u32, seed: u64) -> Vec<Row> {
+fn table_of_1987(epidemics: u32, seed: u64) -> Vec<EpidemicStats> {
     let progress = Progress::new("the table of 1987", demers::TABLE_1987.len() as u64);
-    let row = |row: &Row| {
-        let row = demers::row(row.k, 1, epidemics, seed);
+    let row = |row: &EpidemicStats| {
+        let row = demers::measure_epidemics(row.k, 1, epidemics, seed);
         progress.add(1);
         row
     };
@@ -215,13 +215,19 @@ fn table_of_1987(epidemics: u32, seed: u64) -> Vec<Row> {
     rows
 }
 
-fn detect(experiments: &Experiments, nodes: usize, seed: u64) -> Detection {
+fn detect(experiments: &Experiments, nodes: usize, seed: u64) -> DetectionReport {
     let time = Duration::from_secs(3_600) * experiments.node_hours / u32::try_from(nodes).unwrap_or(1);
     let liveness = CoreConfig::default().liveness;
-    let setting =
-        DetectionSetting { nodes, lost_permille: experiments.loss, time, deaths: DEATHS, liveness, seed };
+    let setting = DetectionConfig {
+        nodes,
+        loss_permille: experiments.loss,
+        duration: time,
+        crashes: DEATHS,
+        liveness,
+        seed,
+    };
     let progress = Progress::new(format!("failure detection, {nodes} nodes"), STEPS);
-    let found = detection(&setting, &mut |share| progress.set(steps(share)));
+    let found = measure_detection(&setting, &mut |share| progress.set(steps(share)));
     drop(progress);
     found
 }
@@ -295,7 +301,7 @@ fn loss(text: &str) -> Result<u32, String> {
     Ok(permille.round() as u32)
 }
 
-fn partition(text: &str) -> Result<Cut, String> {
+fn partition(text: &str) -> Result<Partition, String> {
     let wrong = || format!("{text:?} is not a partition such as 30%:10s: how many are cut off, and how long");
     let (share, time) = text.split_once(':').ok_or_else(wrong)?;
     let share = percent(share)?;
@@ -303,7 +309,7 @@ fn partition(text: &str) -> Result<Cut, String> {
         return Err(format!("{share}% is not a whole number between 1% and 99%"));
     }
     let time = self::time(time)?;
-    Ok(Cut { percent: share as u32, time })
+    Ok(Partition { percent: share as u32, duration: time })
 }
 
 fn time(text: &str) -> Result<Duration, String> {
@@ -363,11 +369,11 @@ fn rumors(screen: Screen, found: &Found) -> String {
         [
             nodes.to_string(),
             rumors.rounds.to_string(),
-            ms(rumors.mean),
-            ms(rumors.last),
+            ms(rumors.mean_latency),
+            ms(rumors.max_latency),
             share(rumors.residue),
             format!("{:.2}", rumors.traffic),
-            rumors.busiest.to_string(),
+            rumors.max_messages_sent.to_string(),
             central(found, *nodes).to_string(),
         ]
     };
@@ -396,23 +402,23 @@ fn whole(screen: Screen, found: &Found) -> String {
         let whole = size.whole.as_ref()?;
         Some(cells([
             size.nodes.to_string(),
-            ms(whole.mean),
-            ms(whole.last_mean),
-            ms(whole.last),
-            whole.busiest.to_string(),
-            format!("{:.1}", whole.datagrams),
-            format!("{:.1}", whole.frames),
-            format!("{:.0}", whole.bytes),
-            whole.count.steps.to_string(),
-            whole.count.checks.to_string(),
+            ms(whole.mean_latency),
+            ms(whole.mean_convergence),
+            ms(whole.max_convergence),
+            whole.max_rumors_sent.to_string(),
+            format!("{:.1}", whole.datagram_rate),
+            format!("{:.1}", whole.frame_rate),
+            format!("{:.0}", whole.byte_rate),
+            whole.stats.steps.to_string(),
+            whole.stats.checks.to_string(),
         ]))
     };
     screen.table(&header, found.sizes.iter().filter_map(row).collect())
 }
 
-fn beside_1987(screen: Screen, rows: &[Row]) -> String {
+fn beside_1987(screen: Screen, rows: &[EpidemicStats]) -> String {
     let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
-    let row = |(theirs, ours): (&Row, &Row)| {
+    let row = |(theirs, ours): (&EpidemicStats, &EpidemicStats)| {
         cells([
             theirs.k.to_string(),
             format!("{}", theirs.residue),
@@ -421,10 +427,10 @@ fn beside_1987(screen: Screen, rows: &[Row]) -> String {
             format!("{:.2}", ours.traffic),
             format!("{:.4}", (-theirs.traffic).exp()),
             format!("{:.4}", (-ours.traffic).exp()),
-            format!("{:.1}", theirs.mean),
-            format!("{:.1}", ours.mean),
-            format!("{:.1}", theirs.last),
-            format!("{:.1}", ours.last),
+            format!("{:.1}", theirs.t_ave),
+            format!("{:.1}", ours.t_ave),
+            format!("{:.1}", theirs.t_last),
+            format!("{:.1}", ours.t_last),
         ])
     };
     screen.table(&header, TABLE_1987.iter().zip(rows).map(row).collect())
@@ -442,22 +448,28 @@ fn detection_table(screen: Screen, found: &Found) -> String {
         "at worst",
         "bytes/s",
     ];
-    let row = |(nodes, found): &(usize, Detection)| {
+    let row = |(nodes, found): &(usize, DetectionReport)| {
         cells([
             nodes.to_string(),
             format!("{:.0}", found.node_hours),
             found.suspicions.to_string(),
-            found.wrong.to_string(),
-            format!("{:.2}", found.wrong_per_thousand_hours()),
-            ms(found.first),
-            ms(found.all_mean),
-            if found.missed > 0 { format!("{} not seen", found.missed) } else { ms(found.all_last) },
-            format!("{:.0}", found.bytes),
+            found.false_positives.to_string(),
+            format!("{:.2}", found.false_positives_per_thousand_hours()),
+            ms(found.mean_first_detection),
+            ms(found.mean_full_detection),
+            if found.undetected > 0 {
+                format!("{} not seen", found.undetected)
+            } else {
+                ms(found.max_full_detection)
+            },
+            format!("{:.0}", found.byte_rate),
         ])
     };
     let mut text = screen.table(&header, found.detection.iter().map(row).collect());
     let kept = found.detection.iter().all(|(_, found)| {
-        found.wrong_per_thousand_hours() <= WRONG_MAX && found.missed == 0 && found.all_last <= DETECTED_MAX
+        found.false_positives_per_thousand_hours() <= WRONG_MAX
+            && found.undetected == 0
+            && found.max_full_detection <= DETECTED_MAX
     });
     let verdict = if kept { "reached" } else { "missed" };
     let _ = writeln!(
@@ -490,35 +502,35 @@ fn document(found: &Found) -> Value {
         let rumors = &size.rumors;
         let whole = size.whole.as_ref().map(|whole| {
             json!({
-                "mean_ms": millis(whole.mean), "all_mean_ms": millis(whole.last_mean),
-                "all_max_ms": millis(whole.last), "busiest_rumors": whole.busiest,
-                "datagrams_per_node_second": whole.datagrams, "frames_per_node_second": whole.frames,
-                "bytes_per_node_second": whole.bytes, "simulated_ms": millis(whole.time),
-                "steps": whole.count.steps, "frames": whole.count.frames, "checks": whole.count.checks,
+                "mean_ms": millis(whole.mean_latency), "all_mean_ms": millis(whole.mean_convergence),
+                "all_max_ms": millis(whole.max_convergence), "busiest_rumors": whole.max_rumors_sent,
+                "datagrams_per_node_second": whole.datagram_rate, "frames_per_node_second": whole.frame_rate,
+                "bytes_per_node_second": whole.byte_rate, "simulated_ms": millis(whole.simulated_time),
+                "steps": whole.stats.steps, "frames": whole.stats.frames, "checks": whole.stats.checks,
             })
         });
         json!({
             "nodes": size.nodes, "whole": whole, "central_messages": central(found, size.nodes),
             "rumors": {
-                "rounds": rumors.rounds, "mean_ms": millis(rumors.mean), "last_ms": millis(rumors.last),
-                "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.busiest,
-                "told_max": rumors.told_max,
+                "rounds": rumors.rounds, "mean_ms": millis(rumors.mean_latency), "last_ms": millis(rumors.max_latency),
+                "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
+                "told_max": rumors.informed_max,
             },
         })
     };
-    let row = |row: &Row| {
+    let row = |row: &EpidemicStats| {
         json!({
-            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.mean, "t_last": row.last,
+            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
         })
     };
-    let one = |(nodes, found): &(usize, Detection)| {
+    let one = |(nodes, found): &(usize, DetectionReport)| {
         json!({
-            "nodes": nodes, "node_hours": found.node_hours, "wrongly_down": found.wrong,
-            "wrong_verdicts": found.wrong_verdicts, "suspicions": found.suspicions,
-            "wrongly_down_per_1000_node_hours": found.wrong_per_thousand_hours(),
-            "first_ms": millis(found.first), "all_mean_ms": millis(found.all_mean),
-            "all_max_ms": millis(found.all_last), "deaths": DEATHS, "missed": found.missed,
-            "datagrams_per_node_second": found.datagrams, "bytes_per_node_second": found.bytes,
+            "nodes": nodes, "node_hours": found.node_hours, "wrongly_down": found.false_positives,
+            "wrong_verdicts": found.false_verdicts, "suspicions": found.suspicions,
+            "wrongly_down_per_1000_node_hours": found.false_positives_per_thousand_hours(),
+            "first_ms": millis(found.mean_first_detection), "all_mean_ms": millis(found.mean_full_detection),
+            "all_max_ms": millis(found.max_full_detection), "deaths": DEATHS, "missed": found.undetected,
+            "datagrams_per_node_second": found.datagram_rate, "bytes_per_node_second": found.byte_rate,
         })
     };
     json!({
@@ -592,7 +604,7 @@ fn panels(found: &Found) -> [Panel; 3] {
         found.sizes.iter().filter_map(point).collect()
     };
     let ms = |time: std::time::Duration| time.as_secs_f64() * 1_000.0;
-    let residue = |rows: &[sim::experiments::demers::Row]| -> Vec<(f64, f64)> {
+    let residue = |rows: &[sim::experiments::demers::EpidemicStats]| -> Vec<(f64, f64)> {
         rows.iter().filter(|row| row.residue > 0.0).map(|row| (f64::from(row.k), row.residue)).collect()
     };
     [
@@ -605,17 +617,17 @@ fn panels(found: &Found) -> [Panel; 3] {
                 Line {
                     class: "ours",
                     name: "whole nodes, slowest write",
-                    points: of(&|size| size.whole.as_ref().map(|whole| ms(whole.last))),
+                    points: of(&|size| size.whole.as_ref().map(|whole| ms(whole.max_convergence))),
                 },
                 Line {
                     class: "rumor",
                     name: "rumors alone, last one reached",
-                    points: of(&|size| Some(ms(size.rumors.last))),
+                    points: of(&|size| Some(ms(size.rumors.max_latency))),
                 },
                 Line {
                     class: "other",
                     name: "rumors alone, on average",
-                    points: of(&|size| Some(ms(size.rumors.mean))),
+                    points: of(&|size| Some(ms(size.rumors.mean_latency))),
                 },
             ],
         },
@@ -633,7 +645,7 @@ fn panels(found: &Found) -> [Panel; 3] {
                 Line {
                     class: "rumor",
                     name: "rumors and answers",
-                    points: of(&|size| Some(size.rumors.busiest as f64)),
+                    points: of(&|size| Some(size.rumors.max_messages_sent as f64)),
                 },
             ],
         },
@@ -774,7 +786,7 @@ mod tests {
 
     #[test]
     fn a_partition_is_a_share_and_a_time() {
-        assert_eq!(partition("30%:10s"), Ok(Cut { percent: 30, time: Duration::from_secs(10) }));
+        assert_eq!(partition("30%:10s"), Ok(Partition { percent: 30, duration: Duration::from_secs(10) }));
         for wrong in ["30%", "0%:1s", "100%:1s", "200%:1s", "30%:", "30%:2h", "1.5%:1s", ":"] {
             assert!(partition(wrong).is_err(), "{wrong}");
         }

@@ -82,7 +82,7 @@ impl SeedRound {
         round
     }
 
-    /// What follows for a member whose cluster has these facts. `started_on_data`: this is its first round, on a record of a former
+    /// What follows for a member whose cluster has these facts. `started_with_data`: this is its first round, on a record of a former
     /// incarnation.
     pub fn decide(
         &self,

@@ -20,21 +20,21 @@
 //! | `quiet` | `quiet`, `forgotten` | once faults stop all become one, and deletes are forgotten | below the table |
 //! | | `returned` | nothing is back that an acknowledged write has replaced | 5 |
 
-mod acknowledged;
-mod answers;
 mod dots;
+mod durability;
 mod membership;
-mod quiet;
+mod quiescence;
+mod responses;
 mod stability;
 mod tree;
 
 use std::fmt;
 use std::time::Duration;
 
-pub(crate) use self::acknowledged::Kept;
-pub(crate) use self::answers::Must;
-pub use self::quiet::QUIET_MAX;
-pub(crate) use self::stability::{Agreed, Holdings};
+pub(crate) use self::durability::ReplicationExpectation;
+pub use self::quiescence::CONVERGENCE_TIMEOUT;
+pub(crate) use self::responses::ReadExpectation;
+pub(crate) use self::stability::{AgreedHorizon, MemberHistories};
 use crate::host::HostId;
 use crate::world::World;
 
@@ -44,7 +44,7 @@ pub struct Violation {
     /// Which checker found it.
     pub check: &'static str,
     /// What, and why it must not be: a sentence.
-    pub why: String,
+    pub reason: String,
     /// When, since the beginning.
     pub at: Duration,
     /// How far the run was.
@@ -53,25 +53,25 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { check, why, at, step } = self;
-        write!(f, "{check}: {why} (after {:.3} s, step {step})", at.as_secs_f64())
+        let Self { check, reason, at, step } = self;
+        write!(f, "{check}: {reason} (after {:.3} s, step {step})", at.as_secs_f64())
     }
 }
 
 impl World {
     /// Notes what a checker found.
-    pub(crate) fn judge(&mut self, check: &'static str, found: Result<(), String>) {
-        self.count.checks += 1;
-        if let Err(why) = found {
-            let violation = Violation { check, why, at: self.now, step: self.count.steps };
-            self.fail(violation);
+    pub(crate) fn record_check(&mut self, check: &'static str, result: Result<(), String>) {
+        self.stats.checks += 1;
+        if let Err(reason) = result {
+            let violation = Violation { check, reason, at: self.now, step: self.stats.steps };
+            self.record_violation(violation);
         }
     }
 
     /// One dot came with two contents.
-    pub(crate) fn clash(&mut self, host: HostId) {
-        let why = format!("{host} was sent a dot that it holds, with another content");
-        self.judge("dots", Err(why));
+    pub(crate) fn report_dot_conflict(&mut self, host: HostId) {
+        let reason = format!("{host} was sent a dot that it holds, with another content");
+        self.record_check("dots", Err(reason));
     }
 
     /// Everything, at every host.
@@ -81,11 +81,11 @@ impl World {
     pub fn check_all(&mut self) -> Result<(), Violation> {
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.check_store(host);
-            self.check_whole_vector(host);
-            self.check_all_returned(host);
+            self.check_full_vector(host);
+            self.check_no_resurrected_keys(host);
         }
         self.check_acknowledged();
-        self.broken.clone().map_or(Ok(()), Err)
+        self.violation.clone().map_or(Ok(()), Err)
     }
 }
 
@@ -98,210 +98,223 @@ mod tests {
     use gossip::quorum::QuorumError;
     use model::{Context, Dot, Entry, Expiry, Hlc, HowMany, Key, Sibling, WriterId};
 
-    use super::dots::covered;
+    use super::dots::verify_coverage;
     use super::*;
-    use crate::client::{Answer, Condition, Options, Request, conditions, key};
+    use crate::client::{Condition, OpRequest, OpResult, RequestOptions, key, request_conditions};
     use crate::host::Member;
-    use crate::ledger::Written;
-    use crate::world::Setting;
+    use crate::ledger::LedgerWrite;
+    use crate::world::SimConfig;
 
     // What no rule's absence brings about: each check of it is shown to fail here.
 
-    const FIRST: HostId = HostId(1);
+    const HOST: HostId = HostId(1);
 
     /// Two members that hold a value of the first key.
-    fn world() -> World {
-        let mut setting = Setting::default();
-        setting.core.purge_grace = Duration::from_secs(4);
-        let mut world = World::new(&setting);
-        world.form(2).unwrap();
+    fn two_member_world() -> World {
+        let mut config = SimConfig::default();
+        config.core.purge_grace = Duration::from_secs(4);
+        let mut world = World::new(&config);
+        world.add_preformed_cluster(2).unwrap();
         world.run_for(Duration::from_secs(8)).unwrap();
-        world.put(FIRST, &key(1), "value".into(), None);
+        world.put(HOST, &key(1), "value".into(), None);
         world.run_for(Duration::from_secs(2)).unwrap();
         world
     }
 
-    fn member(world: &mut World) -> &mut Member {
-        world.hosts.get_mut(&FIRST).and_then(|host| host.member_mut()).unwrap()
+    fn first_member(world: &mut World) -> &mut Member {
+        world.hosts.get_mut(&HOST).and_then(|host| host.member_mut()).unwrap()
     }
 
-    fn held(world: &mut World, key: &Key) -> Entry {
-        member(world).store.get(key).unwrap().unwrap()
+    fn stored_entry(world: &mut World, key: &Key) -> Entry {
+        first_member(world).store.get(key).unwrap().unwrap()
     }
 
     /// What was found by then, in words.
-    fn found(world: &World) -> String {
-        world.broken.as_ref().map(ToString::to_string).unwrap_or_default()
+    fn violation_text(world: &World) -> String {
+        world.violation.as_ref().map(ToString::to_string).unwrap_or_default()
     }
 
-    fn value(dot: Dot, value: &'static str) -> Entry {
+    fn entry_with_value(dot: Dot, value: &'static str) -> Entry {
         let mut entry = Entry::default();
         let sibling = Sibling::new(dot, Bytes::from_static(value.as_bytes()), None, Expiry::NEVER);
         entry.write(&Context::default(), dot, Some(sibling));
         entry
     }
 
-    fn judged(world: &mut World, entry: &Entry) -> Result<(), String> {
-        let member = member(world);
+    fn check_coverage(world: &mut World, entry: &Entry) -> Result<(), String> {
+        let member = first_member(world);
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
-        let unreplicated = |_: Dot, _: &Written| false;
-        covered(&world.ledger, cluster, &key(1), entry, watermark, &unreplicated)
+        let unreplicated = |_: Dot, _: &LedgerWrite| false;
+        verify_coverage(&world.ledger, cluster, &key(1), entry, watermark, &unreplicated)
     }
 
     #[test]
-    fn a_dot_that_comes_with_two_contents_is_noticed() {
-        let mut world = world();
-        let dot = held(&mut world, &key(1)).siblings()[0].dot();
-        assert_eq!(found(&world), "");
-        world.merge(FIRST, 1, &[(key(1), value(dot, "another"))]);
-        assert!(found(&world).contains("with another content"), "{}", found(&world));
+    fn detects_dot_with_two_values() {
+        let mut world = two_member_world();
+        let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
+        assert_eq!(violation_text(&world), "");
+        world.merge(HOST, 1, &[(key(1), entry_with_value(dot, "another"))]);
+        assert!(violation_text(&world).contains("with another content"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn a_dot_that_is_made_twice_is_noticed() {
-        let mut world = world();
-        let dot = held(&mut world, &key(1)).siblings()[0].dot();
-        world.check_new_dot(FIRST, dot);
-        assert!(found(&world).contains("a second time"), "{}", found(&world));
+    fn detects_duplicate_dot() {
+        let mut world = two_member_world();
+        let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
+        world.check_new_dot(HOST, dot);
+        assert!(violation_text(&world).contains("a second time"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn a_dot_under_a_watermark_is_noticed() {
-        let mut world = world();
+    fn detects_dot_below_watermark() {
+        let mut world = two_member_world();
         world.run_for(Duration::from_secs(60)).unwrap();
-        let watermark = member(&mut world).store.gc_bounds().watermark;
+        let watermark = first_member(&mut world).store.gc_bounds().watermark;
         assert!(watermark > Hlc::ZERO);
-        world.check_new_dot(FIRST, Dot { hlc: watermark, writer: WriterId(77) });
-        assert!(found(&world).contains("under a watermark"), "{}", found(&world));
+        world.check_new_dot(HOST, Dot { hlc: watermark, writer: WriterId(77) });
+        assert!(violation_text(&world).contains("under a watermark"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn a_context_that_grows_out_of_bounds_is_noticed() {
-        let mut world = world();
-        let mut entry = held(&mut world, &key(1));
-        let most = world.limits.components_max * 2;
+    fn detects_oversized_context() {
+        let mut world = two_member_world();
+        let mut entry = stored_entry(&mut world, &key(1));
+        let limit = world.limits.components_max * 2;
         let newest = entry.context().max_timestamp().millis();
-        for n in 1..=most as u64 {
+        for n in 1..=limit as u64 {
             entry.write(&Context::default(), Dot { hlc: Hlc::new(newest + n, 0), writer: WriterId(n) }, None);
         }
-        member(&mut world).store.merge(&[(key(1), entry)]).unwrap();
-        world.check_key(FIRST, &key(1));
+        first_member(&mut world).store.merge(&[(key(1), entry)]).unwrap();
+        world.check_key(HOST, &key(1));
         assert!(
-            found(&world).contains(&format!("a context of {} components", most + 1)),
+            violation_text(&world).contains(&format!("a context of {} components", limit + 1)),
             "{}",
-            found(&world)
+            violation_text(&world)
         );
     }
 
     #[test]
-    fn what_a_node_keeps_beyond_its_bound_is_noticed() {
-        let mut world = world();
+    fn detects_collection_over_its_bound() {
+        let mut world = two_member_world();
         // A rumor goes round, or a session is open: at times something is kept.
-        world.put(FIRST, &key(2), "value".into(), None);
-        let mut bounded = member(&mut world).core.resource_usage();
+        world.put(HOST, &key(2), "value".into(), None);
+        let mut bounds = first_member(&mut world).core.resource_usage();
         for _ in 0..4_000 {
-            if bounded.iter().any(|of| of.count > 0) {
+            if bounds.iter().any(|bound| bound.count > 0) {
                 break;
             }
             world.run_for(Duration::from_millis(1)).unwrap();
-            bounded = member(&mut world).core.resource_usage();
+            bounds = first_member(&mut world).core.resource_usage();
         }
-        world.check_bounded(FIRST);
-        assert_eq!(found(&world), "");
-        let shrunk = bounded.map(|of| ResourceUsage { limit: of.count.saturating_sub(1), ..of });
-        world.judge_bounded(FIRST, &shrunk);
-        assert!(found(&world).contains("are the most"), "{}", found(&world));
+        world.check_bounded(HOST);
+        assert_eq!(violation_text(&world), "");
+        let shrunk = bounds.map(|bound| ResourceUsage { limit: bound.count.saturating_sub(1), ..bound });
+        world.check_bounds(HOST, &shrunk);
+        assert!(violation_text(&world).contains("are the most"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn a_value_that_nobody_wrote_is_noticed_and_another_content_than_was_written() {
-        let mut world = world();
-        let entry = held(&mut world, &key(1));
-        assert_eq!(judged(&mut world, &entry), Ok(()));
+    fn detects_unwritten_or_altered_value() {
+        let mut world = two_member_world();
+        let entry = stored_entry(&mut world, &key(1));
+        assert_eq!(check_coverage(&mut world, &entry), Ok(()));
         let dot = entry.siblings()[0].dot();
-        let strange = Dot { hlc: Hlc::new(dot.hlc.millis() - 1, 0), ..dot };
-        let found = judged(&mut world, &value(strange, "value"));
-        assert!(found.as_ref().is_err_and(|why| why.contains("which nobody wrote")), "{found:?}");
-        let found = judged(&mut world, &value(dot, "another"));
-        assert!(found.as_ref().is_err_and(|why| why.contains("another content")), "{found:?}");
+        let unknown_dot = Dot { hlc: Hlc::new(dot.hlc.millis() - 1, 0), ..dot };
+        let result = check_coverage(&mut world, &entry_with_value(unknown_dot, "value"));
+        assert!(result.as_ref().is_err_and(|reason| reason.contains("which nobody wrote")), "{result:?}");
+        let result = check_coverage(&mut world, &entry_with_value(dot, "another"));
+        assert!(result.as_ref().is_err_and(|reason| reason.contains("another content")), "{result:?}");
     }
 
     #[test]
-    fn a_store_that_was_changed_untold_is_noticed() {
-        let mut world = world();
-        world.check_store(FIRST);
-        assert_eq!(found(&world), "");
+    fn detects_unobserved_store_change() {
+        let mut world = two_member_world();
+        world.check_store(HOST);
+        assert_eq!(violation_text(&world), "");
         // As if the disk held what no step has written.
-        member(&mut world).seen.entries.remove(&key(1));
-        world.check_store(FIRST);
-        assert!(found(&world).contains("in a way that nobody told of"), "{}", found(&world));
+        first_member(&mut world).observed.entries.remove(&key(1));
+        world.check_store(HOST);
+        assert!(
+            violation_text(&world).contains("in a way that nobody told of"),
+            "{}",
+            violation_text(&world)
+        );
     }
 
     #[test]
-    fn a_tombstone_that_stays_on_a_disk_is_noticed() {
-        let mut world = world();
-        world.delete(FIRST, &key(1), None);
+    fn detects_unpurged_tombstone() {
+        let mut world = two_member_world();
+        world.delete(HOST, &key(1), None);
         world.run_for(Duration::from_secs(1)).unwrap();
-        let tombstone = held(&mut world, &key(1));
+        let tombstone = stored_entry(&mut world, &key(1));
         assert!(tombstone.is_tombstone());
-        let goals = world.goals();
-        world.quiet().unwrap();
-        assert_eq!(world.is_forgotten_by_all(&goals), Ok(()));
-        member(&mut world).seen.entries.insert(key(1), tombstone);
-        let found = world.is_forgotten_by_all(&goals);
-        assert!(found.as_ref().is_err_and(|why| why.contains("a tombstone")), "{found:?}");
+        let targets = world.gc_targets();
+        world.run_until_quiescent().unwrap();
+        assert_eq!(world.verify_gc_complete(&targets), Ok(()));
+        first_member(&mut world).observed.entries.insert(key(1), tombstone);
+        let result = world.verify_gc_complete(&targets);
+        assert!(result.as_ref().is_err_and(|reason| reason.contains("a tombstone")), "{result:?}");
     }
 
     #[test]
-    fn a_write_on_fewer_disks_than_its_client_was_told_is_noticed() {
-        let mut world = world();
-        let dot = held(&mut world, &key(1)).siblings()[0].dot();
-        let told = world.to_be_kept(FIRST, dot, HowMany::All, 0).unwrap();
-        world.check_copies(FIRST, &key(1), &told, Ok(()));
-        assert_eq!(found(&world), "");
-        let told = world.to_be_kept(FIRST, dot, HowMany::default(), 0).unwrap();
-        world.check_copies(FIRST, &key(1), &told, Err(QuorumError::TooFewResponses(3)));
-        assert!(found(&world).contains("answered that 3 members store"), "{}", found(&world));
+    fn detects_fewer_copies_than_acknowledged() {
+        let mut world = two_member_world();
+        let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
+        let expectation = world.replication_expectation(HOST, dot, HowMany::All, 0).unwrap();
+        world.check_copies(HOST, &key(1), &expectation, Ok(()));
+        assert_eq!(violation_text(&world), "");
+        let expectation = world.replication_expectation(HOST, dot, HowMany::default(), 0).unwrap();
+        world.check_copies(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
+        assert!(
+            violation_text(&world).contains("answered that 3 members store"),
+            "{}",
+            violation_text(&world)
+        );
     }
 
     #[test]
-    fn what_is_stored_although_it_was_refused_is_noticed() {
-        let mut world = world();
+    fn detects_rejected_value_in_store() {
+        let mut world = two_member_world();
         let key = key(1);
-        let options = Some(Options::of(HowMany::Members(NonZeroU16::new(3).unwrap())));
-        let request = Request { host: FIRST, key: &key, token: None, options };
-        let answer = world.put_on(request, "another".into(), None);
-        assert!(matches!(answer, Answer::Unmet(_)), "{answer}");
-        world.put(FIRST, &key, "a third".into(), None);
-        assert_eq!(found(&world), "");
-        world.put(FIRST, &key, "another".into(), None);
-        assert!(found(&world).contains("nothing is stored"), "{}", found(&world));
+        let options = Some(RequestOptions::new(HowMany::Members(NonZeroU16::new(3).unwrap())));
+        let request = OpRequest { host: HOST, key: &key, token: None, options };
+        let result = world.put_with_options(request, "another".into(), None);
+        assert!(matches!(result, OpResult::RequirementUnmet(_)), "{result}");
+        world.put(HOST, &key, "a third".into(), None);
+        assert_eq!(violation_text(&world), "");
+        world.put(HOST, &key, "another".into(), None);
+        assert!(violation_text(&world).contains("nothing is stored"), "{}", violation_text(&world));
     }
 
     #[test]
-    fn a_second_winner_is_noticed() {
-        for condition in
-            [Condition::New, Condition::Same { with_token: false }, Condition::Same { with_token: true }]
-        {
-            let mut world = world();
-            let key = key(u16::from(condition != Condition::New));
-            let Answer::Read(_, token) = world.get(FIRST, &key, true) else { panic!("no read") };
-            let options = Some(Options { condition: Some(condition), ..Options::of(HowMany::default()) });
-            let request = Request { host: FIRST, key: &key, token: token.as_ref(), options };
-            let first = world.put_on(request, "first".into(), None);
-            let second = world.put_on(request, "second".into(), None);
+    fn detects_second_conditional_write_winner() {
+        for condition in [
+            Condition::IfNoneMatch,
+            Condition::IfMatch { with_token: false },
+            Condition::IfMatch { with_token: true },
+        ] {
+            let mut world = two_member_world();
+            let key = key(u16::from(condition != Condition::IfNoneMatch));
+            let OpResult::Read(_, token) = world.get(HOST, &key, true) else { panic!("no read") };
+            let options = Some(RequestOptions {
+                condition: Some(condition),
+                ..RequestOptions::new(HowMany::default())
+            });
+            let request = OpRequest { host: HOST, key: &key, token: token.as_ref(), options };
+            let first = world.put_with_options(request, "first".into(), None);
+            let second = world.put_with_options(request, "second".into(), None);
             assert!(
-                matches!((&first, &second), (Answer::Written(Some(_)), Answer::Unmet(_))),
+                matches!((&first, &second), (OpResult::Written(Some(_)), OpResult::RequirementUnmet(_))),
                 "{first}, {second}"
             );
-            assert_eq!(found(&world), "");
+            assert_eq!(violation_text(&world), "");
             // As if the second had been done, too.
             let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(5) };
-            world.check_condition(request, &conditions(request), Some(dot));
+            world.check_condition(request, &request_conditions(request), Some(dot));
             assert!(
-                found(&world).contains("on a condition that does not hold"),
+                violation_text(&world).contains("on a condition that does not hold"),
                 "{condition:?}: {}",
-                found(&world)
+                violation_text(&world)
             );
         }
     }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use gossip::meta::Meta;
 use model::{ClusterId, Context, Dot, Entry, Expiry, Hlc, Key, NodeId, Sibling, WriterId};
 
-use super::acknowledged::entry_on_disk;
 use super::dots::is_purged;
-use crate::host::{Host, HostId, Member, context};
-use crate::ledger::Written;
+use super::durability::durable_entry;
+use crate::host::{Host, HostId, Member, context_of};
+use crate::ledger::LedgerWrite;
 use crate::world::World;
 
 // What a summary vector claims is so: `V[X] = t` at Y says that Y's disk covers all that X held at X's time t. Y's own
@@ -21,7 +21,7 @@ use crate::world::World;
 
 /// A write that a member held, as a sibling or as something replaced.
 #[derive(Clone, Debug)]
-struct Holding {
+struct HeldWrite {
     /// From this time of the member on.
     from: Hlc,
     /// Until before this one, where its disk was lost or put back.
@@ -33,117 +33,136 @@ struct Holding {
 /// What one member held, ascending by time.
 #[derive(Debug, Default)]
 struct History {
-    held: Vec<Holding>,
+    writes: Vec<HeldWrite>,
     /// The greatest own component that it ever had on disk.
     published: Hlc,
 }
 
 /// What each member held, by its own times.
 #[derive(Debug, Default)]
-pub(crate) struct Holdings(BTreeMap<(ClusterId, NodeId), History>);
+pub(crate) struct MemberHistories(BTreeMap<(ClusterId, NodeId), History>);
 
 impl World {
     /// A member's entry of a key is another now: what it covers newly is held from the member's next time on.
-    pub(super) fn note_held(&mut self, host: HostId, key: &Key, before: &Context, now: &Context) {
-        let Some(h) = self.hosts.get(&host) else { return };
-        let Some(member) = h.member() else { return };
+    pub(super) fn record_held_writes(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        previous: &Context,
+        current: &Context,
+    ) {
+        let Some(sim_host) = self.hosts.get(&host) else { return };
+        let Some(member) = sim_host.member() else { return };
         let (cluster, node) = (member.cluster, member.node);
-        let Some(next) = member.clock.next(h.wall.ms(self.now)) else { return };
-        let dots = self.ledger.of_key(cluster, key).map(|(dot, _)| dot);
-        let dots: Vec<Dot> = dots.filter(|dot| now.covers(*dot) && !before.covers(*dot)).collect();
+        let Some(next) = member.clock.peek_next(sim_host.wall_clock.unix_ms(self.now)) else { return };
+        let dots = self.ledger.writes_for_key(cluster, key).map(|(dot, _)| dot);
+        let dots: Vec<Dot> = dots.filter(|dot| current.covers(*dot) && !previous.covers(*dot)).collect();
         if dots.is_empty() {
             return;
         }
-        let history = self.ledger.holdings.0.entry((cluster, node)).or_default();
+        let history = self.ledger.histories.0.entry((cluster, node)).or_default();
         // Times of a disk that was put back may come again: what is held now was not held then.
-        let again = history.published.next().unwrap_or(Hlc::MAX);
-        let last = history.held.last().map_or(Hlc::ZERO, |last| last.from);
-        let from = next.max(again).max(last);
-        history.held.extend(dots.into_iter().map(|dot| Holding { from, until: None, key: key.clone(), dot }));
+        let first_unpublished = history.published.next().unwrap_or(Hlc::MAX);
+        let last = history.writes.last().map_or(Hlc::ZERO, |last| last.from);
+        let from = next.max(first_unpublished).max(last);
+        history.writes.extend(dots.into_iter().map(|dot| HeldWrite {
+            from,
+            until: None,
+            key: key.clone(),
+            dot,
+        }));
     }
 
     /// A member begins an incarnation: what it does not hold any more it never held for sure, or held until its disk was lost.
-    pub(super) fn note_held_no_more(&mut self, host: HostId) {
-        let Some(h) = self.hosts.get(&host) else { return };
-        let Some(member) = h.member() else { return };
-        let began = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
-        let Some(history) = self.ledger.holdings.0.get_mut(&(member.cluster, member.node)) else { return };
-        let (published, entries) = (history.published, &member.seen.entries);
-        let is_held = |holding: &Holding| context(entries.get(&holding.key)).covers(holding.dot);
-        history.held.retain(|holding| holding.from <= published || is_held(holding));
+    pub(super) fn truncate_history(&mut self, host: HostId) {
+        let Some(sim_host) = self.hosts.get(&host) else { return };
+        let Some(member) = sim_host.member() else { return };
+        let started_at = member.core.meta().membership.contact(member.node).map(|contact| contact.stamp);
+        let Some(history) = self.ledger.histories.0.get_mut(&(member.cluster, member.node)) else { return };
+        let (published, entries) = (history.published, &member.observed.entries);
+        let is_held =
+            |held_write: &HeldWrite| context_of(entries.get(&held_write.key)).covers(held_write.dot);
+        history.writes.retain(|held_write| held_write.from <= published || is_held(held_write));
         // The times of a disk that was put back, with its clock, come again from the incarnation's first on, and mean something
         // else.
-        let end = published.next().into_iter().chain(began).min();
-        for holding in history.held.iter_mut().filter(|holding| holding.until.is_none()) {
-            holding.until = if is_held(holding) { None } else { end };
+        let end = published.next().into_iter().chain(started_at).min();
+        for held_write in history.writes.iter_mut().filter(|held_write| held_write.until.is_none()) {
+            held_write.until = if is_held(held_write) { None } else { end };
         }
     }
 
     /// A host has put its record on disk, over the one before.
-    pub(super) fn check_vector(&mut self, host: HostId, before: Option<&Meta>, now: &Meta) {
-        let me = now.node;
-        let own = (now.cluster, me);
-        let history = self.ledger.holdings.0.entry(own).or_default();
-        history.published = history.published.max(now.stability.published_at);
-        let component = |meta: &Meta, of| {
-            if of == me { meta.stability.published_at } else { meta.stability.vector.get(of) }
+    pub(super) fn check_vector(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
+        let local_node = current.node;
+        let history_key = (current.cluster, local_node);
+        let history = self.ledger.histories.0.entry(history_key).or_default();
+        history.published = history.published.max(current.stability.published_at);
+        let component = |meta: &Meta, node| {
+            if node == local_node { meta.stability.published_at } else { meta.stability.vector.get(node) }
         };
-        if before.is_some_and(|before| {
-            let (was, is) = (&before.stability, &now.stability);
-            was.published_at == is.published_at && was.vector == is.vector
+        if previous.is_some_and(|previous| {
+            let (old, new) = (&previous.stability, &current.stability);
+            old.published_at == new.published_at && old.vector == new.vector
         }) {
             return;
         }
-        let mut found = Ok(());
-        for of in now.membership.members() {
-            let (from, upto) = (before.map_or(Hlc::ZERO, |meta| component(meta, of)), component(now, of));
+        let mut result = Ok(());
+        for node in current.membership.members() {
+            let (from, to) =
+                (previous.map_or(Hlc::ZERO, |meta| component(meta, node)), component(current, node));
             // Of a disk that was lost what it once held is not expected.
-            let anew = before.is_none() || self.ledger.put_back.contains(&me);
-            if from >= upto || (of == me && anew) {
+            let history_is_unknown =
+                previous.is_none() || self.ledger.restored_unvalidated.contains(&local_node);
+            if from >= to || (node == local_node && history_is_unknown) {
                 continue;
             }
-            let Some(history) = self.ledger.holdings.0.get(&(now.cluster, of)) else { continue };
-            let newer = history.held.partition_point(|holding| holding.from <= from);
-            let held = history.held.iter().skip(newer).take_while(|holding| holding.from <= upto);
-            for holding in held.filter(|holding| holding.until.is_none_or(|until| upto < until)) {
+            let Some(history) = self.ledger.histories.0.get(&(current.cluster, node)) else { continue };
+            let start_index = history.writes.partition_point(|held_write| held_write.from <= from);
+            let writes =
+                history.writes.iter().skip(start_index).take_while(|held_write| held_write.from <= to);
+            for held_write in writes.filter(|held_write| held_write.until.is_none_or(|until| to < until)) {
                 // An engine that is made again has nothing to look at.
-                let Some(h) = self.hosts.get(&host).filter(|h| h.disk.engine.is_some()) else { return };
-                let entry = entry_on_disk(h, &holding.key);
+                let Some(sim_host) = self.hosts.get(&host).filter(|sim_host| sim_host.disk.engine.is_some())
+                else {
+                    return;
+                };
+                let entry = durable_entry(sim_host, &held_write.key);
                 // A record that rots is nobody's fault before it is found.
-                if !self.is_accounted(now, entry.as_ref(), holding)
-                    && !self.is_rotten(host, Some(&holding.key))
+                if !self.is_accounted_for(current, entry.as_ref(), held_write)
+                    && !self.has_corruption(host, Some(&held_write.key))
                 {
-                    let whose = if of == me { "it" } else { "its member" };
-                    let Holding { dot, key, .. } = holding;
-                    found = Err(format!(
-                        "{host} claims to hold all that {} held at {upto} of that member's time, and {dot} of {key}, \
-                         which {whose} held then, is not on its disk",
-                        now.membership.display_name(of)
+                    let holder = if node == local_node { "it" } else { "its member" };
+                    let HeldWrite { dot, key, .. } = held_write;
+                    result = Err(format!(
+                        "{host} claims to hold all that {} held at {to} of that member's time, and {dot} of {key}, \
+                         which {holder} held then, is not on its disk",
+                        current.membership.display_name(node)
                     ));
                 }
             }
         }
-        self.judge("vector", found);
+        self.record_check("vector", result);
     }
 
-    fn is_accounted(&self, record: &Meta, entry: Option<&Entry>, holding: &Holding) -> bool {
+    fn is_accounted_for(&self, meta: &Meta, entry: Option<&Entry>, held_write: &HeldWrite) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
         // What a removed member alone took the others' floors may cover; nobody of them holds it.
-        let unreplicated = |written: &Written| self.is_unreplicated(&record.membership, holding.dot, written);
-        covers(holding.dot)
-            || self.only_removed_hold(holding.dot)
+        let unreplicated =
+            |write: &LedgerWrite| self.is_unreplicated(&meta.membership, held_write.dot, write);
+        covers(held_write.dot)
+            || self.only_on_removed_members(held_write.dot)
             || self
                 .ledger
-                .dots
-                .get(&holding.dot)
-                .is_none_or(|written| written.is_excused() || unreplicated(written))
-            || self.ledger.is_forgotten(holding.dot, self.watermark_of(record.cluster), &covers)
+                .writes
+                .get(&held_write.dot)
+                .is_none_or(|write| write.is_exempt() || unreplicated(write))
+            || self.ledger.is_settled(held_write.dot, self.max_watermark(meta.cluster), &covers)
     }
 
     /// All components of a record, whatever was looked at before.
-    pub(super) fn check_whole_vector(&mut self, host: HostId) {
-        if let Some(record) = self.hosts.get(&host).and_then(|h| h.record()) {
-            self.check_vector(host, None, &record);
+    pub(super) fn check_full_vector(&mut self, host: HostId) {
+        if let Some(meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) {
+            self.check_vector(host, None, &meta);
         }
     }
 }
@@ -153,64 +172,61 @@ impl World {
 
 impl World {
     /// A host has put its record on disk, over the one before.
-    pub(super) fn check_watermark(&mut self, host: HostId, before: &Meta, now: &Meta) {
-        let (from, to) = (before.stability.watermark, now.stability.watermark);
-        let found = if to < from {
+    pub(super) fn check_watermark(&mut self, host: HostId, previous: &Meta, current: &Meta) {
+        let (from, to) = (previous.stability.watermark, current.stability.watermark);
+        let result = if to < from {
             Err(format!("{host} put its watermark back from {from} to {to}"))
-        } else if now.caught_up
-            && now.membership.contains(now.node)
-            && now.stability.lags_watermark(now.node, &now.membership)
+        } else if current.caught_up
+            && current.membership.contains(current.node)
+            && current.stability.lags_watermark(current.node, &current.membership)
         {
-            let stable = now.stability.stable_time(now.node, &now.membership);
+            let stable = current.stability.stable_time(current.node, &current.membership);
             Err(format!(
                 "{host} has a watermark of {to}, above its own stable of {stable}, and is not behind"
             ))
-        } else if now.caught_up {
+        } else if current.caught_up {
             // What a new member has written must be known, too, however long ago.
-            let joined = now.membership.id_count() > before.membership.id_count();
-            let from = if before.caught_up && !joined { from } else { Hlc::ZERO };
-            self.knows_all(host, now, (from, to))
+            let member_joined = current.membership.id_count() > previous.membership.id_count();
+            let from = if previous.caught_up && !member_joined { from } else { Hlc::ZERO };
+            self.verify_writes_known(host, current, (from, to))
         } else {
             Ok(())
         };
-        self.judge("watermark", found);
+        self.record_check("watermark", result);
     }
 
     /// Whether all acknowledged writes between two watermarks are known at a host.
-    fn knows_all(&self, host: HostId, record: &Meta, (from, to): (Hlc, Hlc)) -> Result<(), String> {
+    fn verify_writes_known(&self, host: HostId, meta: &Meta, (from, to): (Hlc, Hlc)) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
         if from >= to || self.ledger.removed.contains(&member.node) {
             return Ok(());
         }
-        let last = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
-        let between = (Bound::Excluded(last(from)), Bound::Included(last(to)));
-        for (dot, written) in self.ledger.dots.range(between) {
+        let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
+        let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
+        for (dot, write) in self.ledger.writes.range(range) {
             // Nothing is said of who was let in by a member that is cut off: when it is met it must join again (H32).
-            let unheard_of = record.membership.addition(written.node).is_none();
-            if !written.acknowledged
-                || written.is_excused()
-                || written.cluster != record.cluster
-                || unheard_of
+            let is_unknown_writer = meta.membership.addition(write.node).is_none();
+            if !write.acknowledged || write.is_exempt() || write.cluster != meta.cluster || is_unknown_writer
             {
                 continue;
             }
-            let key = &written.key;
-            let known = context(member.seen.entries.get(key));
-            let covers = |dot| known.covers(dot);
+            let key = &write.key;
+            let local_context = context_of(member.observed.entries.get(key));
+            let covers = |dot| local_context.covers(dot);
             let is_known = covers(*dot)
                 // A delete is known where nothing is that it deleted.
-                || (written.hash.is_none() && !self.still_holds_of(member, *dot, key))
-                || (written.hash.is_some() && self.ledger.is_forgotten(*dot, to, &covers))
-                || self.is_unreplicated(&record.membership, *dot, written)
-                || self.only_removed_hold(*dot)
-                || self.is_rotten(host, Some(key))
+                || (write.hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
+                || (write.hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
+                || self.is_unreplicated(&meta.membership, *dot, write)
+                || self.only_on_removed_members(*dot)
+                || self.has_corruption(host, Some(key))
                 // Where nobody else is known there is nobody to be behind of.
-                || (written.hurt && record.membership.len() == 1);
+                || (write.lost_a_copy && meta.membership.len() == 1);
             if !is_known {
                 return Err(format!(
                     "{host} has a watermark of {to} and has not seen {dot} of {key}, written at {}: its next write \
                      would claim that it has",
-                    written.host
+                    write.host
                 ));
             }
         }
@@ -218,12 +234,12 @@ impl World {
     }
 
     /// Whether a member holds something that this write was meant to replace.
-    fn still_holds_of(&self, member: &Member, dot: Dot, key: &Key) -> bool {
-        let held = member.seen.entries.get(key).into_iter().flat_map(Entry::siblings);
-        let mut replaced = held.filter_map(|sibling| self.ledger.dots.get(&sibling.dot()));
-        replaced.any(|of| {
-            let may_be_here = of.is_excused() || of.may_return || self.ledger.is_expired(of);
-            of.replaced_by.contains(&dot) && !may_be_here
+    fn has_value_replaced_by(&self, member: &Member, dot: Dot, key: &Key) -> bool {
+        let siblings = member.observed.entries.get(key).into_iter().flat_map(Entry::siblings);
+        let mut sibling_writes = siblings.filter_map(|sibling| self.ledger.writes.get(&sibling.dot()));
+        sibling_writes.any(|write| {
+            let is_allowed = write.is_exempt() || write.may_resurrect || self.ledger.is_expired(write);
+            write.replaced_by.contains(&dot) && !is_allowed
         })
     }
 }
@@ -237,89 +253,94 @@ impl World {
         &mut self,
         host: HostId,
         key: &Key,
-        before: Option<&Entry>,
-        now: Option<&Entry>,
+        previous: Option<&Entry>,
+        current: Option<&Entry>,
     ) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         let (cluster, watermark) = (member.cluster, member.store.gc_bounds().watermark);
-        match (before, now) {
-            (Some(gone), None) if is_purged(gone, watermark) => {
-                member.seen.forgotten.entry(key.clone()).or_default().merge(gone.context());
+        match (previous, current) {
+            (Some(tombstone), None) if is_purged(tombstone, watermark) => {
+                member.observed.purged.entry(key.clone()).or_default().merge(tombstone.context());
                 // A delete that was taken under the watermark, by one that was put back, is lost when that one learns of it.
-                let was_lost =
-                    |(dot, of): (Dot, &Written)| of.lost && of.hash.is_none() && gone.context().covers(dot);
-                if self.ledger.of_key(cluster, key).any(was_lost) {
+                let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
+                    write.lost && write.hash.is_none() && tombstone.context().covers(dot)
+                };
+                if self.ledger.writes_for_key(cluster, key).any(is_lost_delete) {
                     return;
                 }
-                let of_key = self.ledger.purged.entry((cluster, key.clone())).or_default();
-                of_key.merge(gone.context());
+                let purged_context = self.ledger.purged.entry((cluster, key.clone())).or_default();
+                purged_context.merge(tombstone.context());
                 for other in self.hosts.keys().copied().collect::<Vec<_>>() {
-                    self.check_returned(other, cluster, key);
+                    self.check_no_resurrection(other, cluster, key);
                 }
             }
-            (None, Some(came)) if came.is_tombstone() => {
+            (None, Some(incoming)) if incoming.is_tombstone() => {
                 // One that is behind takes what others have, whatever it had taken off its disk.
-                let known = member.seen.forgotten.get(key).filter(|_| member.core.meta().caught_up);
-                if known.is_some_and(|known| known.includes(came.context())) && is_purged(came, watermark) {
-                    let why = format!("{host} took a tombstone of {key} in that it had taken off its disk");
-                    self.judge("purged", Err(why));
+                let purged_context = member.observed.purged.get(key).filter(|_| member.core.meta().caught_up);
+                if purged_context.is_some_and(|purged_context| purged_context.includes(incoming.context()))
+                    && is_purged(incoming, watermark)
+                {
+                    let reason =
+                        format!("{host} took a tombstone of {key} in that it had taken off its disk");
+                    self.record_check("purged", Err(reason));
                 }
             }
-            (_, Some(_)) => self.check_returned(host, cluster, key),
+            (_, Some(_)) => self.check_no_resurrection(host, cluster, key),
             _ => {}
         }
     }
 
     /// Whether a member holds what a tombstone replaced that is off some disk.
-    fn check_returned(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
+    fn check_no_resurrection(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged.get(&(cluster, key.clone())) else { return };
-        let found = self.hosts.get(&host).filter(|h| self.must_know(h, cluster)).and_then(|h| {
+        let result = self.hosts.get(&host).filter(|h| self.is_caught_up_member(h, cluster)).and_then(|h| {
             let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
-            let entry = member.seen.entries.get(key)?;
-            let expired = self.ledger.agreed.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
-            let may_return = |dot| self.ledger.may_return(dot);
-            Some(holds_none_of(entry, purged, expired, &may_return).map_err(|dot| {
+            let entry = member.observed.entries.get(key)?;
+            let horizon = self.ledger.agreed_horizons.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
+            let may_resurrect = |dot| self.ledger.may_resurrect(dot);
+            Some(verify_no_purged_sibling(entry, purged, horizon, &may_resurrect).map_err(|dot| {
                 format!(
                     "{host} holds {dot} of {key}, and what replaced it was taken off a disk already: it is not \
                      remembered any more that it is gone"
                 )
             }))
         });
-        self.judge("purged", found.unwrap_or(Ok(())));
+        self.record_check("purged", result.unwrap_or(Ok(())));
     }
 
     /// Everything that a member holds: it has begun an incarnation, or is not behind any more.
-    pub(super) fn check_all_returned(&mut self, host: HostId) {
+    pub(super) fn check_no_resurrected_keys(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let cluster = member.cluster;
-        for key in member.seen.entries.keys().cloned().collect::<Vec<_>>() {
-            self.check_returned(host, cluster, &key);
+        for key in member.observed.entries.keys().cloned().collect::<Vec<_>>() {
+            self.check_no_resurrection(host, cluster, &key);
         }
     }
 
     /// Whether a member is one, and not behind. Of one whose disk was put back nobody can say before its first
     /// session with a member that was there all along, nor of those who have met only it.
-    fn must_know(&self, host: &Host, cluster: ClusterId) -> bool {
+    fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
-        let unsure = !self.ledger.put_back.is_empty() && meta.stability.unvalidated_limit.is_some();
+        let may_be_restored =
+            !self.ledger.restored_unvalidated.is_empty() && meta.stability.unvalidated_limit.is_some();
         member.cluster == cluster
             && meta.caught_up
-            && !unsure
+            && !may_be_restored
             && meta.membership.contains(member.node)
             && !self.ledger.removed.contains(&member.node)
     }
 }
 
 /// What has expired for everybody goes by itself, elsewhere a little sooner.
-fn holds_none_of(
+fn verify_no_purged_sibling(
     entry: &Entry,
     purged: &Context,
-    expired: Hlc,
-    may_return: &dyn Fn(Dot) -> bool,
+    horizon: Hlc,
+    may_resurrect: &dyn Fn(Dot) -> bool,
 ) -> Result<(), Dot> {
-    let lives = entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(expired));
-    lives.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_return(*dot)).map_or(Ok(()), Err)
+    let unexpired = entry.siblings().iter().filter(|sibling| !sibling.expiry().is_expired_at(horizon));
+    unexpired.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_resurrect(*dot)).map_or(Ok(()), Err)
 }
 
 // What expires, and when: at the greatest time that more than half of the members have published, of two members the lesser
@@ -327,67 +348,70 @@ fn holds_none_of(
 // has expired before it was written.
 
 /// A horizon moves in steps of so long.
-const STEP: Duration = Duration::from_secs(10);
+const HORIZON_STEP: Duration = Duration::from_secs(10);
 
 /// How far the members of a cluster agree.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Agreed {
+pub(crate) struct AgreedHorizon {
     /// The greatest time that more than half have published.
-    published: Hlc,
+    majority_published: Hlc,
     /// The one of those times from which on a clock that only counts is furthest by now, and when it was published.
-    counts_from: (Hlc, Duration),
+    published_anchor: (Hlc, Duration),
     /// The greatest horizon that any of them has rightly had.
     pub(crate) horizon: Hlc,
     /// The one of those from which on a stopwatch is furthest by now, and since when it was so.
-    goes_on_from: (Hlc, Duration),
+    horizon_anchor: (Hlc, Duration),
 }
 
 impl World {
     /// A host has put its record on disk: its horizon is one that the members agree on.
-    pub(crate) fn check_horizon(&mut self, host: HostId, now: &Meta) {
-        let said = self.ledger.published.entry((now.cluster, now.node)).or_default();
-        let added = now.membership.addition(now.node).map_or(Hlc::ZERO, |add| add.at);
-        *said = now.stability.published_at.max(added).max(*said);
-        let of = |id| self.ledger.published.get(&(now.cluster, id)).copied().unwrap_or_default();
-        let mut times: Vec<Hlc> = now.membership.members().map(of).collect();
+    pub(crate) fn check_horizon(&mut self, host: HostId, current: &Meta) {
+        let published = self.ledger.published.entry((current.cluster, current.node)).or_default();
+        let added = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.at);
+        *published = current.stability.published_at.max(added).max(*published);
+        let published_by =
+            |id| self.ledger.published.get(&(current.cluster, id)).copied().unwrap_or_default();
+        let mut times: Vec<Hlc> = current.membership.members().map(published_by).collect();
         times.sort_unstable_by(|a, b| b.cmp(a));
-        let most = times.get(times.len() / 2).copied().unwrap_or_default();
-        let agreed = self.ledger.agreed.entry(now.cluster).or_default();
-        agreed.published = agreed.published.max(most);
-        let (from, since) = agreed.counts_from;
-        let counted = from.millis() + self.now.saturating_sub(since).as_millis() as u64;
-        if most.millis() > counted {
-            agreed.counts_from = (most, self.now);
+        let majority_time = times.get(times.len() / 2).copied().unwrap_or_default();
+        let agreed = self.ledger.agreed_horizons.entry(current.cluster).or_default();
+        agreed.majority_published = agreed.majority_published.max(majority_time);
+        let (from, since) = agreed.published_anchor;
+        let extrapolated_ms = from.millis() + self.now.saturating_sub(since).as_millis() as u64;
+        if majority_time.millis() > extrapolated_ms {
+            agreed.published_anchor = (majority_time, self.now);
         }
-        let (horizon, known) = (now.stability.horizon, agreed.published.max(agreed.horizon));
-        let until = counted.max(most.millis()) + STEP.as_millis() as u64;
-        let (from, since) = agreed.goes_on_from;
+        let (horizon, justified) = (current.stability.horizon, agreed.majority_published.max(agreed.horizon));
+        let two_member_limit_ms =
+            extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
+        let (from, since) = agreed.horizon_anchor;
         // A host counts whole milliseconds.
-        let gone_on = from.millis() + self.now.saturating_sub(since).as_millis() as u64 + 1;
-        let by_two = times.len() == 2 && horizon.millis() <= until;
-        let found = if horizon <= known || by_two || horizon.millis() <= gone_on {
+        let elapsed_limit_ms = from.millis() + self.now.saturating_sub(since).as_millis() as u64 + 1;
+        let is_two_member_advance = times.len() == 2 && horizon.millis() <= two_member_limit_ms;
+        let result = if horizon <= justified || is_two_member_advance || horizon.millis() <= elapsed_limit_ms
+        {
             agreed.horizon = agreed.horizon.max(horizon);
-            if horizon.millis() > gone_on {
-                agreed.goes_on_from = (horizon, self.now);
+            if horizon.millis() > elapsed_limit_ms {
+                agreed.horizon_anchor = (horizon, self.now);
             }
             Ok(())
         } else {
             Err(format!(
-                "{host} lets values go that expire until {horizon}, where more than half of the members agree on {most} only"
+                "{host} lets values go that expire until {horizon}, where more than half of the members agree on {majority_time} only"
             ))
         };
-        self.judge("expired", found);
+        self.record_check("expired", result);
     }
 
     /// A value was taken: it has not expired yet.
-    pub(crate) fn check_lives(&mut self, host: HostId, dot: Dot, expiry: Expiry) {
+    pub(crate) fn check_not_expired(&mut self, host: HostId, dot: Dot, expiry: Expiry) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let horizon = member.store.gc_bounds().horizon;
-        let found = if expiry.is_expired_at(horizon) {
+        let result = if expiry.is_expired_at(horizon) {
             Err(format!("{host} took {dot}, which for everybody else had expired before, at {horizon}"))
         } else {
             Ok(())
         };
-        self.judge("expired", found);
+        self.record_check("expired", result);
     }
 }

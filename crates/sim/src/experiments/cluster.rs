@@ -7,28 +7,28 @@ use std::time::Duration;
 use gossip::core::CoreConfig;
 use rand::RngExt;
 
-use super::watch::{Sent, Watch, Watched};
-use super::{Cut, WRITES_EVERY};
+use super::monitor::{Monitor, TrackedWrite, TrafficCounters};
+use super::{Partition, WRITE_INTERVAL};
 use crate::checks::Violation;
-use crate::client::{Answer, key};
+use crate::client::{OpResult, key};
 use crate::fault::Fault;
 use crate::host::HostId;
 use crate::network::NetworkConfig;
-use crate::world::{Count, Setting, World};
+use crate::world::{RunStats, SimConfig, World};
 
 /// What is written, among how many, on what network.
 #[derive(Clone, Debug)]
-pub struct ClusterSetting {
-    /// Nodes, 1 to [`super::WHOLE_NODES_MAX`].
+pub struct ClusterConfig {
+    /// Nodes, 1 to [`super::FULL_NODES_MAX`].
     pub nodes: u16,
     /// Writes, each of a key of its own, at nodes drawn at random.
     pub writes: u16,
     /// Of datagrams so many thousandths are lost; of frames as many are sent again.
-    pub lost_permille: u32,
+    pub loss_permille: u32,
     /// Whether the network is cut.
-    pub cut: Option<Cut>,
+    pub partition: Option<Partition>,
     /// How long it runs at least, the start included.
-    pub time: Duration,
+    pub min_duration: Duration,
     /// How the protocol is paced.
     pub core: CoreConfig,
     /// Where all randomness comes from.
@@ -37,142 +37,158 @@ pub struct ClusterSetting {
 
 /// How writes came to all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Whole {
+pub struct ClusterReport {
     /// From a write until another node has it, on average.
-    pub mean: Duration,
+    pub mean_latency: Duration,
     /// From a write until the last node has it, on average over the writes.
-    pub last_mean: Duration,
+    pub mean_convergence: Duration,
     /// The same for the slowest write; after a cut that is counted from its end, where the write came before it.
-    pub last: Duration,
+    pub max_convergence: Duration,
     /// Rumors and their answers sent by the busiest node.
-    pub busiest: u64,
+    pub max_rumors_sent: u64,
     /// Datagrams sent, per node and second.
-    pub datagrams: f64,
+    pub datagram_rate: f64,
     /// Frames sent, per node and second.
-    pub frames: f64,
+    pub frame_rate: f64,
     /// Bytes of both, per node and second.
-    pub bytes: f64,
+    pub byte_rate: f64,
     /// How long it ran, in the time of the simulation.
-    pub time: Duration,
+    pub simulated_time: Duration,
     /// What happened, in numbers.
-    pub count: Count,
+    pub stats: RunStats,
 }
 
 /// What a machine needs to send again what was lost: the shortest time that TCP waits on Linux.
-const RESENT_AFTER: Duration = Duration::from_millis(200);
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
 /// They know each other by then.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
+const WARMUP: Duration = Duration::from_secs(5);
 /// Longer than that nothing takes that ever ends.
-const TIME_MAX: Duration = Duration::from_secs(3_600);
+const RUN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Runs whole nodes until every one has every write, and for as long as was asked for; then all checks there are.
 /// `progress` is told the share that is done, now and then.
 ///
 /// # Errors
 /// What a checker found, or that a write did not come to every node.
-pub fn run(setting: &ClusterSetting, progress: &mut dyn FnMut(f64)) -> Result<Whole, Violation> {
-    let mut world = world(setting, NetworkConfig::default());
-    let violation = |world: &World, why: String| {
-        let (at, step) = (world.now, world.count.steps);
-        Violation { check: "crowd", why, at, step }
+pub fn run(config: &ClusterConfig, progress: &mut dyn FnMut(f64)) -> Result<ClusterReport, Violation> {
+    let mut world = build_world(config, NetworkConfig::default());
+    let violation = |world: &World, reason: String| {
+        let (at, step) = (world.now, world.stats.steps);
+        Violation { check: "crowd", reason, at, step }
     };
-    if let Err(error) = world.form(setting.nodes) {
+    if let Err(error) = world.add_preformed_cluster(config.nodes) {
         return Err(violation(&world, error.to_string()));
     }
-    world.run_for(SETTLED_AFTER)?;
-    world.watch = Some(Box::default());
-    let began = world.now;
-    if let Some(cut) = setting.cut {
-        let group =
-            (1..=setting.nodes).take(cut.first_side(usize::from(setting.nodes))).map(HostId).collect();
-        world.inject(&Fault::Cut { group, one_way: false, time: cut.time });
+    world.run_for(WARMUP)?;
+    world.monitor = Some(Box::default());
+    let started_at = world.now;
+    if let Some(partition) = config.partition {
+        let group = (1..=config.nodes)
+            .take(partition.first_side_size(usize::from(config.nodes)))
+            .map(HostId)
+            .collect();
+        world.inject(&Fault::Partition { group, one_way: false, duration: partition.duration });
     }
-    let mut rng = world.rng_source.of("crowd", (0, 0));
-    for write in 0..setting.writes {
-        let host = HostId(rng.random_range(1..=setting.nodes));
-        world.write_watched(host, write)?;
-        world.run_for(WRITES_EVERY)?;
+    let mut rng = world.rng_source.derive("crowd", (0, 0));
+    for key_index in 0..config.writes {
+        let host = HostId(rng.random_range(1..=config.nodes));
+        world.put_tracked(host, key_index)?;
+        world.run_for(WRITE_INTERVAL)?;
     }
-    let least = setting.time.max(world.now);
-    while (world.now < least || !world.all_got(setting.nodes)) && world.now < TIME_MAX {
+    let min_end = config.min_duration.max(world.now);
+    while (world.now < min_end || !world.all_writes_replicated(config.nodes)) && world.now < RUN_TIMEOUT {
         world.run_for(Duration::from_millis(100))?;
-        progress(world.now.as_secs_f64() / least.as_secs_f64().max(0.001));
+        progress(world.now.as_secs_f64() / min_end.as_secs_f64().max(0.001));
     }
-    if !world.all_got(setting.nodes) {
-        return Err(violation(&world, format!("a write is not at every node after {TIME_MAX:?}")));
+    if !world.all_writes_replicated(config.nodes) {
+        return Err(violation(&world, format!("a write is not at every node after {RUN_TIMEOUT:?}")));
     }
     world.check_all()?;
-    Ok(outcome(setting, &world, began))
+    Ok(build_report(config, &world, started_at))
 }
 
 /// A world with the network of an experiment.
-pub(super) fn world(setting: &ClusterSetting, network: NetworkConfig) -> World {
-    let network =
-        NetworkConfig { lost_permille: setting.lost_permille, resent_after: RESENT_AFTER, ..network };
-    World::new(&Setting { seed: setting.seed, network, core: setting.core.clone(), ..Setting::default() })
+pub(super) fn build_world(config: &ClusterConfig, network: NetworkConfig) -> World {
+    let network = NetworkConfig {
+        loss_permille: config.loss_permille,
+        retransmit_timeout: RETRANSMIT_TIMEOUT,
+        ..network
+    };
+    World::new(&SimConfig { seed: config.seed, network, core: config.core.clone(), ..SimConfig::default() })
 }
 
 impl World {
     /// A write that is followed.
-    pub(super) fn write_watched(&mut self, host: HostId, write: u16) -> Result<(), Violation> {
-        let (key, began) = (key(write), self.now);
-        if let Some(watch) = &mut self.watch {
-            watch.writes.insert(key.clone(), Watched { began, got: Vec::new() });
+    pub(super) fn put_tracked(&mut self, host: HostId, key_index: u16) -> Result<(), Violation> {
+        let (key, started_at) = (key(key_index), self.now);
+        if let Some(monitor) = &mut self.monitor {
+            monitor.writes.insert(key.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
         }
-        match self.put(host, &key, format!("value {write}").into(), None) {
-            Answer::Refused(why) => {
-                let (at, step) = (self.now, self.count.steps);
-                Err(Violation { check: "crowd", why: format!("{host} refuses a write: {why}"), at, step })
+        match self.put(host, &key, format!("value {key_index}").into(), None) {
+            OpResult::Refused(reason) => {
+                let (at, step) = (self.now, self.stats.steps);
+                Err(Violation {
+                    check: "crowd",
+                    reason: format!("{host} refuses a write: {reason}"),
+                    at,
+                    step,
+                })
             }
             _ => Ok(()),
         }
     }
 
-    fn all_got(&self, nodes: u16) -> bool {
-        let Some(watch) = &self.watch else { return true };
-        watch.writes.values().all(|watched| watched.holders() == usize::from(nodes))
+    fn all_writes_replicated(&self, nodes: u16) -> bool {
+        let Some(monitor) = &self.monitor else { return true };
+        monitor.writes.values().all(|tracked| tracked.replica_count() == usize::from(nodes))
     }
 }
 
-impl Watched {
-    fn holders(&self) -> usize {
-        self.got.iter().map(|(_, host)| host).collect::<BTreeSet<_>>().len()
+impl TrackedWrite {
+    fn replica_count(&self) -> usize {
+        self.arrivals.iter().map(|(_, host)| host).collect::<BTreeSet<_>>().len()
     }
 }
 
-fn outcome(setting: &ClusterSetting, world: &World, began: Duration) -> Whole {
-    let none = Watch::default();
-    let watch = world.watch.as_deref().unwrap_or(&none);
-    let healed = setting.cut.map_or(Duration::ZERO, |cut| began + cut.time);
-    let mut lasts = Vec::new();
-    let (mut sum, mut others) = (Duration::ZERO, 0_u32);
-    for watched in watch.writes.values() {
+fn build_report(config: &ClusterConfig, world: &World, started_at: Duration) -> ClusterReport {
+    let empty = Monitor::default();
+    let monitor = world.monitor.as_deref().unwrap_or(&empty);
+    let partition_end = config.partition.map_or(Duration::ZERO, |partition| started_at + partition.duration);
+    let mut convergence_times = Vec::new();
+    let (mut total_latency, mut arrival_count) = (Duration::ZERO, 0_u32);
+    for tracked in monitor.writes.values() {
         // The first is the one that took it.
-        for (at, _) in watched.got.iter().skip(1) {
-            sum += at.saturating_sub(watched.began);
-            others += 1;
+        for (at, _) in tracked.arrivals.iter().skip(1) {
+            total_latency += at.saturating_sub(tracked.started_at);
+            arrival_count += 1;
         }
-        let last = watched.got.last().map_or(watched.began, |(at, _)| *at);
-        let since = if last >= healed { watched.began.max(healed) } else { watched.began };
-        lasts.push(last.saturating_sub(since));
+        let last_arrival = tracked.arrivals.last().map_or(tracked.started_at, |(at, _)| *at);
+        let since = if last_arrival >= partition_end {
+            tracked.started_at.max(partition_end)
+        } else {
+            tracked.started_at
+        };
+        convergence_times.push(last_arrival.saturating_sub(since));
     }
-    let time = world.now.saturating_sub(began);
-    let total = watch.sent.values().fold(Sent::default(), |sum, sent| Sent {
+    let elapsed = world.now.saturating_sub(started_at);
+    let total = monitor.traffic.values().fold(TrafficCounters::default(), |sum, sent| TrafficCounters {
         rumors: sum.rumors + sent.rumors,
         frames: sum.frames + sent.frames,
         datagrams: sum.datagrams + sent.datagrams,
         bytes: sum.bytes + sent.bytes,
     });
-    let each = |number: u64| number as f64 / f64::from(setting.nodes) / time.as_secs_f64().max(0.001);
-    Whole {
-        mean: sum / others.max(1),
-        last_mean: lasts.iter().sum::<Duration>() / u32::try_from(lasts.len().max(1)).unwrap_or(1),
-        last: lasts.into_iter().max().unwrap_or_default(),
-        busiest: watch.sent.values().map(|sent| sent.rumors).max().unwrap_or(0),
-        datagrams: each(total.datagrams),
-        frames: each(total.frames),
-        bytes: each(total.bytes),
-        time: world.now,
-        count: world.count(),
+    let per_node_rate =
+        |number: u64| number as f64 / f64::from(config.nodes) / elapsed.as_secs_f64().max(0.001);
+    ClusterReport {
+        mean_latency: total_latency / arrival_count.max(1),
+        mean_convergence: convergence_times.iter().sum::<Duration>()
+            / u32::try_from(convergence_times.len().max(1)).unwrap_or(1),
+        max_convergence: convergence_times.into_iter().max().unwrap_or_default(),
+        max_rumors_sent: monitor.traffic.values().map(|sent| sent.rumors).max().unwrap_or(0),
+        datagram_rate: per_node_rate(total.datagrams),
+        frame_rate: per_node_rate(total.frames),
+        byte_rate: per_node_rate(total.bytes),
+        simulated_time: world.now,
+        stats: world.stats(),
     }
 }

@@ -11,10 +11,10 @@
 pub mod cluster;
 pub mod demers;
 pub mod detection;
-mod form;
+pub(crate) mod monitor;
+mod preformed;
 pub mod spread;
 pub mod story;
-pub(crate) mod watch;
 
 use std::time::Duration;
 
@@ -22,28 +22,28 @@ use crate::host::HostId;
 
 /// The network is in two parts for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cut {
+pub struct Partition {
     /// So many hundredths of the nodes, at least one and not all, reach only each other.
     pub percent: u32,
     /// From the first write on.
-    pub time: Duration,
+    pub duration: Duration,
 }
 
-impl Cut {
+impl Partition {
     /// How many of so many nodes are on one side; the others are on the other.
-    pub fn first_side(&self, nodes: usize) -> usize {
+    pub fn first_side_size(&self, nodes: usize) -> usize {
         (nodes * self.percent as usize / 100).clamp(1, nodes.saturating_sub(1).max(1))
     }
 }
 
 /// Writes are this far apart.
-pub const WRITES_EVERY: Duration = Duration::from_millis(50);
+pub const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The greatest number of nodes of an experiment with rumors alone.
-pub const NODES_MAX: usize = 50_000;
+pub const RUMOR_NODES_MAX: usize = 50_000;
 /// The greatest number of whole nodes.
-pub const WHOLE_NODES_MAX: usize = 2_000;
+pub const FULL_NODES_MAX: usize = 2_000;
 
-fn host(node: usize) -> HostId {
+fn host_id(node: usize) -> HostId {
     HostId(u16::try_from(node + 1).unwrap_or(u16::MAX))
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use gossip::core::CoreConfig;
 use gossip::rumor::RESEND_INTERVAL;
 
-use super::cluster::{ClusterSetting, world};
-use super::watch::{Told, Watch, Watched};
+use super::cluster::{ClusterConfig, build_world};
+use super::monitor::{Monitor, StoryEvent, TrackedWrite};
 use crate::checks::Violation;
-use crate::client::{Answer, key};
+use crate::client::{OpResult, key};
 use crate::host::HostId;
 use crate::network::NetworkConfig;
 use crate::world::World;
@@ -21,13 +21,13 @@ pub const FILE_BYTES: usize = 9_000;
 
 /// One server tells another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pass {
+pub struct Delivery {
     /// Who tells, by number from 1.
     pub from: u16,
     /// Who hears it.
     pub to: u16,
     /// Whether it was news.
-    pub news: bool,
+    pub is_new: bool,
 }
 
 /// What happened within one round.
@@ -36,9 +36,9 @@ pub struct Round {
     /// From 1.
     pub number: u32,
     /// Who told whom, in order.
-    pub passes: Vec<Pass>,
+    pub deliveries: Vec<Delivery>,
     /// Who has the file at the end of it, by number from 1.
-    pub having: Vec<u16>,
+    pub holders: Vec<u16>,
 }
 
 /// What there is to tell.
@@ -47,9 +47,9 @@ pub struct Story {
     /// Round by round, until nobody tells any more.
     pub rounds: Vec<Round>,
     /// How long a round lasts.
-    pub round: Duration,
+    pub round_duration: Duration,
     /// After the write: when every server had been proven identical to every other one.
-    pub proven: Duration,
+    pub verified_after: Duration,
     /// The root of each server, in the form shown to people.
     pub roots: Vec<[u8; 16]>,
 }
@@ -58,61 +58,66 @@ pub struct Story {
 ///
 /// # Errors
 /// What a checker found, or the servers did not become one.
-pub fn tell(seed: u64) -> Result<Story, Violation> {
+pub fn run_story(seed: u64) -> Result<Story, Violation> {
     let mut core = CoreConfig { fanout: 1, ..CoreConfig::default() };
     // Rumors have told their story before the first comparison begins.
     core.sessions.interval = Duration::from_secs(3);
-    let setting = ClusterSetting {
+    let config = ClusterConfig {
         nodes: SERVERS,
         writes: 1,
-        lost_permille: 0,
-        cut: None,
-        time: Duration::ZERO,
+        loss_permille: 0,
+        partition: None,
+        min_duration: Duration::ZERO,
         core,
         seed,
     };
-    let slow = NetworkConfig { long_permille: 0, bytes_a_ms: 100, ..NetworkConfig::default() };
-    let mut world = world(&setting, slow);
-    let stuck = |world: &World, why: &str| {
-        let (at, step) = (world.now, world.count.steps);
-        Violation { check: "story", why: why.to_owned(), at, step }
+    let slow_network = NetworkConfig { tail_permille: 0, bytes_per_ms: 100, ..NetworkConfig::default() };
+    let mut world = build_world(&config, slow_network);
+    let violation = |world: &World, reason: &str| {
+        let (at, step) = (world.now, world.stats.steps);
+        Violation { check: "story", reason: reason.to_owned(), at, step }
     };
-    if let Err(error) = world.form(SERVERS) {
-        return Err(stuck(&world, &error.to_string()));
+    if let Err(error) = world.add_preformed_cluster(SERVERS) {
+        return Err(violation(&world, &error.to_string()));
     }
     // Long enough for all to know each other, and to have gone quiet.
     world.run_for(Duration::from_secs(40))?;
-    let began = world.now;
+    let started_at = world.now;
     let file = key(1);
-    let mut watch = Watch { told: Some(Vec::new()), ..Watch::default() };
-    watch.writes.insert(file.clone(), Watched { began, got: Vec::new() });
-    world.watch = Some(Box::new(watch));
-    if let Answer::Refused(why) = world.put(HostId(1), &file, vec![b'.'; FILE_BYTES].into(), None) {
-        return Err(stuck(&world, &why));
+    let mut monitor = Monitor { events: Some(Vec::new()), ..Monitor::default() };
+    monitor.writes.insert(file.clone(), TrackedWrite { started_at, arrivals: Vec::new() });
+    world.monitor = Some(Box::new(monitor));
+    if let OpResult::Refused(reason) = world.put(HostId(1), &file, vec![b'.'; FILE_BYTES].into(), None) {
+        return Err(violation(&world, &reason));
     }
     world.run_for(Duration::from_secs(1))?;
-    let told = world.watch.take().and_then(|watch| watch.told).unwrap_or_default();
-    while !world.all_proven(began) {
-        if world.now > began + Duration::from_secs(120) {
-            return Err(stuck(&world, "the servers were not proven identical within two minutes"));
+    let events = world.monitor.take().and_then(|monitor| monitor.events).unwrap_or_default();
+    while !world.all_verified_in_sync(started_at) {
+        if world.now > started_at + Duration::from_secs(120) {
+            return Err(violation(&world, "the servers were not proven identical within two minutes"));
         }
         world.run_for(Duration::from_millis(10))?;
     }
-    let proven = world.now.saturating_sub(began);
+    let verified_after = world.now.saturating_sub(started_at);
     world.check_all()?;
-    Ok(Story { rounds: rounds(&told, began), round: RESEND_INTERVAL, proven, roots: world.roots() })
+    Ok(Story {
+        rounds: group_into_rounds(&events, started_at),
+        round_duration: RESEND_INTERVAL,
+        verified_after,
+        roots: world.roots(),
+    })
 }
 
 impl World {
     /// Whether each member has a proof, begun since then, that it is identical to each other one.
-    fn all_proven(&self, since: Duration) -> bool {
+    fn all_verified_in_sync(&self, since: Duration) -> bool {
         self.hosts.values().all(|host| {
-            let proven = |member: &crate::host::Member| {
+            let is_verified = |member: &crate::host::Member| {
                 let others = member.core.meta().membership.len().saturating_sub(1);
-                let since = host.wall.ms(since);
+                let since = host.wall_clock.unix_ms(since);
                 member.core.meta().last_identical_ms.values().filter(|at| **at > since).count() == others
             };
-            host.member().is_some_and(proven)
+            host.member().is_some_and(is_verified)
         })
     }
 
@@ -122,30 +127,30 @@ impl World {
     }
 }
 
-fn rounds(told: &[Told], began: Duration) -> Vec<Round> {
-    let number = |at: Duration| {
-        let millis = at.saturating_sub(began).as_millis();
+fn group_into_rounds(events: &[StoryEvent], started_at: Duration) -> Vec<Round> {
+    let round_number = |at: Duration| {
+        let millis = at.saturating_sub(started_at).as_millis();
         u32::try_from(millis / RESEND_INTERVAL.as_millis()).unwrap_or(u32::MAX).saturating_add(1)
     };
     let mut rounds: Vec<Round> = Vec::new();
-    let mut having = vec![1];
-    for (place, event) in told.iter().enumerate() {
-        let Told::Rumor { at, from, to } = event else { continue };
+    let mut holders = vec![1];
+    for (index, event) in events.iter().enumerate() {
+        let StoryEvent::Rumor { at, from, to } = event else { continue };
         // What was news is in the store in the same instant.
-        let news = |later: &Told| matches!(later, Told::Got { at: got, host } if got == at && host == to);
-        let news = told.get(place + 1).is_some_and(news);
-        if news {
-            having.push(to.0);
-            having.sort_unstable();
+        let is_matching_store = |next: &StoryEvent| matches!(next, StoryEvent::Stored { at: stored_at, host } if stored_at == at && host == to);
+        let is_new = events.get(index + 1).is_some_and(is_matching_store);
+        if is_new {
+            holders.push(to.0);
+            holders.sort_unstable();
         }
-        let pass = Pass { from: from.0, to: to.0, news };
-        let number = number(*at);
+        let delivery = Delivery { from: from.0, to: to.0, is_new };
+        let number = round_number(*at);
         match rounds.last_mut().filter(|round| round.number == number) {
             Some(round) => {
-                round.passes.push(pass);
-                round.having.clone_from(&having);
+                round.deliveries.push(delivery);
+                round.holders.clone_from(&holders);
             }
-            None => rounds.push(Round { number, passes: vec![pass], having: having.clone() }),
+            None => rounds.push(Round { number, deliveries: vec![delivery], holders: holders.clone() }),
         }
     }
     rounds

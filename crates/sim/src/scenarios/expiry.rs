@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use gossip::rules::Rule;
 
-use super::{Scenario, as_it_is, h, secs};
+use super::{Scenario, default_config, h, secs};
 use crate::checks::Violation;
 use crate::client::key;
-use crate::disk::Kept;
+use crate::disk::SurvivingWrites;
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
 use crate::world::World;
@@ -19,154 +19,167 @@ const HOUR: Duration = Duration::from_secs(3_600);
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
         rule: Rule::H20,
-        story: "One clock is a day fast, and values are there that expire within the hour. Were they to leave by that \
+        description: "One clock is a day fast, and values are there that expire within the hour. Were they to leave by that \
                 clock alone, its node would tell the others that they are gone. And those that have expired leave all \
                 disks although a member is down.",
-        setting: as_it_is,
-        play: a_clock_a_day_fast,
+        configure: default_config,
+        script: clock_one_day_ahead,
     },
     Scenario {
         rule: Rule::H35,
-        story: "A lasting value is replaced by one that expires, while a member that has the first is away. Did the entry \
+        description: "A lasting value is replaced by one that expires, while a member that has the first is away. Did the entry \
                 leave with the second, the first would be back with that member.",
-        setting: as_it_is,
-        play: a_lasting_value_replaced_by_one_that_expires,
+        configure: default_config,
+        script: permanent_value_replaced_by_expiring,
     },
     Scenario {
         rule: Rule::H36,
-        story: "A coordinator whose clock has stood still for a minute takes a value for thirty seconds: acknowledged \
+        description: "A coordinator whose clock has stood still for a minute takes a value for thirty seconds: acknowledged \
                 there, it would have expired everywhere else before it was written.",
-        setting: as_it_is,
-        play: a_slow_coordinator,
+        configure: default_config,
+        script: coordinator_with_slow_clock,
     },
     Scenario {
         rule: Rule::H37,
-        story: "Two members, one a day fast, the other stalls for some seconds. The one that goes on is no majority: what \
+        description: "Two members, one a day fast, the other stalls for some seconds. The one that goes on is no majority: what \
                 expires within the hour must not go by its clock.",
-        setting: as_it_is,
-        play: two_members_and_one_stalls,
+        configure: default_config,
+        script: one_of_two_members_pauses,
     },
     Scenario {
         rule: Rule::H47,
-        story: "The clocks of two of three members are a year ahead for a minute. Did the horizon follow them, all would be gone \
+        description: "The clocks of two of three members are a year ahead for a minute. Did the horizon follow them, all would be gone \
                 that expires within the year.",
-        setting: as_it_is,
-        play: most_clocks_a_year_ahead_for_a_minute,
+        configure: default_config,
+        script: majority_of_clocks_briefly_ahead,
     },
     Scenario {
         rule: Rule::H48,
-        story: "A node founds a cluster while its clock is a year ahead. That is put right, and others join. What is to live \
+        description: "A node founds a cluster while its clock is a year ahead. That is put right, and others join. What is to live \
                 for five seconds must not live until the clocks have come to the horizon, nor deletes wait for that.",
-        setting: as_it_is,
-        play: founded_a_year_ahead,
+        configure: default_config,
+        script: founder_clock_one_year_ahead,
     },
 ];
 
-fn shown(world: &mut World, host: HostId, number: u16) -> Result<bool, Violation> {
+fn is_visible(world: &mut World, host: HostId, number: u16) -> Result<bool, Violation> {
     Ok(world.read(host, number, true)?.0 > 0)
 }
 
-fn must_show(world: &mut World, host: HostId, number: u16) -> Result<(), Violation> {
-    if shown(world, host, number)? {
+fn expect_visible(world: &mut World, host: HostId, number: u16) -> Result<(), Violation> {
+    if is_visible(world, host, number)? {
         Ok(())
     } else {
-        world.stuck("a value that has not expired is not shown")
+        world.scenario_error("a value that has not expired is not shown")
     }
 }
 
-fn a_clock_a_day_fast(world: &mut World) -> Result<(), Violation> {
-    world.cluster(3)?;
-    world.inject(&Fault::Jump { host: h(1), by_ms: DAY_MS });
-    world.put_surely_for(h(2), 1, "within the hour", HOUR)?;
+fn clock_one_day_ahead(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.inject(&Fault::ClockJump { host: h(1), delta_ms: DAY_MS });
+    world.put_acked_with_ttl(h(2), 1, "within the hour", HOUR)?;
     world.run_for(secs(30))?;
-    must_show(world, h(2), 1)?;
-    world.inject(&Fault::Crash { host: h(3), kept: Kept::Nothing, power: true, off: secs(60), moves: false });
+    expect_visible(world, h(2), 1)?;
+    world.inject(&Fault::Crash {
+        host: h(3),
+        surviving: SurvivingWrites::Nothing,
+        power_loss: true,
+        downtime: secs(60),
+        new_address: false,
+    });
     for number in 10..30 {
-        world.put_surely_for(h(2), number, "a session", secs(5))?;
+        world.put_acked_with_ttl(h(2), number, "a session", secs(5))?;
     }
     world.run_for(secs(50))?;
-    let left = (10..30).filter(|number| world.holds(h(2), &key(*number))).count();
-    if left > 0 {
-        return world.stuck("what has expired waits for a member that is down");
+    let remaining = (10..30).filter(|number| world.has_record(h(2), &key(*number))).count();
+    if remaining > 0 {
+        return world.scenario_error("what has expired waits for a member that is down");
     }
-    must_show(world, h(2), 1)
+    expect_visible(world, h(2), 1)
 }
 
-fn a_lasting_value_replaced_by_one_that_expires(world: &mut World) -> Result<(), Violation> {
-    world.cluster(3)?;
-    world.inject(&Fault::Crash { host: h(2), kept: Kept::Nothing, power: true, off: secs(4), moves: false });
-    world.put_surely(h(1), 1, "lasting", None)?;
+fn permanent_value_replaced_by_expiring(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.inject(&Fault::Crash {
+        host: h(2),
+        surviving: SurvivingWrites::Nothing,
+        power_loss: true,
+        downtime: secs(4),
+        new_address: false,
+    });
+    world.put_acked(h(1), 1, "lasting", None)?;
     world.run_for(secs(2))?;
-    world.inject(&Fault::Cut { group: vec![h(3)], one_way: false, time: secs(60) });
-    world.put_surely_for(h(1), 1, "for three seconds", secs(3))?;
+    world.inject(&Fault::Partition { group: vec![h(3)], one_way: false, duration: secs(60) });
+    world.put_acked_with_ttl(h(1), 1, "for three seconds", secs(3))?;
     world.run_for(secs(80))
 }
 
-fn a_slow_coordinator(world: &mut World) -> Result<(), Violation> {
-    world.cluster(3)?;
-    world.inject(&Fault::Jump { host: h(1), by_ms: -DAY_MS });
+fn coordinator_with_slow_clock(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.inject(&Fault::ClockJump { host: h(1), delta_ms: -DAY_MS });
     world.run_for(secs(75))?;
-    world.put_surely_for(h(1), 1, "for thirty seconds", secs(30))?;
+    world.put_acked_with_ttl(h(1), 1, "for thirty seconds", secs(30))?;
     world.run_for(secs(3))?;
-    must_show(world, h(2), 1)
+    expect_visible(world, h(2), 1)
 }
 
-fn two_members_and_one_stalls(world: &mut World) -> Result<(), Violation> {
-    world.cluster(2)?;
-    world.inject(&Fault::Jump { host: h(1), by_ms: DAY_MS });
-    world.put_surely_for(h(2), 1, "within the hour", HOUR)?;
+fn one_of_two_members_pauses(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(2)?;
+    world.inject(&Fault::ClockJump { host: h(1), delta_ms: DAY_MS });
+    world.put_acked_with_ttl(h(2), 1, "within the hour", HOUR)?;
     world.run_for(secs(25))?;
-    world.inject(&Fault::Pause { host: h(2), time: secs(14) });
+    world.inject(&Fault::Pause { host: h(2), duration: secs(14) });
     world.run_for(secs(45))?;
-    must_show(world, h(2), 1)
+    expect_visible(world, h(2), 1)
 }
 
 /// A value is shown by all three members, or by none.
-fn shown_by_all(world: &mut World, number: u16, is_shown: bool) -> Result<(), Violation> {
+fn check_visibility(world: &mut World, number: u16, should_be_visible: bool) -> Result<(), Violation> {
     for host in 1..=3 {
-        if shown(world, h(host), number)? != is_shown {
-            let why = if is_shown { "hides a value that lives" } else { "shows a value that has expired" };
-            world.judge("expired", Err(format!("h{host} {why}: k{number}")));
+        if is_visible(world, h(host), number)? != should_be_visible {
+            let reason =
+                if should_be_visible { "hides a value that lives" } else { "shows a value that has expired" };
+            world.record_check("expired", Err(format!("h{host} {reason}: k{number}")));
         }
     }
     world.check_all()
 }
 
-fn most_clocks_a_year_ahead_for_a_minute(world: &mut World) -> Result<(), Violation> {
-    world.cluster(3)?;
-    world.put_surely_for(h(3), 1, "within the hour", HOUR)?;
+fn majority_of_clocks_briefly_ahead(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.put_acked_with_ttl(h(3), 1, "within the hour", HOUR)?;
     world.run_for(secs(30))?;
-    for by_ms in [YEAR_MS, -YEAR_MS] {
-        world.inject(&Fault::Jump { host: h(1), by_ms });
-        world.inject(&Fault::Jump { host: h(2), by_ms });
+    for delta_ms in [YEAR_MS, -YEAR_MS] {
+        world.inject(&Fault::ClockJump { host: h(1), delta_ms });
+        world.inject(&Fault::ClockJump { host: h(2), delta_ms });
         world.run_for(secs(60))?;
     }
-    shown_by_all(world, 1, true)?;
-    world.put_surely_for(h(1), 2, "for five seconds", secs(5))?;
+    check_visibility(world, 1, true)?;
+    world.put_acked_with_ttl(h(1), 2, "for five seconds", secs(5))?;
     world.run_for(secs(8))?;
-    shown_by_all(world, 2, false)
+    check_visibility(world, 2, false)
 }
 
-fn founded_a_year_ahead(world: &mut World) -> Result<(), Violation> {
-    world.add_host(h(1), HostSettings { name: "n1".into(), seeds: Vec::new(), may_found: false });
-    world.inject(&Fault::Jump { host: h(1), by_ms: YEAR_MS });
+fn founder_clock_one_year_ahead(world: &mut World) -> Result<(), Violation> {
+    world.add_host(h(1), HostSettings { name: "n1".into(), seeds: Vec::new(), can_found: false });
+    world.inject(&Fault::ClockJump { host: h(1), delta_ms: YEAR_MS });
     world.start(h(1));
     world.run_for(secs(15))?;
-    world.inject(&Fault::Jump { host: h(1), by_ms: -YEAR_MS });
+    world.inject(&Fault::ClockJump { host: h(1), delta_ms: -YEAR_MS });
     world.join(h(2), "n2", &[h(1)], false);
     world.join(h(3), "n3", &[h(1)], false);
-    world.until_serving(&[h(1), h(2), h(3)])?;
+    world.wait_until_serving(&[h(1), h(2), h(3)])?;
     world.run_for(secs(45))?;
-    world.put_surely_for(h(2), 1, "for five seconds", secs(5))?;
+    world.put_acked_with_ttl(h(2), 1, "for five seconds", secs(5))?;
     world.run_for(secs(2))?;
-    shown_by_all(world, 1, true)?;
+    check_visibility(world, 1, true)?;
     world.run_for(secs(5))?;
-    shown_by_all(world, 1, false)?;
+    check_visibility(world, 1, false)?;
     world.run_for(secs(30))?;
-    if (1..=3).any(|host| world.holds(h(host), &key(1))) {
-        return world.stuck("what has expired stays on a disk");
+    if (1..=3).any(|host| world.has_record(h(host), &key(1))) {
+        return world.scenario_error("what has expired stays on a disk");
     }
-    world.put_surely(h(3), 2, "to be deleted", None)?;
+    world.put_acked(h(3), 2, "to be deleted", None)?;
     world.delete(h(1), &key(2), None);
-    world.until_forgotten_so_far(h(2))
+    world.wait_for_watermark_past_last_write(h(2))
 }

@@ -19,9 +19,9 @@ mod deletes;
 mod expiry;
 mod leaving;
 #[cfg(test)]
-mod limits;
-mod members;
-mod several;
+mod limitations;
+mod membership;
+mod quorum;
 #[cfg(test)]
 mod stalls;
 mod vectors;
@@ -33,11 +33,11 @@ use gossip::rules::{Rule, Rules};
 use model::{Hlc, Key};
 
 use crate::checks::Violation;
-use crate::client::{Answer, Token};
+use crate::client::{ClientToken, OpResult};
 use crate::fault::Fault;
 use crate::host::{HostId, HostSettings};
-use crate::run::Outcome;
-use crate::world::{Setting, World, seed_name};
+use crate::run::RunOutcome;
+use crate::world::{SimConfig, World, seed_name};
 
 /// A named run.
 #[derive(Clone, Copy)]
@@ -45,53 +45,53 @@ pub struct Scenario {
     /// The rule that it is about, by the name of the hazard.
     pub rule: Rule,
     /// What happens, in a sentence or two.
-    pub story: &'static str,
-    setting: fn(&mut Setting),
-    play: fn(&mut World) -> Result<(), Violation>,
+    pub description: &'static str,
+    configure: fn(&mut SimConfig),
+    script: fn(&mut World) -> Result<(), Violation>,
 }
 
 /// All of them, in the order of their hazards.
 pub fn all() -> Vec<Scenario> {
-    let files = [
+    let groups = [
         behind::SCENARIOS,
         deletes::SCENARIOS,
         expiry::SCENARIOS,
         leaving::SCENARIOS,
-        members::SCENARIOS,
-        several::SCENARIOS,
+        membership::SCENARIOS,
+        quorum::SCENARIOS,
         vectors::SCENARIOS,
         writes::SCENARIOS,
     ];
-    let mut all: Vec<Scenario> = files.into_iter().flatten().copied().collect();
+    let mut all: Vec<Scenario> = groups.into_iter().flatten().copied().collect();
     all.sort_by_key(|scenario| scenario.rule);
     all
 }
 
 /// The one about a rule, if there is one.
-pub fn of(rule: Rule) -> Option<Scenario> {
+pub fn for_rule(rule: Rule) -> Option<Scenario> {
     all().into_iter().find(|scenario| scenario.rule == rule)
 }
 
 impl Scenario {
     /// Plays it under these rules, then waits for quiet.
-    pub fn run(&self, seed: u64, rules: Rules, words: bool) -> Outcome {
-        let mut setting = Setting { seed, rules, ..Setting::default() };
-        (self.setting)(&mut setting);
-        let mut world = World::new(&setting);
-        if words {
-            world.keep_words();
+    pub fn run(&self, seed: u64, rules: Rules, with_log: bool) -> RunOutcome {
+        let mut config = SimConfig { seed, rules, ..SimConfig::default() };
+        (self.configure)(&mut config);
+        let mut world = World::new(&config);
+        if with_log {
+            world.enable_log();
         }
-        let violation = (self.play)(&mut world).and_then(|()| world.quiet()).err();
-        Outcome::of(&world, violation)
+        let violation = (self.script)(&mut world).and_then(|()| world.run_until_quiescent()).err();
+        RunOutcome::from_world(&world, violation)
     }
 }
 
 /// As it comes.
-fn as_it_is(_: &mut Setting) {}
+fn default_config(_: &mut SimConfig) {}
 
 /// Nothing is told on at once: sessions carry everything.
-fn without_rumors(setting: &mut Setting) {
-    setting.core.fanout = 0;
+fn without_rumors(config: &mut SimConfig) {
+    config.core.fanout = 0;
 }
 
 const fn secs(seconds: u64) -> Duration {
@@ -102,161 +102,176 @@ const fn h(number: u16) -> HostId {
     HostId(number)
 }
 
-fn cut(group: &[u16], time: Duration) -> Fault {
-    Fault::Cut { group: group.iter().copied().map(HostId).collect(), one_way: false, time }
+fn partition(group: &[u16], duration: Duration) -> Fault {
+    Fault::Partition { group: group.iter().copied().map(HostId).collect(), one_way: false, duration }
 }
 
 impl World {
     /// The run did not come to where it has something to show: the scenario itself is at fault.
-    fn stuck<T>(&self, why: &str) -> Result<T, Violation> {
-        let (at, step) = (self.now(), self.count().steps);
-        Err(Violation { check: "scenario", why: why.to_owned(), at, step })
+    fn scenario_error<T>(&self, reason: &str) -> Result<T, Violation> {
+        let (at, step) = (self.now(), self.stats().steps);
+        Err(Violation { check: "scenario", reason: reason.to_owned(), at, step })
     }
 
     /// Adds a machine whose node has this name and these seeds, and switches it on.
-    fn join(&mut self, id: HostId, name: &str, seeds: &[HostId], may_found: bool) {
+    fn join(&mut self, id: HostId, name: &str, seeds: &[HostId], can_found: bool) {
         let seeds = seeds.iter().map(|seed| seed_name(*seed)).collect();
-        self.add_host(id, HostSettings { name: name.to_owned(), seeds, may_found });
+        self.add_host(id, HostSettings { name: name.to_owned(), seeds, can_found });
         self.start(id);
     }
 
     /// Hosts 1 to `count`, one cluster, all serving.
-    fn cluster(&mut self, count: u16) -> Result<(), Violation> {
+    fn start_cluster(&mut self, count: u16) -> Result<(), Violation> {
         for id in 1..=count {
             let seeds: Vec<HostId> = if id == 1 { Vec::new() } else { vec![h(1)] };
             self.join(h(id), &format!("n{id}"), &seeds, false);
         }
         let all: Vec<HostId> = (1..=count).map(h).collect();
-        self.until_serving(&all)?;
+        self.wait_until_serving(&all)?;
         self.run_for(secs(3))
     }
 
-    fn until_serving(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
+    fn wait_until_serving(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..600 {
-            if hosts.iter().all(|host| self.refuses(*host, true).is_none()) {
+            if hosts.iter().all(|host| self.refusal_reason(*host, true).is_none()) {
                 return Ok(());
             }
             self.run_for(Duration::from_millis(100))?;
         }
-        self.stuck("not everyone serves after a minute")
+        self.scenario_error("not everyone serves after a minute")
     }
 
     /// Waits until something is so, for three minutes at most.
-    fn wait_until(&mut self, what: &str, so: impl Fn(&World) -> bool) -> Result<(), Violation> {
+    fn wait_until(&mut self, description: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
         for _ in 0..18_000 {
-            if so(self) {
+            if condition(self) {
                 return Ok(());
             }
             self.run_for(Duration::from_millis(10))?;
         }
-        self.stuck(&format!("not after three minutes: {what}"))
+        self.scenario_error(&format!("not after three minutes: {description}"))
     }
 
-    fn watermark_at(&self, host: HostId) -> Hlc {
+    fn store_watermark(&self, host: HostId) -> Hlc {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.map_or(Hlc::ZERO, |member| member.store.gc_bounds().watermark)
     }
 
     /// Waits until this host's watermark has passed all that was written so far.
-    fn until_forgotten_so_far(&mut self, host: HostId) -> Result<(), Violation> {
-        let last = self.ledger.last_of_node.values().max().copied().unwrap_or_default();
-        self.wait_until("the watermark passes the last write", |world| world.watermark_at(host) >= last)
+    fn wait_for_watermark_past_last_write(&mut self, host: HostId) -> Result<(), Violation> {
+        let last = self.ledger.last_hlc_by_node.values().max().copied().unwrap_or_default();
+        self.wait_until("the watermark passes the last write", |world| world.store_watermark(host) >= last)
     }
 
     /// A host's record of this key is damaged, and the search for damage finds it at once.
     fn lose_record(&mut self, host: HostId, key: &Key) -> Result<(), Violation> {
-        self.rot_key(host, key);
+        self.corrupt_key(host, key);
         self.scrub(host);
-        self.heal_stopped();
-        if self.holds(host, key) { self.stuck("the record was not lost") } else { Ok(()) }
+        self.recover_corrupted_stores();
+        if self.has_record(host, key) { self.scenario_error("the record was not lost") } else { Ok(()) }
     }
 
     /// Whether a host has a record of this key.
-    fn holds(&self, host: HostId, key: &Key) -> bool {
+    fn has_record(&self, host: HostId, key: &Key) -> bool {
         let member = self.hosts.get(&host).and_then(|host| host.member());
         member.is_some_and(|member| member.store.get(key).is_ok_and(|entry| entry.is_some()))
     }
 
     /// A value written and acknowledged.
-    fn put_surely(
+    fn put_acked(
         &mut self,
         host: HostId,
         key: u16,
         value: &str,
-        token: Option<&Token>,
+        token: Option<&ClientToken>,
     ) -> Result<(), Violation> {
-        self.surely(host, |world| world.put(host, &crate::client::key(key), value.to_owned().into(), token))
+        self.write_and_await_ack(host, |world| {
+            world.put(host, &crate::client::key(key), value.to_owned().into(), token)
+        })
     }
 
     /// ... that expires after so long.
-    fn put_surely_for(
+    fn put_acked_with_ttl(
         &mut self,
         host: HostId,
         key: u16,
         value: &str,
         ttl: Duration,
     ) -> Result<(), Violation> {
-        self.surely(host, |world| {
-            world.put_for(host, &crate::client::key(key), value.to_owned().into(), Some(ttl), None)
+        self.write_and_await_ack(host, |world| {
+            world.put_with_ttl(host, &crate::client::key(key), value.to_owned().into(), Some(ttl), None)
         })
     }
 
-    fn surely(&mut self, host: HostId, put: impl FnOnce(&mut World) -> Answer) -> Result<(), Violation> {
-        let before = self.count().acknowledged;
-        let answer = put(self);
-        if let Answer::Refused(why) = answer {
-            return self.stuck(&format!("{host} refuses a write: {why}"));
+    fn write_and_await_ack(
+        &mut self,
+        host: HostId,
+        put: impl FnOnce(&mut World) -> OpResult,
+    ) -> Result<(), Violation> {
+        let acked_before = self.stats().acknowledged;
+        let result = put(self);
+        if let OpResult::Refused(reason) = result {
+            return self.scenario_error(&format!("{host} refuses a write: {reason}"));
         }
         self.run_for(Duration::from_millis(20))?;
-        if self.count().acknowledged > before { Ok(()) } else { self.stuck("a write is not acknowledged") }
+        if self.stats().acknowledged > acked_before {
+            Ok(())
+        } else {
+            self.scenario_error("a write is not acknowledged")
+        }
     }
 
     /// What a read shows, and its token.
-    fn read(&mut self, host: HostId, key: u16, all: bool) -> Result<(usize, Option<Token>), Violation> {
-        match self.get(host, &crate::client::key(key), all) {
-            Answer::Read(values, token) => Ok((values.len(), token)),
-            other => self.stuck(&format!("{host} does not answer a read: {other:?}")),
+    fn read(
+        &mut self,
+        host: HostId,
+        key: u16,
+        all_siblings: bool,
+    ) -> Result<(usize, Option<ClientToken>), Violation> {
+        match self.get(host, &crate::client::key(key), all_siblings) {
+            OpResult::Read(values, token) => Ok((values.len(), token)),
+            other => self.scenario_error(&format!("{host} does not answer a read: {other:?}")),
         }
     }
 }
 
 /// Sessions are begun where the story says so, and by nodes that are behind.
-fn told_when_to_meet(setting: &mut Setting) {
-    setting.core.sessions.enabled = false;
-    setting.core.fanout = 0;
+fn manual_sessions(config: &mut SimConfig) {
+    config.core.sessions.enabled = false;
+    config.core.fanout = 0;
 }
 
 impl World {
     /// One member has a session with another, by itself or soon, until both are proven to hold the same.
-    fn meet(&mut self, one: HostId, other: HostId) -> Result<(), Violation> {
-        let proven = |world: &Self| -> Option<u64> {
-            let (a, b) = (world.hosts.get(&one)?.member()?, world.hosts.get(&other)?.member()?);
+    fn run_session(&mut self, initiator: HostId, responder: HostId) -> Result<(), Violation> {
+        let last_verified = |world: &Self| -> Option<u64> {
+            let (a, b) = (world.hosts.get(&initiator)?.member()?, world.hosts.get(&responder)?.member()?);
             Some(
                 *a.core.meta().last_identical_ms.get(&b.node)?
                     ^ (*b.core.meta().last_identical_ms.get(&a.node)? << 1),
             )
         };
-        let before = proven(self);
+        let verified_before = last_verified(self);
         // An instant of its own: evidence is told apart by its milliseconds.
         self.run_for(Duration::from_millis(3))?;
-        let peer = self.hosts.get(&other).and_then(|h| h.member()).map(|member| member.node);
-        let Some(peer) = peer else { return self.stuck("no member runs there") };
-        self.tell(one, gossip::core::Event::RepairRequest { peer });
+        let peer = self.hosts.get(&responder).and_then(|h| h.member()).map(|member| member.node);
+        let Some(peer) = peer else { return self.scenario_error("no member runs there") };
+        self.handle_core_event(initiator, gossip::core::Event::RepairRequest { peer });
         for _ in 0..400 {
             self.run_for(Duration::from_millis(5))?;
-            if proven(self) != before {
+            if last_verified(self) != verified_before {
                 return self.run_for(Duration::from_millis(20));
             }
         }
-        self.stuck(&format!("{one} and {other} do not meet"))
+        self.scenario_error(&format!("{initiator} and {responder} do not meet"))
     }
 
     /// Each of them meets each other, twice: what one publishes comes to all.
-    fn all_meet(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
+    fn sync_all_pairs(&mut self, hosts: &[HostId]) -> Result<(), Violation> {
         for _ in 0..2 {
-            for (at, one) in hosts.iter().enumerate() {
-                for other in hosts.iter().skip(at + 1) {
-                    self.meet(*one, *other)?;
+            for (index, initiator) in hosts.iter().enumerate() {
+                for responder in hosts.iter().skip(index + 1) {
+                    self.run_session(*initiator, *responder)?;
                 }
             }
         }
@@ -264,9 +279,9 @@ impl World {
     }
 
     /// The next whole ten seconds of true time, when members publish, have passed, and this much more.
-    fn next_step(&mut self, beyond: Duration) -> Result<(), Violation> {
-        let into = Duration::from_nanos((self.now().as_nanos() % 10_000_000_000) as u64);
-        self.run_for(secs(10) - into + beyond)
+    fn run_past_next_publication(&mut self, extra: Duration) -> Result<(), Violation> {
+        let offset = Duration::from_nanos((self.now().as_nanos() % 10_000_000_000) as u64);
+        self.run_for(secs(10) - offset + extra)
     }
 
     fn watermark(&self, host: HostId) -> model::Hlc {
@@ -275,33 +290,41 @@ impl World {
     }
 
     /// The time of the last write that a member knows of under a key; zero where it holds nothing of it.
-    fn newest(&self, host: HostId, number: u16) -> model::Hlc {
+    fn last_write_time(&self, host: HostId, number: u16) -> model::Hlc {
         let member = self.hosts.get(&host).and_then(|h| h.member());
-        let entry = member.and_then(|member| member.seen.entries.get(&crate::client::key(number)));
+        let entry = member.and_then(|member| member.observed.entries.get(&crate::client::key(number)));
         entry.map_or(model::Hlc::ZERO, |entry| entry.context().max_timestamp())
     }
 
     /// Lets time pass until something is so; says whether it came to that.
-    fn until(&mut self, within: Duration, is_so: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
-        let end = self.now() + within;
-        while self.now() < end {
-            if is_so(self) {
+    fn run_until(&mut self, timeout: Duration, predicate: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
+        let deadline = self.now() + timeout;
+        while self.now() < deadline {
+            if predicate(self) {
                 return Ok(true);
             }
             self.run_for(Duration::from_micros(200))?;
         }
-        Ok(is_so(self))
+        Ok(predicate(self))
     }
 
     /// Whether a frame is on its way between two members of which this is so.
-    fn is_on_its_way(&self, from: HostId, to: HostId, is_so: impl Fn(&gossip::wire::Frame) -> bool) -> bool {
-        let links = self.links.values().filter(|link| link.from == from && link.to == to && !link.broken);
-        let mut frames = links.flat_map(|link| &link.in_flight);
-        frames.any(|(_, bytes)| gossip::wire::decode(bytes).is_ok_and(|frame| is_so(&frame)))
+    fn is_frame_in_flight(
+        &self,
+        from: HostId,
+        to: HostId,
+        predicate: impl Fn(&gossip::wire::Frame) -> bool,
+    ) -> bool {
+        let connections = self
+            .connections
+            .values()
+            .filter(|conn| conn.dialer == from && conn.acceptor == to && !conn.is_broken);
+        let mut frames = connections.flat_map(|conn| &conn.in_flight);
+        frames.any(|(_, bytes)| gossip::wire::decode(bytes).is_ok_and(|frame| predicate(&frame)))
     }
 
     /// From now on members begin sessions by themselves: they are started again.
-    fn meet_by_themselves(&mut self) -> Result<(), Violation> {
+    fn restart_with_automatic_sessions(&mut self) -> Result<(), Violation> {
         self.config.sessions.enabled = true;
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.stop(host);

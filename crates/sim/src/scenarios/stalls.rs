@@ -6,27 +6,27 @@ use gossip::core::{ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 
-use super::{cut, h, secs};
-use crate::client::{Answer, key};
+use super::{h, partition, secs};
+use crate::client::{OpResult, key};
 use crate::fault::Fault;
 use crate::host::HostId;
-use crate::thin::ThinLink;
-use crate::world::{Setting, World};
+use crate::throttle::ThrottledLink;
+use crate::world::{SimConfig, World};
 
-const FOR_GOOD: Duration = secs(100_000);
+const FOREVER: Duration = secs(100_000);
 /// 64 kbit/s over a satellite.
-const SATELLITE: ThinLink =
-    ThinLink { bytes_per_second: 8_000, round_trip: Duration::from_millis(600), lost_permille: 0 };
+const SATELLITE: ThrottledLink =
+    ThrottledLink { bytes_per_second: 8_000, round_trip: Duration::from_millis(600), loss_permille: 0 };
 /// 1 Mbit/s.
-const SLOW: ThinLink =
-    ThinLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), lost_permille: 0 };
+const ONE_MBIT: ThrottledLink =
+    ThrottledLink { bytes_per_second: 125_000, round_trip: Duration::from_millis(20), loss_permille: 0 };
 
-fn cluster(members: u16, fanout: usize) -> World {
-    let mut setting = Setting { seed: 1, ..Setting::default() };
-    setting.core.fanout = fanout;
-    setting.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_LIMIT;
-    let mut world = World::new(&setting);
-    world.cluster(members).unwrap();
+fn running_cluster(members: u16, fanout: usize) -> World {
+    let mut config = SimConfig { seed: 1, ..SimConfig::default() };
+    config.core.fanout = fanout;
+    config.limits.value_bytes_max = gossip::coordinator::VALUE_BYTES_LIMIT;
+    let mut world = World::new(&config);
+    world.start_cluster(members).unwrap();
     world
 }
 
@@ -35,154 +35,167 @@ impl World {
         self.hosts[&host].member().unwrap().status.as_ref().unwrap()
     }
 
-    fn thin(&mut self, one: u16, other: u16, link: ThinLink) {
-        self.inject(&Fault::Thin { one: h(one), other: h(other), link, time: FOR_GOOD });
+    fn throttle(&mut self, a: u16, b: u16, link: ThrottledLink) {
+        self.inject(&Fault::Throttle { a: h(a), b: h(b), link, duration: FOREVER });
     }
 
     /// Writes values of 20 kB under the keys from 0 on.
-    fn fill(&mut self, host: HostId, keys: u16) {
-        for number in 0..keys {
-            assert!(matches!(self.put(host, &key(number), vec![7; 20_000].into(), None), Answer::Written(_)));
+    fn fill(&mut self, host: HostId, key_count: u16) {
+        for number in 0..key_count {
+            assert!(matches!(
+                self.put(host, &key(number), vec![7; 20_000].into(), None),
+                OpResult::Written(_)
+            ));
         }
         self.run_for(secs(1)).unwrap();
     }
 
-    fn keys(&self, host: HostId) -> u64 {
+    fn key_count(&self, host: HostId) -> u64 {
         self.hosts[&host].member().map_or(0, |member| member.store.counts().keys)
     }
 
     /// For how long the host has completed no repair with a majority, if it warns of that.
     fn stalled_for(&self, host: HostId) -> Option<Duration> {
-        self.status(host).majority_repair.stalled_for(self.now() - self.hosts[&host].member().unwrap().since)
+        self.status(host)
+            .majority_repair
+            .stalled_for(self.now() - self.hosts[&host].member().unwrap().started_at)
     }
 
     /// Runs for so long, and counts the writes of the host's member record.
-    fn record_writes(&mut self, host: HostId, time: Duration) -> usize {
-        let record = |world: &World| world.hosts[&host].record().unwrap();
-        let (end, mut last, mut writes): (_, std::rc::Rc<Meta>, _) = (self.now() + time, record(self), 0);
-        while self.now() < end {
+    fn count_meta_writes(&mut self, host: HostId, duration: Duration) -> usize {
+        let stored_meta = |world: &World| world.hosts[&host].stored_meta().unwrap();
+        let (deadline, mut last, mut writes): (_, std::rc::Rc<Meta>, _) =
+            (self.now() + duration, stored_meta(self), 0);
+        while self.now() < deadline {
             self.run_for(Duration::from_millis(5)).unwrap();
-            writes +=
-                usize::from(!std::rc::Rc::ptr_eq(&std::mem::replace(&mut last, record(self)), &record(self)));
+            writes += usize::from(!std::rc::Rc::ptr_eq(
+                &std::mem::replace(&mut last, stored_meta(self)),
+                &stored_meta(self),
+            ));
         }
         writes
     }
 }
 
 #[test]
-fn a_value_of_any_allowed_size_crosses_a_satellite_link_in_about_the_time_of_its_bytes() {
-    for (bytes, fanout, lost_permille) in
+fn large_values_cross_satellite_link_near_line_rate() {
+    for (bytes, fanout, loss_permille) in
         [(100_000, 4, 0), (1 << 20, 4, 0), (1 << 20, 0, 20), (16 << 20, 4, 0)]
     {
-        let mut world = cluster(2, fanout);
-        world.thin(1, 2, ThinLink { lost_permille, ..SATELLITE });
-        world.put_surely(h(1), 1, &"v".repeat(bytes), None).unwrap();
-        let within = secs(bytes as u64 / 8_000 * 5 / 4 + 45);
+        let mut world = running_cluster(2, fanout);
+        world.throttle(1, 2, ThrottledLink { loss_permille, ..SATELLITE });
+        world.put_acked(h(1), 1, &"v".repeat(bytes), None).unwrap();
+        let timeout = secs(bytes as u64 / 8_000 * 5 / 4 + 45);
         assert!(
-            world.until(within, |world| world.keys(h(2)) == 1).unwrap(),
+            world.run_until(timeout, |world| world.key_count(h(2)) == 1).unwrap(),
             "{bytes} bytes, fanout {fanout}"
         );
     }
 }
 
 #[test]
-fn a_member_counts_as_alive_while_its_repair_crowds_out_the_heartbeats() {
-    let mut world = cluster(2, 0);
-    world.thin(1, 2, SATELLITE);
-    world.put_surely(h(1), 1, &"v".repeat(1 << 20), None).unwrap();
+fn member_stays_alive_while_repair_delays_heartbeats() {
+    let mut world = running_cluster(2, 0);
+    world.throttle(1, 2, SATELLITE);
+    world.put_acked(h(1), 1, &"v".repeat(1 << 20), None).unwrap();
     let sees_down = |world: &World, host| {
         world.status(host).members.iter().any(|member| member.state == LivenessState::Down)
     };
-    assert!(!world.until(secs(120), |world| sees_down(world, h(1)) || sees_down(world, h(2))).unwrap());
-    world.inject(&cut(&[2], FOR_GOOD));
+    assert!(!world.run_until(secs(120), |world| sees_down(world, h(1)) || sees_down(world, h(2))).unwrap());
+    world.inject(&partition(&[2], FOREVER));
     assert!(
-        world.until(secs(20), |world| sees_down(world, h(1))).unwrap(),
+        world.run_until(secs(20), |world| sees_down(world, h(1))).unwrap(),
         "a machine that vanishes is still detected"
     );
 }
 
 #[test]
-fn a_repair_survives_a_peer_that_is_too_busy_to_answer_heartbeats() {
-    let mut world = cluster(2, 0);
-    world.thin(1, 2, SLOW);
+fn repair_survives_paused_peer() {
+    let mut world = running_cluster(2, 0);
+    world.throttle(1, 2, ONE_MBIT);
     world.fill(h(1), 100);
-    assert!(world.until(secs(20), |world| world.keys(h(2)) > 0).unwrap());
-    world.inject(&Fault::Pause { host: h(2), time: secs(8) });
-    assert!(world.until(secs(60), |world| world.keys(h(2)) == 100).unwrap());
+    assert!(world.run_until(secs(20), |world| world.key_count(h(2)) > 0).unwrap());
+    world.inject(&Fault::Pause { host: h(2), duration: secs(8) });
+    assert!(world.run_until(secs(60), |world| world.key_count(h(2)) == 100).unwrap());
     assert_eq!(world.status(h(1)).session_failures, Default::default());
 }
 
 #[test]
-fn a_fast_peer_is_repaired_while_any_number_of_slow_ones_are() {
-    for slow in [1, 5] {
-        let mut world = cluster(slow + 2, 0);
-        let others: Vec<u16> = (2..slow + 3).collect();
-        world.inject(&cut(&others, secs(8)));
-        world.inject(&Fault::CutPair { one: h(1), other: h(2), time: secs(20) });
-        for one in 3..slow + 3 {
-            (1..one).for_each(|other| world.thin(one, other, ThinLink { bytes_per_second: 20_000, ..SLOW }));
+fn slow_peers_do_not_block_repair_of_fast_peer() {
+    for slow_peers in [1, 5] {
+        let mut world = running_cluster(slow_peers + 2, 0);
+        let others: Vec<u16> = (2..slow_peers + 3).collect();
+        world.inject(&partition(&others, secs(8)));
+        world.inject(&Fault::PartitionPair { a: h(1), b: h(2), duration: secs(20) });
+        for a in 3..slow_peers + 3 {
+            (1..a).for_each(|b| world.throttle(a, b, ThrottledLink { bytes_per_second: 20_000, ..ONE_MBIT }));
         }
         world.fill(h(1), 300);
         world.run_for(secs(19)).unwrap();
-        assert!(world.until(secs(30), |world| world.keys(h(2)) == 300).unwrap(), "beside {slow} slow peers");
-        assert!((3..slow + 3).all(|host| world.keys(h(host)) < 300), "the slow repairs were over");
         assert!(
-            world.until(secs(900), |world| (3..slow + 3).all(|host| world.keys(h(host)) == 300)).unwrap()
+            world.run_until(secs(30), |world| world.key_count(h(2)) == 300).unwrap(),
+            "beside {slow_peers} slow peers"
+        );
+        assert!((3..slow_peers + 3).all(|host| world.key_count(h(host)) < 300), "the slow repairs were over");
+        assert!(
+            world
+                .run_until(secs(900), |world| (3..slow_peers + 3).all(|host| world.key_count(h(host)) == 300))
+                .unwrap()
         );
     }
 }
 
 #[test]
-fn a_node_that_is_refilled_over_a_thin_link_switches_to_a_fast_one() {
-    let mut world = cluster(2, 4);
+fn refill_switches_from_slow_to_fast_link() {
+    let mut world = running_cluster(2, 4);
     world.fill(h(1), 300);
-    world.thin(1, 3, SATELLITE);
-    world.inject(&Fault::CutPair { one: h(2), other: h(3), time: secs(20) });
+    world.throttle(1, 3, SATELLITE);
+    world.inject(&Fault::PartitionPair { a: h(2), b: h(3), duration: secs(20) });
     world.join(h(3), "n3", &[h(1)], false);
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(3)).repairs.iter().any(|repair| repair.peer == "n1" && repair.outcome.is_none()));
-    assert!(world.until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
-    assert_eq!(world.keys(h(3)), 300);
+    assert!(world.run_until(secs(30), |world| world.status(h(3)).serving == ServingState::Ready).unwrap());
+    assert_eq!(world.key_count(h(3)), 300);
 }
 
 #[test]
-fn a_long_repair_counts_as_progress_after_one_interruption() {
-    let mut world = cluster(2, 0);
-    world.thin(1, 2, SATELLITE);
-    world.put_surely(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
+fn long_repair_counts_as_progress_after_interruption() {
+    let mut world = running_cluster(2, 0);
+    world.throttle(1, 2, SATELLITE);
+    world.put_acked(h(1), 1, &"v".repeat(4 << 20), None).unwrap();
     world.run_for(secs(20)).unwrap();
-    world.inject(&Fault::Restart { host: h(2), off: secs(1), moves: false });
+    world.inject(&Fault::Restart { host: h(2), downtime: secs(1), new_address: false });
     world.run_for(secs(20)).unwrap();
     assert!(world.status(h(1)).majority_repair.last_error.is_some());
     let is_isolated = |world: &World| {
-        world.now() - world.hosts[&h(1)].member().unwrap().since - world.status(h(1)).last_exchange.at
+        world.now() - world.hosts[&h(1)].member().unwrap().started_at - world.status(h(1)).last_exchange.at
             > secs(15)
     };
-    assert!(!world.until(secs(200), is_isolated).unwrap());
+    assert!(!world.run_until(secs(200), is_isolated).unwrap());
 }
 
 #[test]
-fn a_peer_whose_download_is_preempted_sees_no_failure() {
-    let mut world = cluster(3, 4);
-    world.inject(&cut(&[3], secs(10)));
+fn preempted_download_is_not_a_failure_for_peer() {
+    let mut world = running_cluster(3, 4);
+    world.inject(&partition(&[3], secs(10)));
     world.fill(h(1), 300);
-    (1..=2).for_each(|host| world.thin(host, 3, SLOW));
-    assert!(world.until(secs(20), |world| world.keys(h(3)) > 0).unwrap());
+    (1..=2).for_each(|host| world.throttle(host, 3, ONE_MBIT));
+    assert!(world.run_until(secs(20), |world| world.key_count(h(3)) > 0).unwrap());
     let failures = |world: &World| [1, 2].map(|host| world.status(h(host)).session_failures.clone());
     let (before, sources) = (failures(&world), |world: &World| {
         world.status(h(3)).members.iter().flat_map(|member| member.session).count()
     });
-    assert!(world.until(secs(20), |world| sources(world) == 2).unwrap());
-    assert!(world.until(secs(15), |world| sources(world) == 1).unwrap());
+    assert!(world.run_until(secs(20), |world| sources(world) == 2).unwrap());
+    assert!(world.run_until(secs(15), |world| sources(world) == 1).unwrap());
     world.run_for(secs(5)).unwrap();
-    assert!(world.keys(h(3)) < 300, "the repair is over");
+    assert!(world.key_count(h(3)) < 300, "the repair is over");
     assert_eq!(failures(&world), before);
 }
 
 /// Hosts 2 and 3 are restored, and only host 3 has the deleted values. The two repair with each other before they hear of the watermark.
 #[test]
-fn a_slow_repair_with_a_restored_peer_brings_no_deleted_value_past_a_refill() {
-    let mut world = cluster(3, 4);
+fn slow_repair_between_restored_nodes_resurrects_nothing() {
+    let mut world = running_cluster(3, 4);
     world.run_for(secs(20)).unwrap();
     world.inject(&Fault::BackUp { host: h(2) });
     world.fill(h(1), 300);
@@ -190,92 +203,99 @@ fn a_slow_repair_with_a_restored_peer_brings_no_deleted_value_past_a_refill() {
     world.inject(&Fault::BackUp { host: h(3) });
     (0..300).for_each(|number| drop(world.delete(h(1), &key(number), None)));
     world.run_for(secs(700)).unwrap();
-    assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
-    world.thin(2, 3, SLOW);
-    world.inject(&cut(&[1], secs(15)));
+    assert!(!world.has_record(h(1), &key(1)), "the tombstone is still there");
+    world.throttle(2, 3, ONE_MBIT);
+    world.inject(&partition(&[1], secs(15)));
     for host in [2, 3] {
-        world.inject(&Fault::Restore { host: h(host), off: secs(1) });
+        world.inject(&Fault::Restore { host: h(host), downtime: secs(1) });
     }
-    assert!(world.until(secs(14), |world| world.keys(h(2)) > 0).unwrap(), "no repair has begun");
+    assert!(world.run_until(secs(14), |world| world.key_count(h(2)) > 0).unwrap(), "no repair has begun");
     world.run_for(secs(200)).unwrap();
-    assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
+    assert_eq!([1, 2, 3].map(|host| world.key_count(h(host))), [0; 3]);
 }
 
 #[test]
-fn sessions_that_keep_failing_are_reported_with_their_error_until_one_completes() {
-    let mut world = cluster(2, 0);
-    world.inject(&Fault::Stall { one: h(1), other: h(2), passes: 1_400, time: secs(200) });
+fn reports_failing_sessions_until_one_completes() {
+    let mut world = running_cluster(2, 0);
+    world.inject(&Fault::StallConnections { a: h(1), b: h(2), max_frame_bytes: 1_400, duration: secs(200) });
     world.fill(h(1), 1);
     world.run_for(secs(60)).unwrap();
-    assert!(!world.until(secs(130), |world| world.stalled_for(h(2)).is_none()).unwrap());
+    assert!(!world.run_until(secs(130), |world| world.stalled_for(h(2)).is_none()).unwrap());
     let error = world.status(h(2)).majority_repair.last_error.clone().unwrap();
     assert_eq!(error.peer, world.status(h(1)).node);
     assert!(
-        world.until(secs(330), |world| world.keys(h(2)) == 1 && world.stalled_for(h(2)).is_none()).unwrap()
+        world
+            .run_until(secs(330), |world| world.key_count(h(2)) == 1 && world.stalled_for(h(2)).is_none())
+            .unwrap()
     );
     assert_eq!(world.status(h(2)).majority_repair.last_error, None);
 }
 
 #[test]
-fn a_minority_reports_stalled_repair_and_the_majority_does_not() {
-    let mut world = cluster(5, 4);
-    let stalled =
+fn only_minority_reports_stalled_repair() {
+    let mut world = running_cluster(5, 4);
+    let stalled_hosts =
         |world: &World| (1..=5).filter(|host| world.stalled_for(h(*host)).is_some()).collect::<Vec<_>>();
-    assert!(!world.until(secs(400), |world| !stalled(world).is_empty()).unwrap(), "an idle cluster warns");
-    world.inject(&cut(&[4, 5], secs(100)));
+    assert!(
+        !world.run_until(secs(400), |world| !stalled_hosts(world).is_empty()).unwrap(),
+        "an idle cluster warns"
+    );
+    world.inject(&partition(&[4, 5], secs(100)));
     world.run_for(secs(90)).unwrap();
-    assert_eq!(stalled(&world), [4, 5]);
-    assert!(world.until(secs(40), |world| stalled(world).is_empty()).unwrap());
+    assert_eq!(stalled_hosts(&world), [4, 5]);
+    assert!(world.run_until(secs(40), |world| stalled_hosts(world).is_empty()).unwrap());
 }
 
 #[test]
-fn a_member_whose_disk_hangs_delays_no_other_and_catches_up_afterwards() {
-    let mut world = cluster(3, 0);
-    world.inject(&Fault::HungDisk { host: h(3), time: secs(90) });
+fn member_with_hung_disk_delays_no_peer_and_catches_up() {
+    let mut world = running_cluster(3, 0);
+    world.inject(&Fault::HungDisk { host: h(3), duration: secs(90) });
     world.fill(h(1), 10);
-    assert!(world.until(secs(15), |world| world.keys(h(2)) == 10).unwrap());
+    assert!(world.run_until(secs(15), |world| world.key_count(h(2)) == 10).unwrap());
     world.run_for(secs(90)).unwrap();
-    world.quiet().unwrap();
-    assert_eq!(world.keys(h(3)), 10);
+    world.run_until_quiescent().unwrap();
+    assert_eq!(world.key_count(h(3)), 10);
 }
 
 #[test]
-fn a_member_without_space_takes_deletes_claims_nothing_and_catches_up_afterwards() {
-    let mut world = cluster(3, 4);
+fn member_with_full_disk_accepts_only_deletes_and_catches_up() {
+    let mut world = running_cluster(3, 4);
     world.fill(h(1), 2);
-    world.inject(&Fault::NoSpaceForPeers { host: h(3), time: secs(120) });
-    world.put_surely(h(1), 2, "does not fit", None).unwrap();
+    world.inject(&Fault::NoSpaceForPeers { host: h(3), duration: secs(120) });
+    world.put_acked(h(1), 2, "does not fit", None).unwrap();
     world.delete(h(1), &key(0), None);
     world.run_for(secs(110)).unwrap();
-    assert_eq!(world.keys(h(3)), 1);
+    assert_eq!(world.key_count(h(3)), 1);
     assert!(world.stalled_for(h(3)).is_some());
     assert_eq!(world.status(h(3)).majority_repair.last_error.as_ref().unwrap().kind, "disk_full");
     assert!(world.status(h(3)).session_failures["disk_full"] < 30);
     assert!(
-        world.until(secs(40), |world| world.keys(h(3)) == 2 && world.stalled_for(h(3)).is_none()).unwrap()
+        world
+            .run_until(secs(40), |world| world.key_count(h(3)) == 2 && world.stalled_for(h(3)).is_none())
+            .unwrap()
     );
 }
 
 #[test]
-fn a_removed_member_that_restarts_acknowledges_nothing() {
-    let mut world = cluster(3, 4);
+fn restarted_removed_member_refuses_writes() {
+    let mut world = running_cluster(3, 4);
     world.run_for(secs(30)).unwrap();
-    world.inject(&Fault::Restart { host: h(3), off: secs(20), moves: false });
+    world.inject(&Fault::Restart { host: h(3), downtime: secs(20), new_address: false });
     world.run_for(secs(10)).unwrap();
     world.inject(&Fault::Evict { host: h(1), target: h(3), force: false });
     world.run_for(secs(10)).unwrap();
     for _ in 0..30_000 {
-        assert!(matches!(world.put(h(3), &key(1), "v".into(), None), Answer::Refused(_)));
+        assert!(matches!(world.put(h(3), &key(1), "v".into(), None), OpResult::Refused(_)));
         world.run_for(Duration::from_micros(100)).unwrap();
     }
     assert_eq!(world.status(h(3)).serving, ServingState::Removed);
 }
 
 #[test]
-fn a_member_that_restarts_behind_a_cut_serves_after_two_seconds() {
-    let mut world = cluster(3, 4);
-    world.inject(&cut(&[3], FOR_GOOD));
-    world.inject(&Fault::Restart { host: h(3), off: secs(1), moves: false });
+fn member_restarted_during_partition_serves_after_two_seconds() {
+    let mut world = running_cluster(3, 4);
+    world.inject(&partition(&[3], FOREVER));
+    world.inject(&Fault::Restart { host: h(3), downtime: secs(1), new_address: false });
     world.run_for(Duration::from_millis(2_900)).unwrap();
     assert_eq!(world.status(h(3)).serving, ServingState::Starting);
     world.run_for(Duration::from_millis(200)).unwrap();
@@ -283,49 +303,49 @@ fn a_member_that_restarts_behind_a_cut_serves_after_two_seconds() {
 }
 
 #[test]
-fn an_idle_member_leaves_its_disk_alone_and_its_proofs_stay_fresh() {
-    let mut world = cluster(3, 4);
-    world.put_surely(h(1), 1, "v", None).unwrap();
+fn idle_member_stays_verified_without_disk_writes() {
+    let mut world = running_cluster(3, 4);
+    world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(20)).unwrap();
-    assert_eq!(world.record_writes(h(2), secs(240)), 0);
-    let now_ms = world.hosts[&h(2)].wall.ms(world.now());
+    assert_eq!(world.count_meta_writes(h(2), secs(240)), 0);
+    let now_ms = world.hosts[&h(2)].wall_clock.unix_ms(world.now());
     assert!(world.status(h(2)).converged_ms.is_some_and(|at| now_ms - at < 30_000));
-    assert!(world.record_writes(h(2), secs(900)) <= 15);
+    assert!(world.count_meta_writes(h(2), secs(900)) <= 15);
 }
 
 #[test]
-fn tombstones_that_wait_for_a_member_that_is_down_cause_no_writes() {
-    let mut world = cluster(3, 4);
-    world.put_surely(h(1), 1, "v", None).unwrap();
-    world.inject(&Fault::Restart { host: h(3), off: secs(280), moves: false });
+fn tombstones_waiting_for_down_member_cause_no_disk_writes() {
+    let mut world = running_cluster(3, 4);
+    world.put_acked(h(1), 1, "v", None).unwrap();
+    world.inject(&Fault::Restart { host: h(3), downtime: secs(280), new_address: false });
     world.delete(h(1), &key(1), None);
     world.run_for(secs(30)).unwrap();
-    assert_eq!(world.record_writes(h(2), secs(240)), 0);
+    assert_eq!(world.count_meta_writes(h(2), secs(240)), 0);
     let tombstones = |world: &World| world.hosts[&h(2)].member().unwrap().store.counts().tombstones;
-    assert!(world.until(secs(60), |world| tombstones(world) == 0).unwrap());
+    assert!(world.run_until(secs(60), |world| tombstones(world) == 0).unwrap());
 }
 
 #[test]
-fn a_backup_of_an_idle_member_is_detected_after_a_delete_was_forgotten() {
-    let mut world = cluster(3, 4);
-    world.put_surely(h(1), 1, "v", None).unwrap();
+fn detects_restored_backup_of_idle_member_after_gc() {
+    let mut world = running_cluster(3, 4);
+    world.put_acked(h(1), 1, "v", None).unwrap();
     world.run_for(secs(200)).unwrap();
     world.inject(&Fault::BackUp { host: h(3) });
     world.delete(h(1), &key(1), None);
     world.run_for(secs(700)).unwrap();
-    assert!(!world.holds(h(1), &key(1)), "the tombstone is still there");
-    world.inject(&Fault::Restore { host: h(3), off: secs(1) });
+    assert!(!world.has_record(h(1), &key(1)), "the tombstone is still there");
+    world.inject(&Fault::Restore { host: h(3), downtime: secs(1) });
     let serves_deleted =
-        |world: &World| world.keys(h(3)) > 0 && world.status(h(3)).serving == ServingState::Ready;
-    assert!(!world.until(secs(10), serves_deleted).unwrap());
-    assert_eq!([1, 2, 3].map(|host| world.keys(h(host))), [0; 3]);
+        |world: &World| world.key_count(h(3)) > 0 && world.status(h(3)).serving == ServingState::Ready;
+    assert!(!world.run_until(secs(10), serves_deleted).unwrap());
+    assert_eq!([1, 2, 3].map(|host| world.key_count(h(host))), [0; 3]);
     assert_eq!(world.status(h(3)).gc.quarantined, 1);
 }
 
 #[test]
-fn a_value_that_expires_in_an_idle_cluster_leaves_the_disks() {
-    let mut world = cluster(3, 4);
-    world.put_for(h(1), &key(1), "v".into(), Some(secs(100)), None);
+fn idle_cluster_purges_expired_value() {
+    let mut world = running_cluster(3, 4);
+    world.put_with_ttl(h(1), &key(1), "v".into(), Some(secs(100)), None);
     world.run_for(secs(99)).unwrap();
-    assert!(world.until(secs(30), |world| (1..=3).all(|host| world.keys(h(host)) == 0)).unwrap());
+    assert!(world.run_until(secs(30), |world| (1..=3).all(|host| world.key_count(h(host)) == 0)).unwrap());
 }

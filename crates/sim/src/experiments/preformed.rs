@@ -12,31 +12,31 @@ use rand::RngExt;
 use storage::MemoryEngine;
 
 use crate::clock::WallClock;
-use crate::disk::Record;
+use crate::disk::MetaFile;
 use crate::host::{HostId, HostSettings};
-use crate::world::{Due, World, address, contact};
+use crate::world::{SimEvent, World, address, contact};
 
 /// More nodes than that have no generator for each pair of them.
-const PAIRS_MAX: u16 = 64;
+const PER_PAIR_RNG_NODES_MAX: u16 = 64;
 /// They start within this time.
-const STARTED_WITHIN: Duration = Duration::from_millis(500);
+const STARTUP_WINDOW: Duration = Duration::from_millis(500);
 
 impl World {
     /// Machines 1 to `nodes`, members of one cluster, all about to start.
     ///
     /// # Errors
     /// There are more than a membership holds.
-    pub(crate) fn form(&mut self, nodes: u16) -> Result<(), MembershipError> {
-        if nodes > PAIRS_MAX {
+    pub(crate) fn add_preformed_cluster(&mut self, nodes: u16) -> Result<(), MembershipError> {
+        if nodes > PER_PAIR_RNG_NODES_MAX {
             self.net.share_rng();
         }
-        let mut rng = self.rng_source.of("form", (0, 0));
+        let mut rng = self.rng_source.derive("form", (0, 0));
         let ids: Vec<(HostId, NodeId)> = (1..=nodes).map(|n| (HostId(n), NodeId(rng.random()))).collect();
-        let membership = membership(&ids)?;
+        let membership = build_membership(&ids)?;
         let (cluster, digest_key) = (ClusterId(rng.random()), DigestKey(rng.random()));
         for (id, node) in ids {
             let name = format!("n{}", id.0);
-            self.add_host(id, HostSettings { name: name.clone(), seeds: Vec::new(), may_found: false });
+            self.add_host(id, HostSettings { name: name.clone(), seeds: Vec::new(), can_found: false });
             let meta = Meta {
                 node,
                 name,
@@ -51,26 +51,26 @@ impl World {
                 quarantine_pending: false,
             };
             let Some(host) = self.hosts.get_mut(&id) else { continue };
-            host.formed = true;
+            host.is_preformed = true;
             host.disk.engine = Some(Arc::new(MemoryEngine::new()));
-            let mut small = host.disk.small.borrow_mut();
-            (small.node, small.member) = (Some(node), Some(Record::new(Rc::new(meta))));
-            drop(small);
-            let at = STARTED_WITHIN.mul_f64(rng.random_range(0.0..1.0));
-            self.event_queue.push(at, Due::Start { host: id });
+            let mut files = host.disk.files.borrow_mut();
+            (files.node, files.meta) = (Some(node), Some(MetaFile::new(Rc::new(meta))));
+            drop(files);
+            let at = STARTUP_WINDOW.mul_f64(rng.random_range(0.0..1.0));
+            self.event_queue.push(at, SimEvent::Start { host: id });
         }
         Ok(())
     }
 }
 
-fn membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
+fn build_membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
     // Before any of them started.
-    let at = |n: u16| Hlc::new(WallClock::default().ms(Duration::ZERO).saturating_sub(1), n);
+    let added_at = |n: u16| Hlc::new(WallClock::default().unix_ms(Duration::ZERO).saturating_sub(1), n);
     let mut membership = Membership::default();
     let introducer = ids.first().map_or(NodeId(0), |(_, node)| *node);
     for (id, node) in ids {
-        membership.add(*node, Addition { at: at(id.0), introducer, name: format!("n{}", id.0) })?;
-        membership.set_contact(*node, contact(&address(*id, 0), at(id.0)))?;
+        membership.add(*node, Addition { at: added_at(id.0), introducer, name: format!("n{}", id.0) })?;
+        membership.set_contact(*node, contact(&address(*id, 0), added_at(id.0)))?;
     }
     Ok(membership)
 }
@@ -79,28 +79,32 @@ fn membership(ids: &[(HostId, NodeId)]) -> Result<Membership, MembershipError> {
 mod tests {
     use super::*;
     use crate::fault::Fault;
-    use crate::world::Setting;
+    use crate::world::SimConfig;
 
     /// In a large cluster nobody tells everyone anything, and yet all learn where a member is that has moved.
     #[test]
-    fn a_large_cluster_learns_where_a_member_has_moved_to() {
-        let mut setting = Setting { seed: 4, ..Setting::default() };
-        setting.core.gc_enabled = false;
-        let mut world = World::new(&setting);
-        world.form(70).unwrap();
+    fn large_cluster_learns_new_member_address() {
+        let mut config = SimConfig { seed: 4, ..SimConfig::default() };
+        config.core.gc_enabled = false;
+        let mut world = World::new(&config);
+        world.add_preformed_cluster(70).unwrap();
         world.run_for(Duration::from_secs(6)).unwrap();
         let moved = world.hosts.get(&HostId(3)).and_then(|host| host.member()).unwrap().node;
-        world.inject(&Fault::Restart { host: HostId(3), off: Duration::from_millis(500), moves: true });
-        let knows = |host: &crate::host::Host| {
+        world.inject(&Fault::Restart {
+            host: HostId(3),
+            downtime: Duration::from_millis(500),
+            new_address: true,
+        });
+        let knows_new_address = |host: &crate::host::Host| {
             let meta = host.member().map(|member| member.core.meta());
             meta.and_then(|meta| meta.membership.contact(moved))
-                .is_some_and(|known| known.gossip == "h3-1:7711")
+                .is_some_and(|contact| contact.gossip == "h3-1:7711")
         };
-        let mut waited = 0;
-        while world.hosts.values().filter(|host| knows(host)).count() < 70 {
-            assert!(waited < 20, "not all know after {waited} s");
+        let mut waited_secs = 0;
+        while world.hosts.values().filter(|host| knows_new_address(host)).count() < 70 {
+            assert!(waited_secs < 20, "not all know after {waited_secs} s");
             world.run_for(Duration::from_secs(1)).unwrap();
-            waited += 1;
+            waited_secs += 1;
         }
         world.check_all().unwrap();
     }
@@ -108,13 +112,13 @@ mod tests {
     /// Each member says of itself that it lives, and all hear of each. That is news of all members in a frame now and
     /// then, not a frame for each two of them, nor whole memberships again and again.
     #[test]
-    fn a_large_cluster_that_starts_together_does_not_flood_itself() {
+    fn large_cluster_startup_traffic_is_bounded() {
         const NODES: u16 = 100;
-        let mut setting = Setting { seed: 5, ..Setting::default() };
-        setting.core.gc_enabled = false;
-        let mut world = World::new(&setting);
-        world.form(NODES).unwrap();
-        world.watch = Some(Box::default());
+        let mut config = SimConfig { seed: 5, ..SimConfig::default() };
+        config.core.gc_enabled = false;
+        let mut world = World::new(&config);
+        world.add_preformed_cluster(NODES).unwrap();
+        world.monitor = Some(Box::default());
         world.run_for(Duration::from_secs(12)).unwrap();
         let versions: std::collections::BTreeSet<_> = world
             .hosts
@@ -122,7 +126,7 @@ mod tests {
             .filter_map(|host| host.member().map(|member| member.core.membership_version()))
             .collect();
         assert_eq!(versions.len(), 1, "not all know of each incarnation");
-        let sent = &world.watch.as_ref().unwrap().sent;
+        let sent = &world.monitor.as_ref().unwrap().traffic;
         let frames = sent.values().map(|sent| sent.frames).sum::<u64>() / u64::from(NODES);
         let bytes = sent.values().map(|sent| sent.bytes).sum::<u64>() / u64::from(NODES);
         assert!(frames < 300 && bytes < 400_000, "{frames} frames, {bytes} bytes by each");

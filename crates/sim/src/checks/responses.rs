@@ -1,0 +1,295 @@
+//! What clients are told is true: nobody answers who does not know, a read shows what it must, and of writes on one condition
+//! one wins.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use gossip::coordinator;
+use model::{ClientContext, Dot, Entry, Hlc, Key, Preconditions};
+
+use super::durability::{ClusterBaseline, durable_entries};
+use crate::client::OpRequest;
+use crate::host::{HostId, context_of};
+use crate::ledger::{AckedDelete, LedgerWrite};
+use crate::world::World;
+
+// Who answers clients knows: a node that came without its data holds what every member held then, before it says that there
+// is nothing or that something is deleted. And what a client was told is deleted is so, where it was told.
+
+impl World {
+    /// What every member that is not behind has on its disk, of the cluster that this host is a member of.
+    pub(crate) fn dots_common_to_all_members(&self, host: HostId) -> BTreeMap<Key, BTreeSet<Dot>> {
+        let mut common: Option<BTreeMap<Key, BTreeSet<Dot>>> = None;
+        let Some(local_meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) else {
+            return BTreeMap::new();
+        };
+        // Its own membership may be an old one: who belongs is what all records together say.
+        let mut membership = local_meta.membership.clone();
+        for meta in self.hosts.values().filter_map(|host| host.stored_meta()) {
+            if meta.cluster == local_meta.cluster && membership.merge(&meta.membership).is_err() {
+                return BTreeMap::new();
+            }
+        }
+        let others: BTreeSet<_> = membership.members().filter(|id| *id != local_meta.node).collect();
+        let mut inspected = BTreeSet::new();
+        for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
+            let Some(meta) = other.stored_meta() else { continue };
+            // One that was removed may tell this node all it knows, where neither has heard of that.
+            let may_serve_repair = others.contains(&meta.node) || local_meta.membership.contains(meta.node);
+            if meta.cluster != local_meta.cluster || !may_serve_repair || !meta.caught_up {
+                continue;
+            }
+            inspected.insert(meta.node);
+            let Ok(Some((cluster, entries))) = durable_entries(other) else { return BTreeMap::new() };
+            let mut covered_dots = BTreeMap::new();
+            for (key, entry) in entries {
+                let dots = self.ledger.writes_for_key(cluster, &key).map(|(dot, _)| dot);
+                let dots: BTreeSet<Dot> = dots.filter(|dot| entry.context().covers(*dot)).collect();
+                covered_dots.insert(key, dots);
+            }
+            if let Some(common_dots) = &mut common {
+                common_dots.retain(|key, _| covered_dots.contains_key(key));
+                for (key, dots) in common_dots.iter_mut() {
+                    dots.retain(|dot| covered_dots.get(key).is_some_and(|covered| covered.contains(dot)));
+                }
+            } else {
+                common = Some(covered_dots);
+            }
+        }
+        // A member whose disk cannot be looked at may know less.
+        if inspected.is_superset(&others) { common.unwrap_or_default() } else { BTreeMap::new() }
+    }
+
+    /// A client is about to be answered.
+    pub(crate) fn check_caught_up(&mut self, host: HostId, key: &Key) {
+        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
+        // The only member has nobody left to wait for.
+        if self.refusal_reason(host, false).is_some() || member.core.meta().membership.len() == 1 {
+            return;
+        }
+        let Some(required) = member.observed.required_dots.get(key) else { return };
+        let Ok(entry) = member.store.get(key) else { return };
+        let context = context_of(entry.as_ref());
+        let covers = |dot| context.covers(dot);
+        let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
+        // A floor covers what was lost with its only disk, too.
+        let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt);
+        let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
+        let result = missing.map_or(Ok(()), |dot| {
+            Err(format!("{host} answers for {key} without {dot}, which every member held when it came"))
+        });
+        self.record_check("knowing", result);
+    }
+
+    /// A client is told that something is deleted.
+    pub(crate) fn check_acked_delete(&mut self, delete: &AckedDelete) {
+        let Some(member) = self.hosts.get(&delete.host).and_then(|h| h.member()) else { return };
+        let Ok(entry) = member.store.get(&delete.key) else { return };
+        let context = context_of(entry.as_ref());
+        let (host, key) = (delete.host, &delete.key);
+        let uncovered = delete.deleted_dots.iter().find(|dot| !context.covers(**dot));
+        let result = uncovered.map_or(Ok(()), |dot| {
+            Err(format!("{host} answered that {dot} of {key} is deleted, and does not remember it"))
+        });
+        self.record_check("knowing", result);
+    }
+}
+
+// A read that so many members answer shows each write, or what came after it, that was on so many disks when it began that
+// one of those who answer must have it. With `w=quorum` and then `r=quorum`, among the same members, that is every write.
+
+/// What the answer to a read has to know of.
+#[derive(Debug)]
+pub(crate) struct ReadExpectation {
+    dots: Vec<Dot>,
+    baseline: Option<ClusterBaseline>,
+}
+
+impl World {
+    /// A read begins that so many members are to answer.
+    pub(crate) fn read_expectation(&self, host: HostId, key: &Key, read_quorum: usize) -> ReadExpectation {
+        let Some(baseline) = self.current_baseline(host) else {
+            return ReadExpectation { dots: Vec::new(), baseline: None };
+        };
+        let Some(cluster) = self.hosts.get(&host).and_then(|h| h.member()).map(|member| member.cluster)
+        else {
+            return ReadExpectation { dots: Vec::new(), baseline: None };
+        };
+        let member_count = baseline.membership.len();
+        let entries = self.durable_versions(host, &baseline.membership, key);
+        let overlaps_quorum = |dot: Dot| {
+            let copies = entries.iter().filter(|entry| self.stores_write(entry, dot)).count();
+            copies + read_quorum > member_count
+        };
+        // As a client sees it: most had it, and no disk was lost. One member more or less leaves two majorities one in common.
+        let acked_by_majority = |write: &LedgerWrite| {
+            let membership_changes =
+                write.acked_by_majority_of.symmetric_difference(&baseline.membership).count();
+            !write.acked_by_majority_of.is_empty()
+                && !write.lost_a_copy
+                && membership_changes <= 1
+                && read_quorum > member_count / 2
+        };
+        let dots = self
+            .ledger
+            .writes_for_key(cluster, key)
+            .filter(|(dot, write)| acked_by_majority(write) || overlaps_quorum(*dot));
+        ReadExpectation { dots: dots.map(|(dot, _)| dot).collect(), baseline: Some(baseline) }
+    }
+
+    /// As many have answered, and the client is about to be.
+    pub(crate) fn check_quorum_read(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        expectation: &ReadExpectation,
+        stored_entry: Option<&model::Entry>,
+    ) {
+        // Who has answered may have gone since, or what they said have been lost.
+        if expectation.baseline.is_none() || self.current_baseline(host) != expectation.baseline {
+            return;
+        }
+        let context = context_of(stored_entry);
+        let covers = |dot| context.covers(dot);
+        let is_accounted_for = |dot: &Dot| {
+            covers(*dot)
+                || self.ledger.writes.get(dot).is_none_or(|write| {
+                    write.is_exempt()
+                        || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &covers)
+                })
+        };
+        let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
+        let result = missing.map_or(Ok(()), |dot| {
+            Err(format!(
+                "{host} answers for {key} without {dot}, which one of those who have answered must have"
+            ))
+        });
+        self.record_check("shown", result);
+    }
+}
+
+// Who reads with a context token is shown nothing older than what it covers.
+
+impl World {
+    /// A client that has seen this is about to be answered.
+    pub(crate) fn check_monotonic_read(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        client_context: &ClientContext,
+        stored_entry: Option<&Entry>,
+    ) {
+        let result = self.verify_not_older(host, key, client_context, stored_entry);
+        self.record_check("seen", result.map_err(|reason| format!("{host} answers {reason}")));
+    }
+
+    fn verify_not_older(
+        &self,
+        host: HostId,
+        key: &Key,
+        client_context: &ClientContext,
+        stored_entry: Option<&Entry>,
+    ) -> Result<(), String> {
+        let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
+        let context = context_of(stored_entry);
+        let covers = |dot| context.covers(dot);
+        let watermark = self.max_watermark(member.cluster);
+        let is_exempt = |dot: Dot, write: &LedgerWrite| {
+            write.is_exempt() || write.may_resurrect || self.only_on_removed_members(dot)
+        };
+        for (dot, write) in self.ledger.writes_for_key(member.cluster, key) {
+            if !client_context.context().covers(dot) {
+                continue;
+            }
+            if !covers(dot) && !self.ledger.is_settled(dot, watermark, &covers) && !is_exempt(dot, write) {
+                return Err(format!("for {key} without {dot}, which its client has seen"));
+            }
+        }
+        // What has expired is held still, and shown to nobody.
+        let now_ms = self.expiry_now_ms(host);
+        for sibling in stored_entry.iter().flat_map(|entry| coordinator::visible_siblings(entry, now_ms)) {
+            let Some(visible_write) =
+                self.ledger.writes.get(&sibling.dot()).filter(|visible_write| !visible_write.may_resurrect)
+            else {
+                continue;
+            };
+            let client_saw_replacement = |replacement: &&Dot| {
+                let successor = self.ledger.writes.get(*replacement);
+                client_context.context().covers(**replacement)
+                    && successor.is_some_and(|successor| !is_exempt(**replacement, successor))
+            };
+            if let Some(replacement) = visible_write.replaced_by.iter().find(client_saw_replacement) {
+                let dot = sibling.dot();
+                return Err(format!(
+                    "{dot} of {key}, and its client has seen {replacement}, which replaced it"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+// Of several who write on one condition at one node one wins: who wants a key to be new finds nothing there that this node
+// took and that is not gone, and who wants it unchanged is the first to change it there.
+
+impl World {
+    /// A write was done since its condition held.
+    pub(crate) fn check_condition(
+        &mut self,
+        request: OpRequest<'_>,
+        conditions: &Preconditions,
+        dot: Option<Dot>,
+    ) {
+        let (Some(dot), true) = (dot, *conditions != Preconditions::default()) else { return };
+        let OpRequest { host, key, token, .. } = request;
+        let rival = if conditions.if_none_match.is_some() {
+            self.live_value_written_at(host, key, dot)
+        } else {
+            let matched_dots = token.map(|token| token.returned_dots.clone()).unwrap_or_default();
+            let winner_of = |matched: &Dot| self.ledger.if_match_winners.get(&(host, *matched)).copied();
+            let rival = matched_dots
+                .iter()
+                .filter_map(winner_of)
+                .find(|winner| !self.has_no_live_value(host, *winner, dot));
+            self.ledger
+                .if_match_winners
+                .extend(matched_dots.into_iter().map(|matched| ((host, matched), dot)));
+            rival
+        };
+        let result = rival.map_or(Ok(()), |rival| {
+            Err(format!(
+                "{host} took {dot} of {key} on a condition that does not hold since it has taken {rival}"
+            ))
+        });
+        self.record_check("conditions", result);
+    }
+
+    /// A value of this key that this host's node took before, and that is still there.
+    fn live_value_written_at(&self, host: HostId, key: &Key, except: Dot) -> Option<Dot> {
+        let cluster = self.hosts.get(&host)?.member()?.cluster;
+        let mut local_writes = self
+            .ledger
+            .writes_for_key(cluster, key)
+            .filter(|(dot, write)| write.host == host && *dot != except);
+        local_writes.find(|(dot, _)| !self.has_no_live_value(host, *dot, except)).map(|(dot, _)| dot)
+    }
+
+    /// Whether a write has left nothing: it deleted, has expired by this host's clock, or was lost; or one has not that
+    /// replaced it, but for this one.
+    fn has_no_live_value(&self, host: HostId, dot: Dot, except: Dot) -> bool {
+        let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
+        let mut stack = vec![dot];
+        while let Some(dot) = stack.pop() {
+            let Some(write) = self.ledger.writes.get(&dot).filter(|_| dot != except) else { continue };
+            let may_be_missing = write.is_exempt() || write.lost_a_copy || write.may_resurrect;
+            if write.hash.is_none()
+                || may_be_missing
+                || write.expiry.is_expired_at(now)
+                || self.ledger.is_expired(write)
+            {
+                return true;
+            }
+            stack.extend(&write.replaced_by);
+        }
+        false
+    }
+}

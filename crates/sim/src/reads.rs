@@ -1,0 +1,181 @@
+//! Clients that read: what the node holds, or what several members do, or what they have seen elsewhere.
+
+use std::collections::BTreeSet;
+
+use gossip::coordinator;
+use gossip::core::{Event, QuorumRead, TimeSource};
+use gossip::rules::Rule;
+use model::{ClientContext, Dot, Entry, Key, context_token};
+
+use crate::client::{ClientToken, OpRequest, OpResult, PendingOp, no_member_running, request_timeout};
+use crate::host::{HostId, Member};
+use crate::world::World;
+
+/// A read that waits for other members.
+#[derive(Debug)]
+pub(crate) struct PendingRead {
+    pub(crate) key: Key,
+    all_siblings: bool,
+    /// What the client has seen.
+    pub(crate) client_context: Option<ClientContext>,
+    /// What the answer has to know of.
+    pub(crate) expectation: crate::checks::ReadExpectation,
+}
+
+impl World {
+    /// A read that the node answers by itself.
+    pub fn get(&mut self, host: HostId, key: &Key, all_siblings: bool) -> OpResult {
+        self.stats.requests += 1;
+        if let Some(reason) = self.refusal_reason(host, false) {
+            return OpResult::Refused(reason);
+        }
+        self.check_caught_up(host, key);
+        let Some(member) = self.hosts.get(&host).and_then(|sim_host| sim_host.member()) else {
+            return no_member_running();
+        };
+        match member.store.get(key) {
+            Ok(stored_entry) => self.build_read_result(host, key, stored_entry.as_ref(), all_siblings),
+            Err(error) => OpResult::Refused(error.to_string()),
+        }
+    }
+
+    /// A read with a client's options: as the program's service does it.
+    pub fn get_with_options(&mut self, request: OpRequest<'_>, all_siblings: bool) -> OpResult {
+        let OpRequest { host, key, token, options } = request;
+        self.stats.requests += 1;
+        if let Some(reason) = self.refusal_reason(host, false) {
+            return OpResult::Refused(reason);
+        }
+        let required = match self.required_members(host, options) {
+            Ok(required) => required,
+            Err(error) => return OpResult::RequirementUnmet(error.to_string()),
+        };
+        let Some(member) = self.hosts.get(&host).and_then(|sim_host| sim_host.member()) else {
+            return no_member_running();
+        };
+        let open_token = |token: &ClientToken| {
+            context_token::verify(&member.token_key, &member.cluster, key, &token.encoded)
+        };
+        let client_context = match token.map(open_token).transpose() {
+            Ok(client_context) => client_context,
+            Err(error) => return OpResult::Refused(error.to_string()),
+        };
+        let stored_entry = match member.store.get(key) {
+            Ok(stored_entry) => stored_entry,
+            Err(error) => return OpResult::Refused(error.to_string()),
+        };
+        let watermark = member.status.as_ref().map(|status| status.gc.watermark).unwrap_or_default();
+        let (horizon, now_ms) = (member.store.gc_bounds().horizon, self.expiry_now_ms(host));
+        let is_caught_up_to = |client_context: &ClientContext| {
+            client_context.is_satisfied_by(stored_entry.as_ref(), watermark, horizon, now_ms)
+        };
+        let should_wait = self.config.rules.is_enabled(Rule::H43);
+        if required == 1 && (!should_wait || client_context.as_ref().is_none_or(is_caught_up_to)) {
+            return self.check_and_respond(
+                host,
+                key,
+                client_context.as_ref(),
+                stored_entry.as_ref(),
+                all_siblings,
+            );
+        }
+        let expectation = self.read_expectation(host, key, required);
+        let pending = PendingRead {
+            key: key.clone(),
+            all_siblings,
+            client_context: client_context.clone(),
+            expectation,
+        };
+        let reply = self.register_pending_op(PendingOp::Read(Box::new(pending)));
+        let members = options.map(|options| options.members).unwrap_or_default();
+        let (key, read_timeout) = (key.clone(), request_timeout(options));
+        self.schedule_core_event(
+            host,
+            Event::QuorumRead(Box::new(QuorumRead {
+                reply,
+                key,
+                client_context,
+                quorum: members,
+                timeout: read_timeout,
+                trace: None,
+            })),
+        );
+        OpResult::Pending
+    }
+
+    /// The members have said what they hold, as many as were wanted.
+    pub(crate) fn complete_quorum_read(
+        &mut self,
+        host: HostId,
+        pending: PendingRead,
+        stored_entry: Option<&Entry>,
+    ) {
+        let PendingRead { key, all_siblings, client_context, expectation } = pending;
+        self.check_quorum_read(host, &key, &expectation, stored_entry);
+        let result = self.check_and_respond(host, &key, client_context.as_ref(), stored_entry, all_siblings);
+        self.trace.log(self.now, || format!("client at {host} of {key}: {result}"));
+        if let OpResult::Read(_, Some(token)) = result {
+            self.remember_token(token);
+        }
+    }
+
+    /// Shows an entry to a client that has seen this of it.
+    fn check_and_respond(
+        &mut self,
+        host: HostId,
+        key: &Key,
+        client_context: Option<&ClientContext>,
+        stored_entry: Option<&Entry>,
+        all_siblings: bool,
+    ) -> OpResult {
+        self.check_caught_up(host, key);
+        if let Some(client_context) = client_context {
+            self.check_monotonic_read(host, key, client_context, stored_entry);
+        }
+        self.build_read_result(host, key, stored_entry, all_siblings)
+    }
+
+    /// The time by which values expire at a host's node.
+    pub(crate) fn expiry_now_ms(&self, host: HostId) -> u64 {
+        let Some(host) = self.hosts.get(&host) else { return 0 };
+        let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };
+        let now = member.now(self.now, &host.wall_clock);
+        member.clock.expiry_time(member.store.gc_bounds().horizon, now, self.config.rules).now_ms
+    }
+
+    fn build_read_result(
+        &self,
+        host: HostId,
+        key: &Key,
+        stored_entry: Option<&Entry>,
+        all_siblings: bool,
+    ) -> OpResult {
+        let token_needs_all_siblings = self.config.rules.is_enabled(Rule::H4);
+        let Some(sim_host) = self.hosts.get(&host) else { return no_member_running() };
+        let Some(member) = sim_host.member() else { return no_member_running() };
+        let Some(entry) = stored_entry else { return OpResult::Read(Vec::new(), None) };
+        let mut visible = coordinator::visible_siblings(entry, self.expiry_now_ms(host));
+        if !all_siblings {
+            visible.drain(..visible.len().saturating_sub(1));
+        }
+        let should_issue_token = visible.len() == entry.siblings().len() || !token_needs_all_siblings;
+        let dots = visible.iter().map(|sibling| sibling.dot()).collect();
+        let token = should_issue_token.then(|| mint_token(member, key, entry, dots));
+        OpResult::Read(visible.iter().map(|sibling| sibling.value().clone()).collect(), token)
+    }
+}
+
+/// A token of who was shown these siblings of this entry.
+pub(crate) fn mint_token(
+    member: &Member,
+    key: &Key,
+    entry: &Entry,
+    returned_dots: BTreeSet<Dot>,
+) -> ClientToken {
+    let membership = member.status.as_ref().map(|status| status.membership.short()).unwrap_or_default();
+    let client_context = ClientContext::from_entry(entry, membership);
+    let encoded = context_token::mint(&member.token_key, &member.cluster, key, &client_context);
+    let tags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
+    let tags = tags.map(|sibling| sibling.etag()).collect();
+    ClientToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags: tags }
+}

@@ -1,0 +1,69 @@
+//! What is not promised, shown: docs/internals/forgetting.md names these.
+
+use std::time::Duration;
+
+use gossip::core::ServingState;
+use model::Hlc;
+
+use super::{h, secs};
+use crate::checks::Violation;
+use crate::client::{OpResult, key};
+use crate::fault::Fault;
+use crate::world::{SimConfig, World};
+
+impl World {
+    /// The third, which cannot be reached for so long, has a write of that time alone.
+    pub(super) fn restore_two_to_before_third_joined(&mut self, pause: Duration) -> Result<Hlc, Violation> {
+        self.start_cluster(2)?;
+        self.run_for(secs(12))?;
+        self.inject(&Fault::BackUp { host: h(1) });
+        self.inject(&Fault::BackUp { host: h(2) });
+        self.join(h(3), "n3", &[h(1)], false);
+        self.wait_until_serving(&[h(3)])?;
+        self.put_acked(h(3), 1, "forgotten by two", None)?;
+        let write_time = self.last_write_time(h(3), 1);
+        self.run_for(secs(2))?;
+        self.inject(&Fault::Pause { host: h(3), duration: pause });
+        for host in [h(1), h(2)] {
+            self.inject(&Fault::Restore { host, downtime: Duration::from_millis(100) });
+        }
+        Ok(write_time)
+    }
+}
+
+/// After a minute in which none of those that they have forgotten called, they take themselves for the cluster.
+#[test]
+fn restored_members_drop_later_member_absent_for_a_minute() {
+    let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
+    let write_time = world.restore_two_to_before_third_joined(secs(150)).unwrap();
+    world.run_for(secs(140)).unwrap();
+    assert!(world.watermark(h(1)) >= write_time, "they do not go on without it");
+    world.run_for(secs(60)).unwrap();
+    // It was added under their watermark. It had been proven identical with them before, and counts on them to have it.
+    let third = world.hosts.get(&h(3)).and_then(|host| host.member()).unwrap();
+    assert_eq!(third.status.as_ref().map(|status| status.serving.clone()), Some(ServingState::Removed));
+    assert_eq!(
+        (world.last_write_time(h(3), 1), world.last_write_time(h(1), 1)),
+        (write_time, Hlc::ZERO),
+        "it is on its disk, and nowhere else"
+    );
+}
+
+/// What it takes lies under the others' watermark: they hold it for long replaced.
+#[test]
+fn restored_node_with_slow_clock_loses_new_writes() {
+    let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
+    world.start_cluster(3).unwrap();
+    world.run_for(secs(20)).unwrap();
+    world.inject(&Fault::BackUp { host: h(3) });
+    world.put_acked(h(1), 2, "moves the watermark", None).unwrap();
+    world.run_for(secs(40)).unwrap();
+    world.inject(&Fault::Partition { group: vec![h(3)], one_way: false, duration: secs(20) });
+    world.inject(&Fault::ClockJump { host: h(3), delta_ms: -3_600_000 });
+    world.inject(&Fault::Restore { host: h(3), downtime: Duration::from_millis(100) });
+    world.run_for(secs(5)).unwrap();
+    assert!(matches!(world.put(h(3), &key(1), "too late".into(), None), OpResult::Written(Some(_))));
+    world.run_for(secs(40)).unwrap();
+    assert_eq!((world.stats().lost, world.last_write_time(h(1), 1)), (1, Hlc::ZERO));
+    world.check_all().unwrap();
+}

@@ -1,0 +1,417 @@
+//! Hazards of who belongs, who is held for alive, and who may answer.
+
+use std::time::Duration;
+
+use gossip::rules::Rule;
+use model::Hlc;
+
+use super::{Scenario, default_config, h, secs};
+use crate::checks::Violation;
+use crate::client::{OpResult, key};
+use crate::fault::Fault;
+use crate::host::{HostId, HostSettings};
+use crate::world::{SimConfig, World, seed_name};
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario {
+        rule: Rule::H15,
+        description: "Two members are cut apart, and on each side a new node asks to come in under the other's name. Were each to \
+                remove the other, the merged roster would hold neither.",
+        configure: default_config,
+        script: mutual_eviction,
+    },
+    Scenario {
+        rule: Rule::H16,
+        description: "Two nodes that may found are started apart from each other and found two clusters. When they meet, both \
+                with data, they stay two.",
+        configure: default_config,
+        script: two_founders,
+    },
+    Scenario {
+        rule: Rule::H22,
+        description: "A node joins a cluster with data, and clients ask it at once: it must not say that there is nothing.",
+        configure: default_config,
+        script: read_at_joining_node,
+    },
+    Scenario {
+        rule: Rule::H23,
+        description: "A member is wiped and comes back under its name with a new id: were it let in beside its former self, that \
+                one would stay in the roster for ever.",
+        configure: default_config,
+        script: wiped_member_rejoins,
+    },
+    Scenario {
+        rule: Rule::H34,
+        description: "A member is cut off from one other, and beside that one a second machine with the member's name asks to \
+                come in. One alone must not let it take the member's place.",
+        configure: default_config,
+        script: second_node_with_same_name,
+    },
+    Scenario {
+        rule: Rule::H44,
+        description: "No datagram passes between the members of a cluster, and connections stand. Each takes writes: were those that \
+                answer only those that heartbeats reach, each would keep them to itself.",
+        configure: default_config,
+        script: all_datagrams_lost,
+    },
+    Scenario {
+        rule: Rule::H49,
+        description: "A member that is cut off lets a node in. At the others machines come and go, until they have enough ids to forget those \
+                that are gone. Were they to forget up to their own time, the node that they have not heard of would count as one of \
+                these.",
+        configure: small_id_limit,
+        script: join_during_id_pruning,
+    },
+];
+
+fn mutual_eviction(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(2)?;
+    world.join(h(3), "n2", &[h(1)], false);
+    world.join(h(4), "n1", &[h(2)], false);
+    world.inject(&Fault::Partition { group: vec![h(1), h(3)], one_way: false, duration: secs(20) });
+    world.run_for(secs(15))?;
+    world.put_acked(h(1), 1, "one", None)?;
+    world.put_acked(h(2), 1, "two", None)?;
+    world.run_for(secs(15))
+}
+
+fn two_founders(world: &mut World) -> Result<(), Violation> {
+    for (id, other) in [(1, 2), (2, 1)] {
+        let settings =
+            HostSettings { name: format!("n{id}"), seeds: vec![seed_name(h(other))], can_found: true };
+        world.add_host(h(id), settings);
+    }
+    world.inject(&Fault::Partition { group: vec![h(1)], one_way: false, duration: secs(12) });
+    world.start(h(1));
+    world.start(h(2));
+    let both: [HostId; 2] = [h(1), h(2)];
+    world.wait_until_serving(&both)?;
+    world.put_acked(h(1), 1, "one", None)?;
+    world.put_acked(h(2), 1, "two", None)?;
+    world.run_for(secs(20))?;
+    // Alone each had long forgotten all that the other had: one of the two values would lie in a quarantine file.
+    for (id, value) in both.iter().zip(["one", "two"]) {
+        let result = world.get(*id, &key(1), true);
+        if !matches!(&result, OpResult::Read(values, _) if *values == [value]) {
+            let reason = format!("{id} answers {result:?}, where its own cluster holds {value}");
+            world.record_check("knowing", Err(reason));
+        }
+    }
+    world.check_all()
+}
+
+fn read_at_joining_node(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(2)?;
+    for number in 0..30 {
+        world.put_acked(h(1), number, "value", None)?;
+    }
+    world.run_for(secs(3))?;
+    world.join(h(3), "n3", &[h(1)], false);
+    for _ in 0..40_000 {
+        world.run_for(Duration::from_micros(50))?;
+        // Refused, or answered rightly: the checkers look.
+        let _ = world.get(h(3), &key(7), false);
+        if world.refusal_reason(h(3), true).is_none() {
+            return world.run_for(secs(2));
+        }
+    }
+    world.scenario_error("the joiner never serves")
+}
+
+fn wiped_member_rejoins(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.put_acked(h(3), 1, "value", None)?;
+    world.run_for(secs(2))?;
+    world.inject(&Fault::WipeDisk { host: h(3), downtime: secs(1) });
+    world.run_for(secs(2))?;
+    world.wait_until_serving(&[h(1), h(2), h(3)])
+}
+
+fn second_node_with_same_name(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.join(h(4), "n3", &[h(1)], false);
+    world.inject(&Fault::Partition { group: vec![h(1), h(4)], one_way: false, duration: secs(20) });
+    world.run_for(secs(15))?;
+    world.put_acked(h(3), 1, "value", None)?;
+    world.run_for(secs(10))
+}
+
+/// Whenever that is: the watermark, which would say that everybody knows the first one's node, waits for the second one.
+#[test]
+fn second_wiped_member_rejoins_soon_after_first() {
+    for extra_secs in 0..10 {
+        let mut world = World::new(&crate::world::SimConfig { seed: extra_secs, ..Default::default() });
+        world.start_cluster(3).unwrap();
+        world.run_for(secs(12 + extra_secs)).unwrap();
+        for host in [h(2), h(3)] {
+            world.inject(&Fault::WipeDisk { host, downtime: secs(1) });
+            world.run_for(secs(2)).unwrap();
+            world.wait_until_serving(&[h(1), h(2), h(3)]).unwrap();
+            world.run_for(secs(3)).unwrap();
+        }
+    }
+}
+
+// The hazard of members that heartbeats do not reach, and connections do.
+
+/// Longer than the quiet behind the scenario.
+const FOREVER: std::time::Duration = secs(3_600);
+
+fn all_datagrams_lost(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(2)?;
+    write_with_datagrams_dropped(world, &[h(1), h(2)], (true, true))
+}
+
+/// Datagrams of these are lost from now on, while the members write and another node joins.
+fn write_with_datagrams_dropped(
+    world: &mut World,
+    hosts: &[HostId],
+    (outgoing, incoming): (bool, bool),
+) -> Result<(), Violation> {
+    world.inject(&Fault::DropDatagrams { hosts: hosts.to_vec(), outgoing, incoming, duration: FOREVER });
+    world.run_for(secs(10))?;
+    world.put_acked(h(1), 1, "one", None)?;
+    world.put_acked(h(2), 2, "two", None)?;
+    world.run_for(secs(10))
+}
+
+// The hazard of a cluster whose machines are replaced again and again: ids that were removed are forgotten in the end.
+
+/// As if a membership were large once it has eight ids.
+fn small_id_limit(config: &mut SimConfig) {
+    config.core.membership_gc_threshold = 8;
+}
+
+impl World {
+    /// More machines, which are off. A cut keeps them apart as well.
+    fn add_stopped_hosts(&mut self, numbers: impl IntoIterator<Item = u16>) {
+        for id in numbers {
+            let seeds = vec![seed_name(h(1))];
+            self.add_host(h(id), HostSettings { name: format!("n{id}"), seeds, can_found: false });
+        }
+    }
+
+    /// A machine joins, and leaves again.
+    fn join_and_leave(&mut self, id: HostId) -> Result<(), Violation> {
+        self.start(id);
+        self.wait_until_serving(&[id])?;
+        self.inject(&Fault::Leave { host: id, force: false });
+        self.wait_until("it has left", |world| {
+            world.hosts.get(&id).is_some_and(|host| host.exit_reason.is_some())
+        })
+    }
+
+    fn has_pruned_ids(&self, host: HostId) -> bool {
+        let member = self.hosts.get(&host).and_then(|host| host.member());
+        member.is_some_and(|member| member.core.meta().membership.gc_cutoff() > Hlc::ZERO)
+    }
+}
+
+fn join_during_id_pruning(world: &mut World) -> Result<(), Violation> {
+    world.start_cluster(3)?;
+    world.add_stopped_hosts([4, 5, 6, 7, 9]);
+    for id in 4..=5 {
+        world.join_and_leave(h(id))?;
+    }
+    world.inject(&Fault::Partition { group: [h(3), h(8)].into(), one_way: false, duration: secs(90) });
+    world.join(h(8), "n8", &[h(3)], false);
+    world.wait_until_serving(&[h(8)])?;
+    world.put_acked(h(8), 1, "of one that few know", None)?;
+    for id in 6..=7 {
+        world.join_and_leave(h(id))?;
+    }
+    // Their own time has passed that by now.
+    world.run_for(secs(15))?;
+    world.join_and_leave(h(9))?;
+    let all = [1, 2, 3, 8].map(h);
+    world.wait_until("all have forgotten who is gone", |world| {
+        all.iter().all(|host| world.has_pruned_ids(*host))
+    })?;
+    world.wait_until_serving(&all)
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::core::CoreConfig;
+    use gossip::membership::IDS_MAX;
+
+    use super::*;
+    use crate::disk::SurvivingWrites;
+    use crate::world::address;
+
+    /// Three members, and one that joins when datagrams are lost already.
+    fn assert_converges(hosts: &[HostId], directions: (bool, bool)) {
+        let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
+        world.start_cluster(3).unwrap();
+        write_with_datagrams_dropped(&mut world, hosts, directions).unwrap();
+        world.join(h(4), "n4", &[h(1)], false);
+        world.wait_until_serving(&[h(4)]).unwrap();
+        world.put_acked(h(4), 3, "three", None).unwrap();
+        world.run_until_quiescent().unwrap();
+    }
+
+    #[test]
+    fn converges_without_datagrams_from_one_node() {
+        assert_converges(&[h(2)], (true, false));
+    }
+
+    #[test]
+    fn converges_without_datagrams_to_one_node() {
+        assert_converges(&[h(2)], (false, true));
+    }
+
+    #[test]
+    fn converges_without_datagrams_to_or_from_one_node() {
+        assert_converges(&[h(2)], (true, true));
+    }
+
+    #[test]
+    fn converges_without_any_datagrams() {
+        assert_converges(&[h(1), h(2), h(3), h(4)], (true, true));
+    }
+
+    /// Each night one of four machines has lost its disk, and takes its old place. Gives the most ids that a membership had.
+    fn replace_nodes_repeatedly(rounds: u16, ids_kept: usize) -> usize {
+        let mut config = SimConfig { seed: 1, ..SimConfig::default() };
+        config.core.membership_gc_threshold = ids_kept;
+        let mut world = World::new(&config);
+        let mut scenario = || {
+            world.start_cluster(4)?;
+            let mut max_ids = 0;
+            for round in 0..rounds {
+                let host = h(round % 3 + 2);
+                world.inject(&Fault::WipeDisk { host, downtime: secs(1) });
+                world.run_for(secs(2))?;
+                world
+                    .wait_until("it is a member again", |world| world.refusal_reason(host, true).is_none())?;
+                world.run_for(secs(5))?;
+                let member = world.hosts.get(&host).and_then(|host| host.member());
+                max_ids = max_ids.max(member.map_or(0, |member| member.core.meta().membership.id_count()));
+            }
+            Ok::<_, Violation>(max_ids)
+        };
+        scenario().unwrap()
+    }
+
+    #[test]
+    fn repeated_replacement_keeps_membership_bounded() {
+        let max_ids = replace_nodes_repeatedly(200, 64);
+        assert!((32..128).contains(&max_ids), "a roster had {max_ids} ids");
+    }
+
+    #[test]
+    #[ignore = "takes minutes: cargo test -p mangrove-sim as_many_as_are_kept -- --ignored"]
+    fn default_id_limit_keeps_membership_bounded() {
+        let max_ids = replace_nodes_repeatedly(1_100, CoreConfig::default().membership_gc_threshold);
+        assert!((512..IDS_MAX).contains(&max_ids), "a roster had {max_ids} ids");
+    }
+
+    /// It was switched off, was removed, and is switched on when nobody knows its id any more.
+    #[test]
+    fn node_with_pruned_id_neither_serves_nor_resurrects_data() {
+        let mut config = SimConfig { seed: 1, ..SimConfig::default() };
+        small_id_limit(&mut config);
+        let mut world = World::new(&config);
+        let mut scenario = || {
+            world.start_cluster(4)?;
+            world.put_acked(h(1), 1, "old", None)?;
+            world.run_for(secs(25))?;
+            let downtime = secs(240);
+            world.inject(&Fault::Crash {
+                host: h(4),
+                surviving: SurvivingWrites::Prefix(1_000),
+                power_loss: false,
+                downtime,
+                new_address: false,
+            });
+            world.run_for(secs(15))?;
+            world.inject(&Fault::Evict { host: h(1), target: h(4), force: false });
+            world.run_for(secs(5))?;
+            let deleted = world.delete(h(1), &crate::client::key(1), None);
+            assert!(matches!(deleted, crate::client::OpResult::Written(_)), "{deleted:?}");
+            world.add_stopped_hosts(5..=8);
+            for id in 5..=8 {
+                world.join_and_leave(h(id))?;
+            }
+            world.wait_until("its id is forgotten", |world| (1..=3).all(|id| world.has_pruned_ids(h(id))))?;
+            world.run_for(secs(250))?;
+            assert!(world.refusal_reason(h(4), true).is_some(), "it serves");
+            let frames_before = world.stats().frames;
+            world.run_for(secs(60))?;
+            let frames = world.stats().frames - frames_before;
+            assert!(frames < 2_000, "{frames} frames in a quiet minute");
+            let value_counts = (1..=3).map(|id| world.read(h(id), 1, true).map(|(values, _)| values));
+            value_counts.collect::<Result<Vec<_>, _>>()
+        };
+        assert_eq!(scenario().unwrap(), [0, 0, 0]);
+    }
+
+    // A member that starts on data and has several seeds: when it ends since they are of another cluster.
+
+    impl World {
+        /// Hosts 1 to 3 are a cluster with data, and so are 4 and 5.
+        fn start_two_clusters(&mut self) -> Result<(), Violation> {
+            self.start_cluster(3)?;
+            self.join(h(4), "n4", &[], false);
+            self.join(h(5), "n5", &[h(4)], false);
+            self.wait_until_serving(&[h(4), h(5)])?;
+            self.put_acked(h(1), 1, "one", None)?;
+            self.put_acked(h(4), 1, "other", None)?;
+            self.run_for(secs(2))
+        }
+
+        /// Switched off, a node is given other seeds.
+        fn set_seeds(&mut self, host: HostId, seeds: &[String]) {
+            self.stop(host);
+            if let Some(host) = self.hosts.get_mut(&host) {
+                host.settings.seeds = seeds.to_vec();
+            }
+        }
+
+        /// Whether a node goes on, once it is switched on and has asked its seeds for a while.
+        fn serves_after_start(&mut self, host: HostId) -> Result<bool, Violation> {
+            self.start(host);
+            self.run_for(secs(20))?;
+            Ok(self.refusal_reason(host, true).is_none())
+        }
+    }
+
+    fn world_with_two_clusters() -> World {
+        let mut world = World::new(&SimConfig { seed: 1, ..SimConfig::default() });
+        world.start_two_clusters().unwrap();
+        world
+    }
+
+    #[test]
+    fn exits_if_all_seeds_are_in_another_cluster() {
+        let mut world = world_with_two_clusters();
+        // It is among them itself, as where all nodes have the same settings.
+        world.set_seeds(h(3), &[4, 5, 3].map(|id| seed_name(h(id))));
+        assert!(!world.serves_after_start(h(3)).unwrap());
+        // One seed of its own cluster is enough to go on.
+        world.set_seeds(h(2), &[4, 1].map(|id| seed_name(h(id))));
+        assert!(world.serves_after_start(h(2)).unwrap());
+    }
+
+    #[test]
+    fn keeps_running_if_a_seed_is_unreachable() {
+        let mut world = world_with_two_clusters();
+        world.stop(h(1));
+        world.set_seeds(h(3), &[4, 1].map(|id| seed_name(h(id))));
+        assert!(world.serves_after_start(h(3)).unwrap());
+    }
+
+    #[test]
+    fn keeps_running_if_seeds_are_members_that_founded_new_clusters() {
+        let mut world = world_with_two_clusters();
+        world.set_seeds(h(3), &[1, 2].map(|id| address(h(id), 0)));
+        for id in [1, 2] {
+            world.set_seeds(h(id), &[]);
+            world.inject(&Fault::WipeDisk { host: h(id), downtime: secs(1) });
+            world.start(h(id));
+            world.wait_until_serving(&[h(id)]).unwrap();
+            world.put_acked(h(id), 1, "astray", None).unwrap();
+        }
+        assert!(world.serves_after_start(h(3)).unwrap());
+    }
+}

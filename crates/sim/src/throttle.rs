@@ -1,0 +1,110 @@
+//! Links with little bandwidth. Frames pass one after another, lost packets are sent again, and datagrams share the router's queue.
+
+use std::time::Duration;
+
+use gossip::core::Event;
+use gossip::driver::connections::PARTIAL_FRAME_INTERVAL;
+
+use crate::host::HostId;
+use crate::network::{ConnectionId, Network, NetworkPath};
+use crate::world::{SimEvent, World};
+
+const PACKET_BYTES: usize = 1_400;
+/// The router queues so many packets.
+const ROUTER_QUEUE_PACKETS: usize = 30;
+/// A full queue drops so many thousandths of the datagrams.
+const FULL_QUEUE_LOSS_PERMILLE: u64 = 200;
+
+/// The properties of a thin link, the same in both directions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThrottledLink {
+    /// The bandwidth.
+    pub bytes_per_second: u32,
+    /// The round trip while the link is idle.
+    pub round_trip: Duration,
+    /// Packets lost, in thousandths.
+    pub loss_permille: u32,
+}
+
+impl ThrottledLink {
+    fn serialization_delay(self, bytes: usize) -> Duration {
+        Duration::from_micros(bytes as u64 * 1_000_000 / u64::from(self.bytes_per_second.max(1)))
+    }
+}
+
+impl Network {
+    /// For how long a frame occupies this way, if it is thin. Each lost packet stalls the connection for a round trip.
+    pub(crate) fn transmission_time(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
+        let Some(throttle) = self.throttles.get(&(from, to)).copied() else { return Duration::ZERO };
+        let expected_permille = bytes.div_ceil(PACKET_BYTES) as u64 * u64::from(throttle.loss_permille);
+        let lost_packets = (expected_permille + self.random_below(from, to, 1_000)) / 1_000;
+        throttle.serialization_delay(bytes)
+            + throttle.round_trip * u32::try_from(lost_packets).unwrap_or(u32::MAX)
+    }
+}
+
+impl World {
+    /// How long a datagram waits behind frames on this way. None if it is dropped.
+    pub(crate) fn datagram_queue_delay(&mut self, from: HostId, to: HostId) -> Option<Duration> {
+        let Some(throttle) = self.net.throttles.get(&(from, to)).copied() else {
+            return Some(Duration::ZERO);
+        };
+        let connections = self
+            .connections
+            .values()
+            .filter(|conn| (conn.dialer, conn.acceptor) == (from, to) && !conn.is_broken);
+        let busy_until = connections.map(|conn| conn.last_arrival).max().unwrap_or_default();
+        let backlog = busy_until.saturating_sub(self.now + throttle.round_trip / 2);
+        let max_queue_delay = throttle.serialization_delay(ROUTER_QUEUE_PACKETS * PACKET_BYTES);
+        let loss_permille = u64::from(throttle.loss_permille)
+            + if backlog > max_queue_delay { FULL_QUEUE_LOSS_PERMILLE } else { 0 };
+        (self.net.random_below(from, to, 1_000) >= loss_permille).then_some(backlog.min(max_queue_delay))
+    }
+
+    /// Schedules the next report of progress while frames are on their way over a thin link.
+    pub(crate) fn schedule_progress_report(&mut self, id: ConnectionId) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        let has_throttled_backlog =
+            self.net.throttles.contains_key(&(conn.dialer, conn.acceptor)) && !conn.in_flight.is_empty();
+        if has_throttled_backlog && !std::mem::replace(&mut conn.progress_report_scheduled, true) {
+            self.event_queue.push(self.now + PARTIAL_FRAME_INTERVAL, SimEvent::ProgressReport { conn: id });
+        }
+    }
+
+    /// Tells the receiver that part of a long frame has arrived, as the transport does.
+    pub(crate) fn report_progress(&mut self, id: ConnectionId) {
+        let Some(conn) = self.connections.get_mut(&id) else { return };
+        conn.progress_report_scheduled = false;
+        let (path, peer, epoch) = ((conn.dialer, conn.acceptor), conn.dialer_node, conn.acceptor_epoch);
+        let Some(throttle) = self.net.throttles.get(&path).copied() else { return };
+        let is_long_frame = conn
+            .in_flight
+            .front()
+            .is_some_and(|(_, frame)| throttle.serialization_delay(frame.len()) > PARTIAL_FRAME_INTERVAL);
+        let is_blocked = self.net.is_partitioned(path.0, path.1) || self.net.stalls.contains_key(&path);
+        if is_long_frame
+            && conn.acceptor_open
+            && !conn.is_broken
+            && !is_blocked
+            && epoch == self.epoch_of(path.1)
+        {
+            let bytes = (f64::from(throttle.bytes_per_second) * PARTIAL_FRAME_INTERVAL.as_secs_f64()) as u64;
+            self.handle_core_event(path.1, Event::PartialFrame { peer, bytes });
+        }
+        self.schedule_progress_report(id);
+    }
+
+    /// Gives these ways their usual bandwidth again. Their backlog arrives at once.
+    pub(crate) fn remove_throttles(&mut self, is_selected: impl Fn(NetworkPath) -> bool) {
+        let now = self.now;
+        let should_remove = |path: NetworkPath| is_selected(path) && self.net.throttles.contains_key(&path);
+        for (id, conn) in
+            self.connections.iter_mut().filter(|(_, conn)| should_remove((conn.dialer, conn.acceptor)))
+        {
+            conn.in_flight.iter_mut().for_each(|(at, _)| *at = now);
+            conn.last_arrival = now;
+            self.event_queue.push(now, SimEvent::Delivery { conn: *id });
+        }
+        self.net.throttles.retain(|path, _| !is_selected(*path));
+    }
+}
