@@ -5,7 +5,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::path::Path;
 
-use crate::operator::{Made, Operator};
+use crate::operator::{IssuedCertificate, TestAuthority};
 use crate::support::{
     Api, Cluster, Node, QUICK, Ran, SOON, asking, by, fails, json, mangrove, operators_token, run, until,
 };
@@ -136,15 +136,15 @@ fn over_https(node: &Node, ca: &Path, arguments: &[&str]) -> Ran {
 fn clients_know_a_node_by_its_certificate_and_by_the_next_one() {
     let mut cluster = Cluster::planned(1, QUICK);
     let home = cluster.home().to_owned();
-    let (first, second) = (Operator::new(), Operator::new());
+    let (first, second) = (TestAuthority::new(), TestAuthority::new());
     let [one, other] = ["one", "other"].map(|name| home.join(name));
-    fs::write(&one, first.ca()).unwrap();
-    fs::write(&other, second.ca()).unwrap();
-    let put = |made: &Made| {
+    fs::write(&one, first.ca_pem()).unwrap();
+    fs::write(&other, second.ca_pem()).unwrap();
+    let put = |made: &IssuedCertificate| {
         fs::write(home.join("cert"), &made.cert).unwrap();
         fs::write(home.join("key"), &made.key).unwrap();
     };
-    put(&first.certify("127.0.0.1", 4096));
+    put(&first.issue("127.0.0.1", 4096));
     let node = &mut cluster.nodes[0];
     for name in ["cert", "key"] {
         node.flags.extend([format!("--http-{name}"), home.join(name).display().to_string()]);
@@ -164,10 +164,10 @@ fn clients_know_a_node_by_its_certificate_and_by_the_next_one() {
     let members = json(&over_https(node, &one, &["members", "--json"]).expect(0));
     assert_eq!(members["members"][0]["http"], format!("https://{}", node.http));
     // A certificate without its key changes nothing.
-    fs::write(home.join("cert"), second.certify("127.0.0.1", 4096).cert).unwrap();
+    fs::write(home.join("cert"), second.issue("127.0.0.1", 4096).cert).unwrap();
     node.wait_log("cannot be used together", 1);
     over_https(node, &one, &["get", "a"]).expect(0);
-    put(&second.certify("127.0.0.1", 4096));
+    put(&second.issue("127.0.0.1", 4096));
     until("the new certificate is shown", SOON, || match over_https(node, &other, &["get", "a"]) {
         ran if ran.code() == Some(0) => Ok(()),
         ran => Err(ran.stderr),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use crate::operator::{Made, Operator};
+use crate::operator::{IssuedCertificate, TestAuthority};
 use crate::support::{Cluster, QUICK, SOON, fails, mangrove, run};
 use crate::tls::provider;
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
@@ -49,7 +49,7 @@ fn tell(mut caller: TcpStream, tls: Option<&Arc<ServerConfig>>, answer: &str) ->
     io::copy(&mut caller, &mut io::sink()).map(drop)
 }
 
-fn with(made: &Made, wants: Option<&Operator>) -> ServerConfig {
+fn with(made: &IssuedCertificate, wants: Option<&TestAuthority>) -> ServerConfig {
     let provider = Arc::new(provider());
     let config = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let config = config.with_protocol_versions(&[&TLS13]).unwrap();
@@ -57,7 +57,7 @@ fn with(made: &Made, wants: Option<&Operator>) -> ServerConfig {
         None => config.with_no_client_auth(),
         Some(authority) => {
             let mut roots = RootCertStore::empty();
-            roots.add(CertificateDer::from_pem_slice(&authority.ca()).unwrap()).unwrap();
+            roots.add(CertificateDer::from_pem_slice(&authority.ca_pem()).unwrap()).unwrap();
             let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
             config.with_client_cert_verifier(verifier.build().unwrap())
         }
@@ -85,22 +85,22 @@ const PUT: &[&str] = &["put", "k", "v"];
 
 #[test]
 fn whoever_meets_another_certificate_is_told_what_is_wrong_with_it() {
-    let (ours, theirs) = (Operator::new(), Operator::new());
+    let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
     let home = tempfile::tempdir().unwrap();
     let ca = home.path().join("ca");
-    fs::write(&ca, ours.ca()).unwrap();
-    let good = || ours.certify("127.0.0.1", 4096);
+    fs::write(&ca, ours.ca_pem()).unwrap();
+    let good = || ours.issue("127.0.0.1", 4096);
     let early = |params: &mut rcgen::CertificateParams| params.not_before = date_time_ymd(4000, 1, 1);
     let client = |params: &mut rcgen::CertificateParams| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     };
     for (made, wants, says) in [
-        (theirs.certify("127.0.0.1", 4096), None, &["another authority of the same name", "--ca"][..]),
-        (ours.certify("a.example", 4096), None, &["is for a.example;", "name it so"]),
-        (ours.certify("10.0.0.1", 4096), None, &["is for 10.0.0.1;"]),
-        (ours.certify("127.0.0.1", 2001), None, &["has expired", "renew", "clock"]),
-        (ours.make("127.0.0.1", early), None, &["is not valid yet", "clock"]),
-        (ours.make("127.0.0.1", client), None, &["is not for servers", "serverAuth"]),
+        (theirs.issue("127.0.0.1", 4096), None, &["another authority of the same name", "--ca"][..]),
+        (ours.issue("a.example", 4096), None, &["is for a.example;", "name it so"]),
+        (ours.issue("10.0.0.1", 4096), None, &["is for 10.0.0.1;"]),
+        (ours.issue("127.0.0.1", 2001), None, &["has expired", "renew", "clock"]),
+        (ours.issue_with("127.0.0.1", early), None, &["is not valid yet", "clock"]),
+        (ours.issue_with("127.0.0.1", client), None, &["is not for servers", "serverAuth"]),
         (good(), Some(&ours), &["wants a certificate from its clients", "not gossip's 7711"]),
     ] {
         let endpoint = format!("https://{}", server(Some(with(&made, wants)), ""));
@@ -111,12 +111,12 @@ fn whoever_meets_another_certificate_is_told_what_is_wrong_with_it() {
 
 #[test]
 fn http_and_https_are_not_mistaken_for_each_other_without_a_word() {
-    let (ours, cluster) = (Operator::new(), Cluster::start(1, QUICK));
+    let (ours, cluster) = (TestAuthority::new(), Cluster::start(1, QUICK));
     let ca = cluster.home().join("ca");
-    fs::write(&ca, ours.ca()).unwrap();
+    fs::write(&ca, ours.ca_pem()).unwrap();
     let plain = format!("https://{}", cluster.api(0).address);
     told(GET, &plain, Some(&ca), &["speaks no HTTPS", "write http://"]);
-    let secure = server(Some(with(&ours.certify("127.0.0.1", 4096), None)), "");
+    let secure = server(Some(with(&ours.issue("127.0.0.1", 4096), None)), "");
     told(GET, &format!("http://{secure}"), None, &["write https://"]);
     // As nginx says it.
     let secure = server(None, answer("400 Bad Request", ""));

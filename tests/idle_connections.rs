@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use crate::operator::Operator;
+use crate::operator::TestAuthority;
 use crate::support::{Cluster, SOON, until};
 use crate::tls::provider;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -14,15 +14,15 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, Stream
 
 #[test]
 fn an_idle_https_connection_is_replaced_at_either_limit() {
-    let operator = Operator::new();
+    let operator = TestAuthority::new();
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(&operator.ca()).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_slice(&operator.ca_pem()).unwrap()).unwrap();
     let config =
         ClientConfig::builder_with_provider(Arc::new(provider())).with_safe_default_protocol_versions();
     let config = Arc::new(config.unwrap().with_root_certificates(roots).with_no_client_auth());
     for (total, each) in [("1", "9"), ("9", "1")] {
         let mut cluster = Cluster::planned(1, &["--connections-max", total, "--connections-each-max", each]);
-        let certified = operator.certify("127.0.0.1", 4096);
+        let certified = operator.issue("127.0.0.1", 4096);
         for (flag, pem) in [("http-cert", &certified.cert), ("http-key", &certified.key)] {
             let file = cluster.home().join(flag);
             fs::write(&file, pem).unwrap();

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use crate::operator::Operator;
+use crate::operator::TestAuthority;
 use crate::support::{Cluster, Node, QUICK, Ran, SOON, mangrove, run, until};
 
 /// A command with these variables, and no endpoint.
@@ -37,7 +37,7 @@ fn commands_follow_the_settings_of_the_node_on_the_same_machine() {
 fn the_health_check_goes_on_when_the_node_serves_https() {
     let mut cluster = Cluster::planned(1, QUICK);
     let home = cluster.home().to_owned();
-    let made = Operator::new().certify("n1.store.example", 4096);
+    let made = TestAuthority::new().issue("n1.store.example", 4096);
     let variables = [("MANGROVE_HTTP_CERT", "cert", made.cert), ("MANGROVE_HTTP_KEY", "key", made.key)];
     let mut environment = vec![("MANGROVE_HTTP", cluster.nodes[0].http.to_string())];
     for (variable, name, bytes) in variables {
@@ -54,7 +54,7 @@ fn the_health_check_goes_on_when_the_node_serves_https() {
     });
     asked(&["put", "a", "v"], &environment).expect(0);
     // Another one is not taken for it.
-    fs::write(home.join("cert"), Operator::new().certify("n1.store.example", 4096).cert).unwrap();
+    fs::write(home.join("cert"), TestAuthority::new().issue("n1.store.example", 4096).cert).unwrap();
     asked(&["health"], &environment).expect(1);
 }
 

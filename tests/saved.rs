@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use crate::operator::Operator;
+use crate::operator::TestAuthority;
 use crate::support::{Cluster, QUICK, SOON, ask, mangrove, run, until};
 
 /// A text in all the ways in which editors and shells save it.
@@ -36,8 +36,8 @@ fn secrets_tokens_and_certificates_are_read_however_they_were_saved() {
         assert_eq!(operator(&put(&home.join("secret"), &bytes)), token, "a secret {how}");
     }
 
-    let authority = Operator::new();
-    let made = authority.certify("127.0.0.1", 4096);
+    let authority = TestAuthority::new();
+    let made = authority.issue("127.0.0.1", 4096);
     let text = |pem: &[u8]| String::from_utf8(pem.to_vec()).unwrap();
     let node = &mut cluster.nodes[0];
     node.flags.extend([
@@ -62,7 +62,7 @@ fn secrets_tokens_and_certificates_are_read_however_they_were_saved() {
         run(&mut command, SOON)
     };
     let (token_file, ca_file) = (home.join("token"), home.join("ca"));
-    for ((how, token), (_, ca)) in saved(&token).into_iter().zip(saved(&text(&authority.ca()))) {
+    for ((how, token), (_, ca)) in saved(&token).into_iter().zip(saved(&text(&authority.ca_pem()))) {
         let (token, ca) = (put(&token_file, &token), put(&ca_file, &ca));
         until(format!("the node takes a token and an authority {how}"), SOON, || {
             match by(&token, &ca, &["put", "a", "v"]) {
@@ -72,8 +72,8 @@ fn secrets_tokens_and_certificates_are_read_however_they_were_saved() {
         });
     }
     // A bundle that was put together of several files has a mark in its midst.
-    let other = Operator::new().ca();
-    put(&ca_file, &[&other[..], "\u{feff}".as_bytes(), &authority.ca()].concat());
+    let other = TestAuthority::new().ca_pem();
+    put(&ca_file, &[&other[..], "\u{feff}".as_bytes(), &authority.ca_pem()].concat());
     by(&token_file, &ca_file, &["get", "a"]).expect(0);
     put(&token_file, b"m\0a\0");
     let refused = by(&token_file, &ca_file, &["get", "a"]).expect(2);

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::operator::{Made, Operator};
+use crate::operator::{IssuedCertificate, TestAuthority};
 use crate::support::{Cluster, Node, QUICK, SOON, mangrove, run, until};
 use hyper::Method;
 use rcgen::date_time_ymd;
@@ -204,7 +204,7 @@ pub fn provider() -> CryptoProvider {
 }
 
 /// Calls a node with this certificate, trusting whatever `ca` does, and waits until the node has ended the connection.
-fn call(node: &Node, own: &Made, ca: &[u8]) {
+fn call(node: &Node, own: &IssuedCertificate, ca: &[u8]) {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(provider()))
@@ -231,12 +231,12 @@ fn call(node: &Node, own: &Made, ca: &[u8]) {
 /// A machine that starts with a clock that is behind, or just as its certificate is renewed, is a member once that is over.
 #[test]
 fn a_node_starts_with_a_certificate_that_only_holds_later_and_is_a_member_once_it_does() {
-    let ours = Operator::new();
+    let ours = TestAuthority::new();
     let mut cluster = Cluster::planned(2, QUICK);
     let home = cluster.home().to_owned();
     let file = secret(&home, "secret");
-    fs::write(home.join("ca"), ours.ca()).unwrap();
-    let put = |node: &str, made: &Made| {
+    fs::write(home.join("ca"), ours.ca_pem()).unwrap();
+    let put = |node: &str, made: &IssuedCertificate| {
         fs::write(home.join(format!("{node}.cert")), &made.cert).unwrap();
         fs::write(home.join(format!("{node}.key")), &made.key).unwrap();
     };
@@ -248,36 +248,36 @@ fn a_node_starts_with_a_certificate_that_only_holds_later_and_is_a_member_once_i
             node.flags.extend([format!("--tls-{name}"), path.display().to_string()]);
         }
     }
-    put("n1", &ours.certify("127.0.0.1", 4096));
+    put("n1", &ours.issue("127.0.0.1", 4096));
     cluster.nodes[0].seeds.clear();
     cluster.nodes[0].start_ready();
     let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(8);
-    put("n2", &ours.make("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
+    put("n2", &ours.issue_with("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
     cluster.nodes[1].start();
     cluster.nodes[1].wait_log("the certificate of tls_cert is not valid yet", 1);
     cluster.nodes[1].wait_ready();
     // One that has expired while the node was off, and is renewed after the start.
     cluster.nodes[1].stop();
-    put("n2", &ours.certify("127.0.0.1", 2001));
+    put("n2", &ours.issue("127.0.0.1", 2001));
     cluster.nodes[1].start();
     cluster.nodes[1].wait_log("the certificate of tls_cert has expired", 1);
-    put("n2", &ours.certify("127.0.0.1", 4096));
+    put("n2", &ours.issue("127.0.0.1", 4096));
     cluster.api(0).put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
 }
 
 #[test]
 fn the_operators_own_certificates_let_in_whom_their_authority_knows() {
-    let (ours, theirs) = (Operator::new(), Operator::new());
+    let (ours, theirs) = (TestAuthority::new(), TestAuthority::new());
     let mut cluster = Cluster::planned(2, QUICK);
     let home = cluster.home().to_owned();
     let file = secret(&home, "secret");
-    fs::write(home.join("ca"), ours.ca()).unwrap();
-    let put = |made: &Made| {
+    fs::write(home.join("ca"), ours.ca_pem()).unwrap();
+    let put = |made: &IssuedCertificate| {
         fs::write(home.join("cert"), &made.cert).unwrap();
         fs::write(home.join("key"), &made.key).unwrap();
     };
-    put(&ours.certify("127.0.0.1", 4096));
+    put(&ours.issue("127.0.0.1", 4096));
     fs::set_permissions(home.join("key"), fs::Permissions::from_mode(0o644)).unwrap();
     for node in &mut cluster.nodes {
         with_secret(node, &file);
@@ -290,19 +290,19 @@ fn the_operators_own_certificates_let_in_whom_their_authority_knows() {
     cluster.wait_everywhere("k", Some("v"));
     cluster.nodes[0].wait_log("key is open to everybody", 1);
     // One node for each, since an address is spoken of once a minute.
-    call(&cluster.nodes[0], &ours.certify("127.0.0.1", 2001), &ours.ca());
+    call(&cluster.nodes[0], &ours.issue("127.0.0.1", 2001), &ours.ca_pem());
     cluster.nodes[0].wait_log("its certificate has expired", 1);
-    call(&cluster.nodes[1], &theirs.certify("127.0.0.1", 4096), &ours.ca());
+    call(&cluster.nodes[1], &theirs.issue("127.0.0.1", 4096), &ours.ca_pem());
     cluster.nodes[1].wait_log("not trusted", 1);
     // New files are taken without a restart, and those that nobody would accept are not.
-    put(&ours.certify("127.0.0.1", 2001));
+    put(&ours.issue("127.0.0.1", 2001));
     cluster.nodes[0].wait_log("goes on with what it had before", 1);
     // One that only begins to hold in some seconds is refused until then, and told of once.
     let begins = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(6);
-    put(&ours.make("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
+    put(&ours.issue_with("127.0.0.1", |params| params.not_before = date_time_ymd(1970, 1, 1) + begins));
     cluster.nodes[0].wait_log("read anew", 1);
     assert!(cluster.nodes[0].log().matches("not valid yet").count() <= 1);
-    put(&ours.certify("127.0.0.1", 4095));
+    put(&ours.issue("127.0.0.1", 4095));
     cluster.nodes[0].wait_log("read anew", 2);
     cluster.api(1).put("k", "w");
     cluster.wait_everywhere("k", Some("w"));

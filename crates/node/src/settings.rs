@@ -347,7 +347,7 @@ fn proofs(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), S
             said_by("secret_file")
         )));
     }
-    if settings.secret_file.as_deref().is_some_and(secret::stands_in_name) {
+    if settings.secret_file.as_deref().is_some_and(secret::file_name_contains_secret) {
         return Err(SettingsError(format!(
             "{} wants the path of a file, and this is a secret itself, or named like one: write it into a file of another \
              name (mangrove secret new FILE makes both)",
@@ -854,7 +854,7 @@ mod tests {
 
     #[test]
     fn a_secret_is_said_by_its_variable_alone_and_never_shown() {
-        let text = Secret::random().text();
+        let text = Secret::random().encode();
         let loaded = load(&Flags::default(), environment(&[("MANGROVE_SECRET", &text)]), None).unwrap();
         let setting = setting::Setting::find("secret").unwrap();
         assert_eq!((setting.show)(&loaded.settings).as_deref(), Some("(hidden)"));

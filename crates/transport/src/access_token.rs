@@ -17,9 +17,9 @@ use crate::secret::Secret;
 const PREFIX: &str = "mangrove-token-";
 
 /// The name of the operator's own token.
-pub const OPERATOR: &str = "operator";
+pub const OPERATOR_NAME: &str = "operator";
 
-/// A token. Only [`AccessToken::text`] shows it.
+/// A token. Only [`AccessToken::encode`] shows it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken {
     /// Its name: letters, digits, `.`, `_` and `-`, the first one not `.`.
@@ -29,7 +29,7 @@ pub struct AccessToken {
 
 /// Whether there is a token in a text, or the beginning of one.
 #[must_use]
-pub fn stands_in(text: &str) -> bool {
+pub fn contains_access_token(text: &str) -> bool {
     text.contains(PREFIX)
 }
 
@@ -43,12 +43,15 @@ impl AccessToken {
     /// The one that allows everything to whoever has this cluster secret.
     #[must_use]
     pub fn operator(secret: &Secret) -> Self {
-        Self { name: OPERATOR.to_owned(), secret: secret.derive("mangrove 2026 operator's access token v1") }
+        Self {
+            name: OPERATOR_NAME.to_owned(),
+            secret: secret.derive_key("mangrove 2026 operator's access token v1"),
+        }
     }
 
     /// The token in one word, as clients show it.
     #[must_use]
-    pub fn text(&self) -> String {
+    pub fn encode(&self) -> String {
         format!("{PREFIX}{}.{}", self.name, URL_SAFE_NO_PAD.encode(self.secret))
     }
 
@@ -78,21 +81,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_goes_through_its_text_and_shows_itself_nowhere_else() {
+    fn round_trips_and_hides_secret_in_debug_output() {
         for name in ["web", "a.b-c_d", "0"] {
-            let token = AccessToken::random(name);
-            let text = token.text();
-            assert_eq!(AccessToken::parse(&text).as_ref(), Some(&token));
+            let access_token = AccessToken::random(name);
+            let text = access_token.encode();
+            assert_eq!(AccessToken::parse(&text).as_ref(), Some(&access_token));
             assert!(
                 text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
                 "{text}"
             );
             let (_, secret) = text.rsplit_once('.').unwrap();
-            assert!(!format!("{token:?} {}", token.hash()).contains(secret));
+            assert!(!format!("{access_token:?} {}", access_token.hash()).contains(secret));
             assert_eq!(AccessToken::parse(&text[..text.len() - 1]), None);
         }
         assert_ne!(AccessToken::random("a").hash(), AccessToken::random("a").hash());
-        for bad in [
+        for invalid in [
             "",
             "web",
             "mangrove-token-",
@@ -100,14 +103,14 @@ mod tests {
             "mangrove-token-web.",
             "mangrove-token-web.é",
         ] {
-            assert_eq!(AccessToken::parse(bad), None, "{bad}");
+            assert_eq!(AccessToken::parse(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn the_operators_token_follows_from_the_secret() {
-        let (one, other) = (Secret::random(), Secret::random());
-        assert_eq!(AccessToken::operator(&one), AccessToken::operator(&one));
-        assert_ne!(AccessToken::operator(&one).hash(), AccessToken::operator(&other).hash());
+    fn operator_token_is_derived_from_cluster_secret() {
+        let (first, second) = (Secret::random(), Secret::random());
+        assert_eq!(AccessToken::operator(&first), AccessToken::operator(&first));
+        assert_ne!(AccessToken::operator(&first).hash(), AccessToken::operator(&second).hash());
     }
 }

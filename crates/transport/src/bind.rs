@@ -49,22 +49,22 @@ pub(super) struct Sockets {
     pub address: SocketAddr,
 }
 
-pub(super) async fn bind(wanted: SocketAddr) -> Result<Sockets, BindError> {
+pub(super) async fn bind(requested: SocketAddr) -> Result<Sockets, BindError> {
     let mut attempt = 0;
     loop {
         attempt += 1;
-        match bind_once(wanted).await {
+        match bind_once(requested).await {
             Err(BindError::InUse { protocol: "UDP", .. })
-                if wanted.port() == 0 && attempt < ANY_PORT_ATTEMPTS => {}
+                if requested.port() == 0 && attempt < ANY_PORT_ATTEMPTS => {}
             result => return result,
         }
     }
 }
 
-async fn bind_once(wanted: SocketAddr) -> Result<Sockets, BindError> {
-    let failed = |protocol| move |source| BindError::new(wanted, protocol, source);
-    let tcp = TcpListener::bind(wanted).await.map_err(failed("TCP"))?;
-    let address = tcp.local_addr().map_err(failed("TCP"))?;
+async fn bind_once(requested: SocketAddr) -> Result<Sockets, BindError> {
+    let bind_error = |protocol| move |source| BindError::new(requested, protocol, source);
+    let tcp = TcpListener::bind(requested).await.map_err(bind_error("TCP"))?;
+    let address = tcp.local_addr().map_err(bind_error("TCP"))?;
     let udp = match UdpSocket::bind(address).await {
         Ok(udp) => udp,
         Err(source) => return Err(BindError::new(address, "UDP", source)),

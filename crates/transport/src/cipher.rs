@@ -4,7 +4,7 @@
 //! two ever share a nonce. Replays are kept out without trusting anybody's clock: each process has a clock that begins anywhere
 //! and only measures time, and every packet carries two readings. `mine` is the sender's clock: it only rises, so what
 //! does not lie above the last one taken of that run was there before. `yours` is the receiver's own clock, as the sender
-//! reckons it from the last packet that it had from there: a packet counts for [`FRESH`] around that reading, and never for
+//! reckons it from the last packet that it had from there: a packet counts for [`FRESHNESS_WINDOW`] around that reading, and never for
 //! another run of the receiver, whose clock begins elsewhere. Who does not know the other's clock yet asks by an empty packet
 //! and keeps what it had to say; who gets a packet for another time answers with an empty one that fits. Both take
 //! one round trip, once a start.
@@ -27,48 +27,48 @@ use bytes::Bytes;
 use model::NodeId;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-use super::counters::Bad;
+use super::counters::BadInputKind;
 use super::keys::HeartbeatKey;
 
 /// What a sealed packet begins with. No heartbeat in the clear does: its first byte is a small version number.
 pub(super) const MAGIC: [u8; 4] = *b"MGS2";
 
-const RUN_BYTES: usize = 16;
-const NODE_BYTES: usize = 8;
+const BOOT_ID_BYTES: usize = 16;
+const NODE_ID_BYTES: usize = 8;
 const CLOCK_BYTES: usize = 8;
-const HEAD_BYTES: usize = MAGIC.len() + 4 + RUN_BYTES + 2 * NODE_BYTES + 2 * CLOCK_BYTES;
+const HEADER_BYTES: usize = MAGIC.len() + 4 + BOOT_ID_BYTES + 2 * NODE_ID_BYTES + 2 * CLOCK_BYTES;
 
 /// How much longer a packet is than what it says.
-pub(super) const OVERHEAD_BYTES: usize = HEAD_BYTES + 16;
+pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 
 /// How far `yours` may lie from the receiver's clock: far more than a packet is ever on its way, or than two clocks drift apart
 /// in a week without a word.
-const FRESH: Duration = Duration::from_secs(30);
+const FRESHNESS_WINDOW: Duration = Duration::from_secs(30);
 /// After this long no packet of a run that was heard last then can be fresh any more.
-const REMEMBERED: Duration = Duration::from_secs(120);
+const REPLAY_STATE_TTL: Duration = Duration::from_secs(120);
 /// Runs that are remembered, several for each member there may be. Only who has the secret makes one.
-const RUNS_MAX: usize = 4_096;
+const BOOT_IDS_MAX: usize = 4_096;
 /// Nodes whose clocks are known.
 const PEERS_MAX: usize = 2_048;
 /// What waits for the answer of a node whose clock is not known.
-const HELD_MAX: usize = 4;
+const PENDING_MAX: usize = 4;
 /// It is of no use to anybody later.
-const HELD_FOR: Duration = Duration::from_secs(1);
+const PENDING_TTL: Duration = Duration::from_secs(1);
 
-type Run = [u8; RUN_BYTES];
+type BootId = [u8; BOOT_ID_BYTES];
 
 /// All that sealing and opening need to know. It does no IO, and is told the time.
 pub(super) struct DatagramCipher {
     node: NodeId,
     keys: Vec<HeartbeatKey>,
-    run: Run,
-    started: Instant,
+    boot_id: BootId,
+    started_at: Instant,
     /// This process's clock at its start, in microseconds like all of them.
-    began: u64,
+    initial_clock: u64,
     /// The last `mine` that was given away.
-    last: u64,
-    heard: BTreeMap<Run, Heard>,
-    peers: BTreeMap<NodeId, Peer>,
+    last_sent_clock: u64,
+    replay_state: BTreeMap<BootId, ReplayState>,
+    peers: BTreeMap<NodeId, CipherPeer>,
 }
 
 impl fmt::Debug for DatagramCipher {
@@ -77,29 +77,29 @@ impl fmt::Debug for DatagramCipher {
     }
 }
 
-struct Heard {
-    last: u64,
-    at: Instant,
+struct ReplayState {
+    highest_clock: u64,
+    last_seen: Instant,
 }
 
-pub(crate) struct Peer {
+pub(crate) struct CipherPeer {
     /// Where this node sends to it: one of these is its own.
-    places: Vec<SocketAddr>,
+    addresses: Vec<SocketAddr>,
     /// Its clock, and when it was so.
     clock: Option<(u64, Instant)>,
-    held: Vec<(Instant, Bytes)>,
-    used: Instant,
+    pending: Vec<(Instant, Bytes)>,
+    last_used: Instant,
 }
 
 /// What an authentic packet leads to.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Opened {
+pub(super) struct OpenedPacket {
     /// What it says, if it counts.
-    pub said: Option<Bytes>,
+    pub payload: Option<Bytes>,
     /// What is to be sent, and where.
-    pub answers: Vec<(SocketAddr, Vec<u8>)>,
+    pub replies: Vec<(SocketAddr, Vec<u8>)>,
     /// It was made for another time, for another run of this node, or for another node.
-    pub late: bool,
+    pub stale: bool,
 }
 
 impl DatagramCipher {
@@ -107,14 +107,23 @@ impl DatagramCipher {
     pub(super) fn new(
         node: NodeId,
         keys: Vec<HeartbeatKey>,
-        run: Run,
-        began: u64,
+        boot_id: BootId,
+        initial_clock: u64,
         now: Instant,
     ) -> DatagramCipher {
         // Far from zero, which stands for a clock that is not known, and from the end.
-        let began = (began >> 2) | (1 << 62);
-        let (heard, peers) = (BTreeMap::new(), BTreeMap::new());
-        DatagramCipher { node, keys, run, started: now, began, last: began, heard, peers }
+        let initial_clock = (initial_clock >> 2) | (1 << 62);
+        let (replay_state, peers) = (BTreeMap::new(), BTreeMap::new());
+        DatagramCipher {
+            node,
+            keys,
+            boot_id,
+            started_at: now,
+            initial_clock,
+            last_sent_clock: initial_clock,
+            replay_state,
+            peers,
+        }
     }
 
     /// Seals by the first of these from now on, and opens by all.
@@ -127,169 +136,218 @@ impl DatagramCipher {
     pub(super) fn seal(
         &mut self,
         to: NodeId,
-        places: &[SocketAddr],
-        says: &Bytes,
+        addresses: &[SocketAddr],
+        payload: &Bytes,
         now: Instant,
     ) -> Vec<(SocketAddr, Vec<u8>)> {
-        let peer = self.peer(to, now);
-        if peer.places != places {
-            peer.places = places.to_vec();
+        let peer = self.get_or_insert_peer(to, now);
+        if peer.addresses != addresses {
+            peer.addresses = addresses.to_vec();
         }
-        let (yours, says) = match peer.clock {
-            Some(clock) => (reckoned(clock, now), says.as_ref()),
+        let (receiver_clock, payload) = match peer.clock {
+            Some(clock) => (estimate_clock(clock, now), payload.as_ref()),
             None => {
-                if peer.held.len() >= HELD_MAX {
-                    peer.held.remove(0);
+                if peer.pending.len() >= PENDING_MAX {
+                    peer.pending.remove(0);
                 }
-                peer.held.push((now, says.clone()));
+                peer.pending.push((now, payload.clone()));
                 (0, [].as_slice())
             }
         };
-        places.iter().filter_map(|at| Some((*at, self.packet(to, yours, says, now)?))).collect()
+        addresses
+            .iter()
+            .filter_map(|address| Some((*address, self.seal_packet(to, receiver_clock, payload, now)?)))
+            .collect()
     }
 
     /// Takes a packet.
     ///
     /// # Errors
     /// It counts as never sent.
-    pub(super) fn open(&mut self, packet: &[u8], source: SocketAddr, now: Instant) -> Result<Opened, Bad> {
-        let Head { key, run, from, to, mine, yours } = Head::read(packet).ok_or(Bad::Plain)?;
-        let key = self.keys.iter().find(|known| known.id.0 == key).ok_or(Bad::Seal)?;
-        let (head, sealed) = packet.split_at_checked(HEAD_BYTES).ok_or(Bad::Seal)?;
-        let mut sealed = sealed.to_vec();
-        let opening = run_key(key, &run).ok_or(Bad::Seal)?;
-        let says = opening.open_in_place(nonce(mine), Aad::from(head), &mut sealed).map_err(|_| Bad::Seal)?;
-        if run == self.run {
+    pub(super) fn open(
+        &mut self,
+        packet: &[u8],
+        source: SocketAddr,
+        now: Instant,
+    ) -> Result<OpenedPacket, BadInputKind> {
+        let Header { key_id, boot_id, from, to, sender_clock, receiver_clock } =
+            Header::decode(packet).ok_or(BadInputKind::Unencrypted)?;
+        let key = self
+            .keys
+            .iter()
+            .find(|candidate| candidate.id.0 == key_id)
+            .ok_or(BadInputKind::DecryptionFailed)?;
+        let (header, ciphertext) =
+            packet.split_at_checked(HEADER_BYTES).ok_or(BadInputKind::DecryptionFailed)?;
+        let mut ciphertext = ciphertext.to_vec();
+        let opening_key = derive_boot_key(key, &boot_id).ok_or(BadInputKind::DecryptionFailed)?;
+        let payload = opening_key
+            .open_in_place(nonce(sender_clock), Aad::from(header), &mut ciphertext)
+            .map_err(|_| BadInputKind::DecryptionFailed)?;
+        if boot_id == self.boot_id {
             // Somebody has sent back what this node had sent.
-            return Err(Bad::Replayed);
+            return Err(BadInputKind::Replayed);
         }
         if to != self.node {
             // Sent to an address that has changed hands, or passed on by somebody.
-            return Ok(Opened { late: true, ..Opened::default() });
+            return Ok(OpenedPacket { stale: true, ..OpenedPacket::default() });
         }
-        self.note(run, mine, now)?;
-        if self.clock(now).abs_diff(yours) > micros(FRESH) {
+        self.check_replay(boot_id, sender_clock, now)?;
+        if self.clock(now).abs_diff(receiver_clock) > micros(FRESHNESS_WINDOW) {
             // Also to where this node would send by itself: somebody quicker may have sent on a copy from elsewhere.
-            let known = self.peers.get(&from).map(|peer| peer.places.clone()).unwrap_or_default();
-            let places = std::iter::once(source).chain(known.into_iter().filter(|at| *at != source));
-            let answers = places.filter_map(|at| Some((at, self.packet(from, mine, &[], now)?))).collect();
-            return Ok(Opened { said: None, answers, late: yours != 0 });
+            let known_addresses =
+                self.peers.get(&from).map(|peer| peer.addresses.clone()).unwrap_or_default();
+            let addresses = std::iter::once(source)
+                .chain(known_addresses.into_iter().filter(|address| *address != source));
+            let replies = addresses
+                .filter_map(|address| Some((address, self.seal_packet(from, sender_clock, &[], now)?)))
+                .collect();
+            return Ok(OpenedPacket { payload: None, replies, stale: receiver_clock != 0 });
         }
-        let peer = self.peer(from, now);
-        peer.clock = Some((mine, now));
-        let places = if peer.places.is_empty() { vec![source] } else { peer.places.clone() };
-        let held = std::mem::take(&mut peer.held);
-        let held = held.into_iter().filter(|(since, _)| now.saturating_duration_since(*since) < HELD_FOR);
-        let everywhere = held.flat_map(|(_, says)| places.iter().map(move |at| (*at, says.clone())));
-        let answers =
-            everywhere.filter_map(|(at, says)| Some((at, self.packet(from, mine, &says, now)?))).collect();
-        let said = (!says.is_empty()).then(|| Bytes::copy_from_slice(says));
-        Ok(Opened { said, answers, late: false })
+        let peer = self.get_or_insert_peer(from, now);
+        peer.clock = Some((sender_clock, now));
+        let addresses = if peer.addresses.is_empty() { vec![source] } else { peer.addresses.clone() };
+        let pending = std::mem::take(&mut peer.pending);
+        let pending = pending
+            .into_iter()
+            .filter(|(queued_at, _)| now.saturating_duration_since(*queued_at) < PENDING_TTL);
+        let outgoing =
+            pending.flat_map(|(_, payload)| addresses.iter().map(move |address| (*address, payload.clone())));
+        let replies = outgoing
+            .filter_map(|(address, payload)| {
+                Some((address, self.seal_packet(from, sender_clock, &payload, now)?))
+            })
+            .collect();
+        let payload = (!payload.is_empty()).then(|| Bytes::copy_from_slice(payload));
+        Ok(OpenedPacket { payload, replies, stale: false })
     }
 
     /// Each `mine` of a run counts once, and none that lies under one that has counted: a packet that was overtaken is lost.
-    fn note(&mut self, run: Run, mine: u64, now: Instant) -> Result<(), Bad> {
-        if let Some(heard) = self.heard.get_mut(&run) {
-            if mine <= heard.last {
-                return Err(Bad::Replayed);
+    fn check_replay(&mut self, boot_id: BootId, sender_clock: u64, now: Instant) -> Result<(), BadInputKind> {
+        if let Some(state) = self.replay_state.get_mut(&boot_id) {
+            if sender_clock <= state.highest_clock {
+                return Err(BadInputKind::Replayed);
             }
-            (heard.last, heard.at) = (mine, now);
+            (state.highest_clock, state.last_seen) = (sender_clock, now);
             return Ok(());
         }
-        if self.heard.len() >= RUNS_MAX {
-            self.heard.retain(|_, heard| now.saturating_duration_since(heard.at) < REMEMBERED);
+        if self.replay_state.len() >= BOOT_IDS_MAX {
+            self.replay_state
+                .retain(|_, state| now.saturating_duration_since(state.last_seen) < REPLAY_STATE_TTL);
         }
-        if self.heard.len() >= RUNS_MAX {
-            return Err(Bad::TooMany);
+        if self.replay_state.len() >= BOOT_IDS_MAX {
+            return Err(BadInputKind::TooMany);
         }
-        self.heard.insert(run, Heard { last: mine, at: now });
+        self.replay_state.insert(boot_id, ReplayState { highest_clock: sender_clock, last_seen: now });
         Ok(())
     }
 
-    fn packet(&mut self, to: NodeId, yours: u64, says: &[u8], now: Instant) -> Option<Vec<u8>> {
+    fn seal_packet(
+        &mut self,
+        to: NodeId,
+        receiver_clock: u64,
+        payload: &[u8],
+        now: Instant,
+    ) -> Option<Vec<u8>> {
         let key = self.keys.first()?;
-        let sealing = run_key(key, &self.run)?;
-        let mine = self.clock(now).max(self.last.saturating_add(1));
-        self.last = mine;
-        let head = Head { key: key.id.0, run: self.run, from: self.node, to, mine, yours };
-        let mut packet = head.written(says.len());
-        let mut sealed = says.to_vec();
-        sealing.seal_in_place_append_tag(nonce(mine), Aad::from(&packet), &mut sealed).ok()?;
-        packet.extend_from_slice(&sealed);
+        let sealing_key = derive_boot_key(key, &self.boot_id)?;
+        let sender_clock = self.clock(now).max(self.last_sent_clock.saturating_add(1));
+        self.last_sent_clock = sender_clock;
+        let header = Header {
+            key_id: key.id.0,
+            boot_id: self.boot_id,
+            from: self.node,
+            to,
+            sender_clock,
+            receiver_clock,
+        };
+        let mut packet = header.encode(payload.len());
+        let mut ciphertext = payload.to_vec();
+        sealing_key
+            .seal_in_place_append_tag(nonce(sender_clock), Aad::from(&packet), &mut ciphertext)
+            .ok()?;
+        packet.extend_from_slice(&ciphertext);
         Some(packet)
     }
 
     fn clock(&self, now: Instant) -> u64 {
-        self.began.saturating_add(micros(now.saturating_duration_since(self.started)))
+        self.initial_clock.saturating_add(micros(now.saturating_duration_since(self.started_at)))
     }
 
     /// What is known of a node. The one that was used longest ago makes room for a new one.
-    fn peer(&mut self, node: NodeId, now: Instant) -> &mut Peer {
+    fn get_or_insert_peer(&mut self, node: NodeId, now: Instant) -> &mut CipherPeer {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
-            let oldest = self.peers.iter().min_by_key(|(_, known)| known.used);
+            let oldest = self.peers.iter().min_by_key(|(_, peer)| peer.last_used);
             if let Some(oldest) = oldest.map(|(node, _)| *node) {
                 self.peers.remove(&oldest);
             }
         }
-        let new = || Peer { places: Vec::new(), clock: None, held: Vec::new(), used: now };
-        let known = self.peers.entry(node).or_insert_with(new);
-        known.used = now;
-        known
+        let new = || CipherPeer { addresses: Vec::new(), clock: None, pending: Vec::new(), last_used: now };
+        let peer = self.peers.entry(node).or_insert_with(new);
+        peer.last_used = now;
+        peer
     }
 }
 
 /// What stands in the clear, and cannot be altered either.
-struct Head {
-    key: [u8; 4],
-    run: Run,
+struct Header {
+    key_id: [u8; 4],
+    boot_id: BootId,
     from: NodeId,
     to: NodeId,
-    mine: u64,
-    yours: u64,
+    sender_clock: u64,
+    receiver_clock: u64,
 }
 
-impl Head {
-    fn read(packet: &[u8]) -> Option<Head> {
+impl Header {
+    fn decode(packet: &[u8]) -> Option<Header> {
         let rest = packet.strip_prefix(&MAGIC)?;
-        let (key, rest) = rest.split_first_chunk()?;
-        let (run, rest) = rest.split_first_chunk()?;
+        let (key_id, rest) = rest.split_first_chunk()?;
+        let (boot_id, rest) = rest.split_first_chunk()?;
         let (numbers, _) = rest.as_chunks::<8>();
-        let [from, to, mine, yours] = *numbers.first_chunk()?;
-        let number = u64::from_be_bytes;
-        let (from, to) = (NodeId(number(from)), NodeId(number(to)));
-        Some(Head { key: *key, run: *run, from, to, mine: number(mine), yours: number(yours) })
+        let [from, to, sender_clock, receiver_clock] = *numbers.first_chunk()?;
+        let to_u64 = u64::from_be_bytes;
+        let (from, to) = (NodeId(to_u64(from)), NodeId(to_u64(to)));
+        Some(Header {
+            key_id: *key_id,
+            boot_id: *boot_id,
+            from,
+            to,
+            sender_clock: to_u64(sender_clock),
+            receiver_clock: to_u64(receiver_clock),
+        })
     }
 
-    fn written(&self, says_bytes: usize) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(OVERHEAD_BYTES + says_bytes);
+    fn encode(&self, payload_bytes: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(OVERHEAD_BYTES + payload_bytes);
         bytes.extend(MAGIC);
-        bytes.extend(self.key);
-        bytes.extend(self.run);
-        for number in [self.from.0, self.to.0, self.mine, self.yours] {
+        bytes.extend(self.key_id);
+        bytes.extend(self.boot_id);
+        for number in [self.from.0, self.to.0, self.sender_clock, self.receiver_clock] {
             bytes.extend(number.to_be_bytes());
         }
         bytes
     }
 }
 
-fn reckoned((clock, at): (u64, Instant), now: Instant) -> u64 {
-    clock.saturating_add(micros(now.saturating_duration_since(at)))
+fn estimate_clock((clock, observed_at): (u64, Instant), now: Instant) -> u64 {
+    clock.saturating_add(micros(now.saturating_duration_since(observed_at)))
 }
 
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
-fn run_key(key: &HeartbeatKey, run: &Run) -> Option<LessSafeKey> {
-    let of_run = blake3::keyed_hash(&key.key, run);
-    UnboundKey::new(&CHACHA20_POLY1305, of_run.as_bytes()).ok().map(LessSafeKey::new)
+fn derive_boot_key(key: &HeartbeatKey, boot_id: &BootId) -> Option<LessSafeKey> {
+    let derived = blake3::keyed_hash(&key.key, boot_id);
+    UnboundKey::new(&CHACHA20_POLY1305, derived.as_bytes()).ok().map(LessSafeKey::new)
 }
 
 /// Never the same twice under the key of one run, since `mine` only rises.
-fn nonce(mine: u64) -> Nonce {
+fn nonce(sender_clock: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
-    for (to, from) in bytes.iter_mut().rev().zip(mine.to_le_bytes()) {
-        *to = from;
+    for (target, byte) in bytes.iter_mut().rev().zip(sender_clock.to_le_bytes()) {
+        *target = byte;
     }
     Nonce::assume_unique_for_key(bytes)
 }
@@ -306,196 +364,216 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_heartbeat_passes_every_link_in_one_piece() {
-        let headers_of_ipv6_and_udp = 40 + 8;
-        assert_eq!(gossip::liveness::SENT_PACKET_BYTES_MAX + OVERHEAD_BYTES + headers_of_ipv6_and_udp, 1_280);
+    fn sealed_heartbeat_fits_minimum_ipv6_mtu() {
+        let ipv6_and_udp_header_bytes = 40 + 8;
+        assert_eq!(
+            gossip::liveness::SENT_PACKET_BYTES_MAX + OVERHEAD_BYTES + ipv6_and_udp_header_bytes,
+            1_280
+        );
     }
 
     impl DatagramCipher {
-        fn seal_one(&mut self, to: NodeId, at: SocketAddr, says: &Bytes, now: Instant) -> Option<Vec<u8>> {
-            self.seal(to, &[at], says, now).pop().map(|(_, packet)| packet)
+        fn seal_one(
+            &mut self,
+            to: NodeId,
+            address: SocketAddr,
+            payload: &Bytes,
+            now: Instant,
+        ) -> Option<Vec<u8>> {
+            self.seal(to, &[address], payload, now).pop().map(|(_, packet)| packet)
         }
     }
 
     /// A node by its number, which is its id, and also the port that it is reached at.
-    struct Node {
+    struct TestNode {
         cipher: DatagramCipher,
         id: NodeId,
-        at: SocketAddr,
+        address: SocketAddr,
     }
 
-    fn node(number: u16, run: u8, now: Instant) -> Node {
+    fn node(number: u16, boot_id: u8, now: Instant) -> TestNode {
         let id = NodeId(number.into());
-        let cipher = DatagramCipher::new(id, vec![key(1)], [run; RUN_BYTES], u64::from(run) << 50, now);
-        Node { cipher, id, at: SocketAddr::from(([127, 0, 0, 1], number)) }
+        let cipher =
+            DatagramCipher::new(id, vec![key(1)], [boot_id; BOOT_ID_BYTES], u64::from(boot_id) << 50, now);
+        TestNode { cipher, id, address: SocketAddr::from(([127, 0, 0, 1], number)) }
     }
 
     /// Brings a packet there, and all that follows from it; gives back what was said to either.
-    fn deliver(packet: Vec<u8>, from: &mut Node, to: &mut Node, now: Instant) -> Vec<Bytes> {
-        let opened = to.cipher.open(&packet, from.at, now).unwrap();
-        let mut said: Vec<Bytes> = opened.said.into_iter().collect();
-        for (at, answer) in opened.answers {
-            assert_eq!(at, from.at);
-            said.extend(deliver(answer, to, from, now));
+    fn deliver(packet: Vec<u8>, from: &mut TestNode, to: &mut TestNode, now: Instant) -> Vec<Bytes> {
+        let opened = to.cipher.open(&packet, from.address, now).unwrap();
+        let mut payloads: Vec<Bytes> = opened.payload.into_iter().collect();
+        for (address, reply) in opened.replies {
+            assert_eq!(address, from.address);
+            payloads.extend(deliver(reply, to, from, now));
         }
-        said
+        payloads
     }
 
-    fn say(text: &'static str, from: &mut Node, to: &mut Node, now: Instant) -> Vec<Bytes> {
-        let packet = from.cipher.seal_one(to.id, to.at, &Bytes::from_static(text.as_bytes()), now).unwrap();
+    fn send(text: &'static str, from: &mut TestNode, to: &mut TestNode, now: Instant) -> Vec<Bytes> {
+        let packet =
+            from.cipher.seal_one(to.id, to.address, &Bytes::from_static(text.as_bytes()), now).unwrap();
         deliver(packet, from, to, now)
     }
 
     #[test]
-    fn two_who_know_nothing_of_each_other_lose_no_word() {
+    fn first_contact_loses_no_payload() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        assert_eq!(say("first", &mut a, &mut b, now), ["first"]);
-        assert_eq!(say("second", &mut b, &mut a, now), ["second"]);
+        assert_eq!(send("first", &mut a, &mut b, now), ["first"]);
+        assert_eq!(send("second", &mut b, &mut a, now), ["second"]);
         // Both know now: one packet each, also after days without a word.
         for days in [0, 1, 3] {
             let later = now + Duration::from_secs(days * 86_400);
-            let packet = a.cipher.seal_one(b.id, b.at, &Bytes::from_static(b"x"), later).unwrap();
+            let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), later).unwrap();
             assert_eq!(packet.len(), OVERHEAD_BYTES + 1);
-            let opened = b.cipher.open(&packet, a.at, later + 200 * MS).unwrap();
-            assert_eq!((opened.said, opened.answers.len()), (Some("x".into()), 0));
+            let opened = b.cipher.open(&packet, a.address, later + 200 * MS).unwrap();
+            assert_eq!((opened.payload, opened.replies.len()), (Some("x".into()), 0));
         }
-        let started_anew = now + Duration::from_secs(4 * 86_400);
-        let mut b = node(2, 3, started_anew);
-        assert!(say("lost", &mut a, &mut b, started_anew).is_empty(), "it was for b's earlier run");
-        assert_eq!(say("heard", &mut a, &mut b, started_anew), ["heard"]);
+        let restarted_at = now + Duration::from_secs(4 * 86_400);
+        let mut b = node(2, 3, restarted_at);
+        assert!(send("lost", &mut a, &mut b, restarted_at).is_empty(), "it was for b's earlier run");
+        assert_eq!(send("heard", &mut a, &mut b, restarted_at), ["heard"]);
     }
 
     #[test]
-    fn nothing_counts_twice_or_late_or_for_another() {
+    fn rejects_replayed_stale_and_misdirected_packets() {
         let now = Instant::now();
         let (mut a, mut b, mut c) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
-        say("hello", &mut a, &mut b, now);
-        say("hello", &mut a, &mut c, now);
+        send("hello", &mut a, &mut b, now);
+        send("hello", &mut a, &mut c, now);
         let goodbye = Bytes::from_static(b"goodbye");
-        let kept = a.cipher.seal_one(b.id, b.at, &goodbye, now).unwrap();
-        let held_back = a.cipher.seal_one(b.id, b.at, &goodbye, now).unwrap();
+        let captured = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
+        let delayed = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
         // To another member than it was made for.
-        assert!(c.cipher.open(&kept, a.at, now).unwrap().said.is_none());
-        assert_eq!(b.cipher.open(&kept, a.at, now).unwrap().said, Some(goodbye.clone()));
-        assert_eq!(b.cipher.open(&kept, a.at, now), Err(Bad::Replayed));
-        assert_eq!(b.cipher.open(&kept, c.at, now + 1_000 * MS), Err(Bad::Replayed));
-        assert_eq!(a.cipher.open(&kept, b.at, now), Err(Bad::Replayed), "sent back to its sender");
+        assert!(c.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
+        assert_eq!(b.cipher.open(&captured, a.address, now).unwrap().payload, Some(goodbye.clone()));
+        assert_eq!(b.cipher.open(&captured, a.address, now), Err(BadInputKind::Replayed));
+        assert_eq!(b.cipher.open(&captured, c.address, now + 1_000 * MS), Err(BadInputKind::Replayed));
+        assert_eq!(
+            a.cipher.open(&captured, b.address, now),
+            Err(BadInputKind::Replayed),
+            "sent back to its sender"
+        );
         // One that never came counts for half a minute.
-        let later = now + FRESH + 10 * MS;
-        let opened = b.cipher.open(&held_back, a.at, later).unwrap();
-        assert!(opened.said.is_none() && opened.late);
-        assert_eq!(b.cipher.open(&held_back, a.at, later), Err(Bad::Replayed), "it is answered once");
+        let later = now + FRESHNESS_WINDOW + 10 * MS;
+        let opened = b.cipher.open(&delayed, a.address, later).unwrap();
+        assert!(opened.payload.is_none() && opened.stale);
+        assert_eq!(
+            b.cipher.open(&delayed, a.address, later),
+            Err(BadInputKind::Replayed),
+            "it is answered once"
+        );
         // Nor does it count after the receiver has started again and remembers nothing.
         let mut b = node(2, 9, now);
-        assert!(b.cipher.open(&kept, a.at, now).unwrap().said.is_none());
+        assert!(b.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
     }
 
     #[test]
-    fn a_replay_teaches_nobody_a_wrong_clock_and_answers_end() {
+    fn replay_does_not_corrupt_peer_clock_or_cause_reply_loop() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        let old = a.cipher.seal_one(b.id, b.at, &Bytes::from_static(b"x"), now).unwrap();
+        let old_packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         let mut a = node(1, 5, now);
-        assert_eq!(say("anew", &mut a, &mut b, now), ["anew"]);
+        assert_eq!(send("anew", &mut a, &mut b, now), ["anew"]);
         // A question of the former run: the answer goes to where it seems to come from, and ends there.
-        assert!(deliver(old.clone(), &mut a, &mut b, now).is_empty());
-        assert_eq!(b.cipher.open(&old, a.at, now), Err(Bad::Replayed));
-        assert_eq!(say("still", &mut b, &mut a, now), ["still"]);
-        assert_eq!(say("here", &mut a, &mut b, now), ["here"]);
+        assert!(deliver(old_packet.clone(), &mut a, &mut b, now).is_empty());
+        assert_eq!(b.cipher.open(&old_packet, a.address, now), Err(BadInputKind::Replayed));
+        assert_eq!(send("still", &mut b, &mut a, now), ["still"]);
+        assert_eq!(send("here", &mut a, &mut b, now), ["here"]);
     }
 
     #[test]
-    fn what_is_passed_on_to_another_node_or_from_another_address_makes_no_word_be_lost() {
+    fn forwarded_or_spoofed_packets_cause_no_loss() {
         let now = Instant::now();
         let (mut a, mut b, mut c) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
-        say("hello", &mut a, &mut b, now);
-        say("hello", &mut a, &mut c, now);
-        let word = Bytes::from_static(b"word");
-        let for_c = a.cipher.seal_one(c.id, c.at, &word, now).unwrap();
-        let opened = b.cipher.open(&for_c, a.at, now).unwrap();
-        assert_eq!(opened, Opened { late: true, ..Opened::default() }, "it is no question to b");
+        send("hello", &mut a, &mut b, now);
+        send("hello", &mut a, &mut c, now);
+        let payload = Bytes::from_static(b"word");
+        let packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
+        let opened = b.cipher.open(&packet_for_c, a.address, now).unwrap();
+        assert_eq!(opened, OpenedPacket { stale: true, ..OpenedPacket::default() }, "it is no question to b");
         // What b says to a, as if it came from c, tells a nothing of c.
-        let of_b = b.cipher.seal_one(a.id, a.at, &word, now).unwrap();
-        assert_eq!(a.cipher.open(&of_b, c.at, now).unwrap().said, Some(word.clone()));
-        let next = a.cipher.seal_one(c.id, c.at, &word, now).unwrap();
-        assert_eq!(c.cipher.open(&next, a.at, now).unwrap().said, Some(word));
+        let packet_from_b = b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
+        assert_eq!(a.cipher.open(&packet_from_b, c.address, now).unwrap().payload, Some(payload.clone()));
+        let next = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
+        assert_eq!(c.cipher.open(&next, a.address, now).unwrap().payload, Some(payload));
     }
 
     #[test]
-    fn whoever_is_quicker_with_a_copy_keeps_no_answer_from_its_sender() {
+    fn replies_reach_sender_even_if_copy_arrives_first() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        let (word, elsewhere) = (Bytes::from_static(b"word"), node(9, 9, now).at);
-        b.cipher.seal_one(a.id, a.at, &word, now).unwrap();
-        let question = a.cipher.seal_one(b.id, b.at, &word, now).unwrap();
-        let answers = b.cipher.open(&question, elsewhere, now).unwrap().answers;
-        assert_eq!(b.cipher.open(&question, a.at, now), Err(Bad::Replayed));
-        let [(first, _), (second, answer)] = answers.as_slice() else { panic!("{answers:?}") };
-        assert_eq!((*first, *second), (elsewhere, a.at));
+        let (payload, other_address) = (Bytes::from_static(b"word"), node(9, 9, now).address);
+        b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
+        let clock_request = a.cipher.seal_one(b.id, b.address, &payload, now).unwrap();
+        let replies = b.cipher.open(&clock_request, other_address, now).unwrap().replies;
+        assert_eq!(b.cipher.open(&clock_request, a.address, now), Err(BadInputKind::Replayed));
+        let [(first, _), (second, reply)] = replies.as_slice() else { panic!("{replies:?}") };
+        assert_eq!((*first, *second), (other_address, a.address));
         // The same with the answer: what waited goes where it was to go.
-        let held = a.cipher.open(answer, elsewhere, now).unwrap().answers;
-        let [(at, held)] = held.as_slice() else { panic!("{held:?}") };
-        assert_eq!(*at, b.at);
-        assert_eq!(b.cipher.open(held, a.at, now).unwrap().said, Some(word));
+        let replies = a.cipher.open(reply, other_address, now).unwrap().replies;
+        let [(address, flushed)] = replies.as_slice() else { panic!("{replies:?}") };
+        assert_eq!(*address, b.address);
+        assert_eq!(b.cipher.open(flushed, a.address, now).unwrap().payload, Some(payload));
     }
 
     #[test]
-    fn another_secret_or_an_altered_byte_opens_nothing() {
+    fn rejects_wrong_secret_and_altered_bytes() {
         let now = Instant::now();
-        let (mut a, mut b, mut stranger) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
-        say("hello", &mut a, &mut b, now);
-        stranger.cipher.set_keys(vec![key(7)]);
-        let packet = stranger.cipher.seal_one(b.id, b.at, &Bytes::from_static(b"x"), now).unwrap();
-        assert_eq!(b.cipher.open(&packet, stranger.at, now), Err(Bad::Seal));
+        let (mut a, mut b, mut non_member) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
+        send("hello", &mut a, &mut b, now);
+        non_member.cipher.set_keys(vec![key(7)]);
+        let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
+        assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
         // It knows which secret is used, and not the secret.
-        stranger.cipher.set_keys(vec![HeartbeatKey { id: key(1).id, key: [7; 32] }]);
-        let packet = stranger.cipher.seal_one(b.id, b.at, &Bytes::from_static(b"x"), now).unwrap();
-        assert_eq!(b.cipher.open(&packet, stranger.at, now), Err(Bad::Seal));
-        let packet = a.cipher.seal_one(b.id, b.at, &Bytes::from_static(b"said"), now).unwrap();
-        for at in 0..packet.len() {
+        non_member.cipher.set_keys(vec![HeartbeatKey { id: key(1).id, key: [7; 32] }]);
+        let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
+        assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
+        let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"said"), now).unwrap();
+        for offset in 0..packet.len() {
             let mut altered = packet.clone();
-            altered[at] ^= 1;
-            let wrong = if at < MAGIC.len() { Bad::Plain } else { Bad::Seal };
-            assert_eq!(b.cipher.open(&altered, a.at, now), Err(wrong), "byte {at}");
-            assert!(b.cipher.open(&packet[..at], a.at, now).is_err());
+            altered[offset] ^= 1;
+            let expected =
+                if offset < MAGIC.len() { BadInputKind::Unencrypted } else { BadInputKind::DecryptionFailed };
+            assert_eq!(b.cipher.open(&altered, a.address, now), Err(expected), "byte {offset}");
+            assert!(b.cipher.open(&packet[..offset], a.address, now).is_err());
         }
         assert!(!packet.windows(4).any(|bytes| bytes == b"said"));
-        assert_eq!(b.cipher.open(&packet, a.at, now).unwrap().said, Some("said".into()));
+        assert_eq!(b.cipher.open(&packet, a.address, now).unwrap().payload, Some("said".into()));
     }
 
     #[test]
-    fn secrets_change_one_after_the_other_without_a_lost_word() {
+    fn secret_rotation_loses_no_payload() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        say("hello", &mut a, &mut b, now);
+        send("hello", &mut a, &mut b, now);
         let steps = [vec![key(1), key(2)], vec![key(2), key(1)], vec![key(2)]];
         for keys in steps {
             a.cipher.set_keys(keys.clone());
-            assert_eq!(say("one", &mut a, &mut b, now), ["one"]);
-            assert_eq!(say("two", &mut b, &mut a, now), ["two"]);
+            assert_eq!(send("one", &mut a, &mut b, now), ["one"]);
+            assert_eq!(send("two", &mut b, &mut a, now), ["two"]);
             b.cipher.set_keys(keys);
-            assert_eq!(say("three", &mut a, &mut b, now), ["three"]);
-            assert_eq!(say("four", &mut b, &mut a, now), ["four"]);
+            assert_eq!(send("three", &mut a, &mut b, now), ["three"]);
+            assert_eq!(send("four", &mut b, &mut a, now), ["four"]);
         }
     }
 
     #[test]
-    fn what_is_remembered_stays_bounded() {
+    fn bounds_peer_and_replay_state() {
         let now = Instant::now();
-        let (mut a, b) = (node(1, 1, now), node(2, 2, now).at);
+        let (mut a, b) = (node(1, 1, now), node(2, 2, now).address);
         for other in 1..=4_000 {
             for _ in 0..10 {
                 a.cipher.seal_one(NodeId(other), b, &Bytes::from_static(b"x"), now);
             }
         }
         assert_eq!(a.cipher.peers.len(), PEERS_MAX);
-        assert!(a.cipher.peers.values().all(|peer| peer.held.len() <= HELD_MAX));
-        for run in 0..RUNS_MAX as u128 {
-            a.cipher.note(run.to_be_bytes(), 1, now).unwrap();
+        assert!(a.cipher.peers.values().all(|peer| peer.pending.len() <= PENDING_MAX));
+        for boot_id in 0..BOOT_IDS_MAX as u128 {
+            a.cipher.check_replay(boot_id.to_be_bytes(), 1, now).unwrap();
         }
-        assert_eq!(a.cipher.note([255; RUN_BYTES], 1, now), Err(Bad::TooMany));
-        assert_eq!(a.cipher.note([255; RUN_BYTES], 1, now + REMEMBERED), Ok(()));
-        assert_eq!(a.cipher.heard.len(), 1);
+        assert_eq!(a.cipher.check_replay([255; BOOT_ID_BYTES], 1, now), Err(BadInputKind::TooMany));
+        assert_eq!(a.cipher.check_replay([255; BOOT_ID_BYTES], 1, now + REPLAY_STATE_TTL), Ok(()));
+        assert_eq!(a.cipher.replay_state.len(), 1);
     }
 }

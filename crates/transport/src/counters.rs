@@ -10,16 +10,16 @@ macro_rules! counters {
 
         /// The totals as of one moment (each is read on its own).
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Snapshot { $($(#[$doc])* pub $name: u64,)* }
+        pub struct CounterSnapshot { $($(#[$doc])* pub $name: u64,)* }
 
         impl Counters {
             /// Reads all totals.
-            pub fn snapshot(&self) -> Snapshot {
-                Snapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
+            pub fn snapshot(&self) -> CounterSnapshot {
+                CounterSnapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
         }
 
-        impl Snapshot {
+        impl CounterSnapshot {
             /// Every total with its name, for metrics.
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)*]
@@ -100,73 +100,73 @@ counters! {
 
 /// What can be wrong with what arrives from outside.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bad {
+pub enum BadInputKind {
     /// A frame longer than allowed, or bytes that are no frame at all.
     TooLong,
     /// The connection ended in the middle of a frame.
-    Cut,
+    Truncated,
     /// The first frame was not Mangrove's or not readable.
-    FirstFrame,
+    InvalidFirstFrame,
     /// No wire version is common.
-    Version,
+    NoCommonVersion,
     /// Another cluster.
-    Cluster,
+    WrongCluster,
     /// Another node was meant.
-    Target,
+    WrongNode,
     /// The first frame took too long.
-    HelloTimeout,
+    HandshakeTimeout,
     /// Nothing was heard for too long.
-    Silent,
+    IdleTimeout,
     /// Too many connections.
     TooMany,
     /// A frame that the driver could not read.
-    Frame,
+    InvalidFrame,
     /// A datagram that is empty or too long.
-    Datagram,
+    InvalidDatagram,
     /// In the clear, where this node has a cluster secret.
-    Plain,
+    Unencrypted,
     /// Encrypted, where this node has no cluster secret.
-    Encrypted,
+    UnexpectedlyEncrypted,
     /// A certificate that is not accepted.
-    Certificate,
+    CertificateRejected,
     /// No TLS 1.3 as it must be.
-    Tls,
+    TlsProtocol,
     /// A datagram sealed by another secret, or altered.
-    Seal,
+    DecryptionFailed,
     /// A datagram that was taken before.
     Replayed,
 }
 
 impl Counters {
-    pub(super) fn bad(&self, bad: Bad) {
-        add(match bad {
-            Bad::TooLong => &self.bad_too_long,
-            Bad::Cut => &self.bad_cut,
-            Bad::FirstFrame => &self.bad_first_frame,
-            Bad::Version => &self.bad_version,
-            Bad::Cluster => &self.bad_cluster,
-            Bad::Target => &self.bad_target,
-            Bad::HelloTimeout => &self.bad_hello_timeout,
-            Bad::Silent => &self.bad_silent,
-            Bad::TooMany => &self.bad_too_many,
-            Bad::Frame => &self.bad_frame,
-            Bad::Datagram => &self.bad_datagram,
-            Bad::Plain => &self.bad_plain,
-            Bad::Encrypted => &self.bad_encrypted,
-            Bad::Certificate => &self.bad_certificate,
-            Bad::Tls => &self.bad_tls,
-            Bad::Seal => &self.bad_seal,
-            Bad::Replayed => &self.bad_replayed,
+    pub(super) fn record_bad_input(&self, kind: BadInputKind) {
+        increment(match kind {
+            BadInputKind::TooLong => &self.bad_too_long,
+            BadInputKind::Truncated => &self.bad_cut,
+            BadInputKind::InvalidFirstFrame => &self.bad_first_frame,
+            BadInputKind::NoCommonVersion => &self.bad_version,
+            BadInputKind::WrongCluster => &self.bad_cluster,
+            BadInputKind::WrongNode => &self.bad_target,
+            BadInputKind::HandshakeTimeout => &self.bad_hello_timeout,
+            BadInputKind::IdleTimeout => &self.bad_silent,
+            BadInputKind::TooMany => &self.bad_too_many,
+            BadInputKind::InvalidFrame => &self.bad_frame,
+            BadInputKind::InvalidDatagram => &self.bad_datagram,
+            BadInputKind::Unencrypted => &self.bad_plain,
+            BadInputKind::UnexpectedlyEncrypted => &self.bad_encrypted,
+            BadInputKind::CertificateRejected => &self.bad_certificate,
+            BadInputKind::TlsProtocol => &self.bad_tls,
+            BadInputKind::DecryptionFailed => &self.bad_seal,
+            BadInputKind::Replayed => &self.bad_replayed,
         });
     }
 }
 
 /// Adds one.
-pub(super) fn add(counter: &AtomicU64) {
+pub(super) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
 /// Adds a number of bytes or frames.
-pub(super) fn add_many(counter: &AtomicU64, many: usize) {
-    counter.fetch_add(many as u64, Ordering::Relaxed);
+pub(super) fn increment_by(counter: &AtomicU64, count: usize) {
+    counter.fetch_add(count as u64, Ordering::Relaxed);
 }

@@ -11,8 +11,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, mpsc};
 use tokio::time::{Instant, sleep};
 
-use super::cipher::{MAGIC, Opened};
-use super::counters::{Bad, add};
+use super::cipher::{MAGIC, OpenedPacket};
+use super::counters::{BadInputKind, increment};
 use super::dial::resolve;
 use super::shared::{Shared, lock};
 use crate::delay::DelayLine;
@@ -25,22 +25,22 @@ pub(super) struct Datagram {
 }
 
 /// A datagram and the `host:port` it is for.
-pub(super) type Addressed = (String, Datagram);
+pub(super) type AddressedDatagram = (String, Datagram);
 
 /// What a name resolved to; nothing when it failed.
-type Found = (String, Vec<SocketAddr>);
+type Resolution = (String, Vec<SocketAddr>);
 
 /// Names being resolved and not yet taken note of; each is one message.
-const FOUND_MAX: usize = 32;
+const RESOLUTIONS_QUEUED_MAX: usize = 32;
 
 /// Pause after a failure to receive, so that a lasting one does not become a busy loop.
-const RECEIVE_PAUSE: Duration = Duration::from_millis(50);
+const RECEIVE_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Hands received datagrams to the driver, until all stops.
-pub(super) async fn receive(socket: Arc<Udp>, shared: Arc<Shared>) {
-    let longest = shared.limits.datagram_bytes_max;
+pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
+    let bytes_max = shared.limits.datagram_bytes_max;
     // One byte more than allowed tells a datagram that is too long from one that just fits.
-    let mut buffer = vec![0; longest.saturating_add(1)];
+    let mut buffer = vec![0; bytes_max.saturating_add(1)];
     loop {
         let received = tokio::select! {
             received = socket.receive(&mut buffer) => received,
@@ -50,58 +50,67 @@ pub(super) async fn receive(socket: Arc<Udp>, shared: Arc<Shared>) {
             Ok(received) => received,
             Err(error) => {
                 tracing::debug!("cannot receive a datagram: {error}");
-                sleep(RECEIVE_PAUSE).await;
+                sleep(RECEIVE_BACKOFF).await;
                 continue;
             }
         };
-        if shared.isolation.holds() {
+        if shared.isolation.is_active() {
             continue;
         }
-        add(&shared.counters.datagrams_in);
+        increment(&shared.counters.datagrams_in);
         match buffer.get(..length) {
-            Some(bytes) if length > 0 && length <= longest => {
-                let Some(bytes) = open(&socket, &shared, bytes, from).await else { continue };
-                lock(&shared.names).heard(from);
-                let handed = tokio::select! {
-                    handed = shared.handoff.datagram(bytes, from) => handed,
+            Some(bytes) if length > 0 && length <= bytes_max => {
+                let Some(bytes) = open_datagram(&socket, &shared, bytes, from).await else { continue };
+                lock(&shared.dns_cache).record_source(from);
+                let delivered = tokio::select! {
+                    delivered = shared.event_sender.send_datagram(bytes, from) => delivered,
                     () = shared.stop.cancelled() => return,
                 };
-                if handed.is_err() {
+                if delivered.is_err() {
                     return;
                 }
             }
-            _ => shared.bad(from, Bad::Datagram, "a datagram is empty or longer than allowed"),
+            _ => shared.report_bad_input(
+                from,
+                BadInputKind::InvalidDatagram,
+                "a datagram is empty or longer than allowed",
+            ),
         }
     }
 }
 
 /// What a datagram says, if it counts. Where this node has keys it must be sealed, and may have to be answered.
-async fn open(socket: &Udp, shared: &Shared, bytes: &[u8], from: SocketAddr) -> Option<Bytes> {
+async fn open_datagram(
+    socket: &UdpSockets,
+    shared: &Shared,
+    bytes: &[u8],
+    from: SocketAddr,
+) -> Option<Bytes> {
     let Some(cipher) = &shared.cipher else {
         if bytes.starts_with(&MAGIC) {
-            let what = "a sealed heartbeat, and this node has no cluster secret: give it the sender's with --secret-file";
-            shared.bad(from, Bad::Encrypted, what);
+            let reason = "a sealed heartbeat, and this node has no cluster secret: give it the sender's with --secret-file";
+            shared.report_bad_input(from, BadInputKind::UnexpectedlyEncrypted, reason);
             return None;
         }
         return Some(Bytes::copy_from_slice(bytes));
     };
     let opened = lock(cipher).open(bytes, from, std::time::Instant::now());
     match opened {
-        Ok(Opened { said, answers, late }) => {
-            if late {
-                add(&shared.counters.datagrams_late);
+        Ok(OpenedPacket { payload, replies, stale }) => {
+            if stale {
+                increment(&shared.counters.datagrams_late);
             }
-            for (at, answer) in answers {
+            for (target, reply) in replies {
                 // Lost, it will be asked for again.
-                let _ = socket.send(&answer, at).await;
+                let _ = socket.send(&reply, target).await;
             }
-            said
+            payload
         }
-        Err(bad) => {
-            shared.bad(from, bad, match bad {
-                Bad::Plain => "a heartbeat in the clear: give its sender this node's cluster secret with --secret-file",
-                Bad::Seal => "a heartbeat sealed by another secret, or altered: compare --secret-file on both nodes",
-                Bad::Replayed => "a heartbeat that was sent before",
+        Err(kind) => {
+            shared.report_bad_input(from, kind, match kind {
+                BadInputKind::Unencrypted => "a heartbeat in the clear: give its sender this node's cluster secret with --secret-file",
+                BadInputKind::DecryptionFailed => "a heartbeat sealed by another secret, or altered: compare --secret-file on both nodes",
+                BadInputKind::Replayed => "a heartbeat that was sent before",
                 _ => "more senders of heartbeats than a cluster has",
             });
             None
@@ -110,25 +119,30 @@ async fn open(socket: &Udp, shared: &Shared, bytes: &[u8], from: SocketAddr) -> 
 }
 
 /// Sends what is queued, until all stops; what is queued by then still leaves.
-pub(super) async fn send(socket: Arc<Udp>, shared: Arc<Shared>, mut queue: mpsc::Receiver<Addressed>) {
-    let (found, mut found_out) = mpsc::channel(FOUND_MAX);
+pub(super) async fn send(
+    socket: Arc<UdpSockets>,
+    shared: Arc<Shared>,
+    mut queue: mpsc::Receiver<AddressedDatagram>,
+) {
+    let (resolutions, mut resolution_receiver) = mpsc::channel(RESOLUTIONS_QUEUED_MAX);
     // Those on their way are at most as many as may wait to be sent.
-    let (mut line, held_max) = (DelayLine::new(shared.limits.send_delay), shared.limits.datagrams_out_max);
-    let sender = Sender { socket, shared: Arc::clone(&shared), found };
+    let (mut delay_line, delayed_max) =
+        (DelayLine::new(shared.limits.send_delay), shared.limits.datagrams_out_max);
+    let sender = DatagramSender { socket, shared: Arc::clone(&shared), resolutions };
     loop {
         tokio::select! {
             biased;
-            Some((address, addresses)) = found_out.recv() => sender.found(&address, &addresses).await,
-            () = line.due() => {
-                while let Some((address, datagram)) = line.pop(Instant::now()) {
-                    sender.take(address, datagram).await;
+            Some((address, addresses)) = resolution_receiver.recv() => sender.handle_resolved(&address, &addresses).await,
+            () = delay_line.wait_until_due() => {
+                while let Some((address, datagram)) = delay_line.pop(Instant::now()) {
+                    sender.dispatch(address, datagram).await;
                 }
             }
-            Some(addressed) = queue.recv(), if line.len() < held_max.max(1) => {
-                line.push(Instant::now(), addressed);
+            Some(addressed) = queue.recv(), if delay_line.len() < delayed_max.max(1) => {
+                delay_line.push(Instant::now(), addressed);
                 // Without a delay it leaves at once.
-                if let Some((address, datagram)) = line.pop(Instant::now()) {
-                    sender.take(address, datagram).await;
+                if let Some((address, datagram)) = delay_line.pop(Instant::now()) {
+                    sender.dispatch(address, datagram).await;
                 }
             }
             () = shared.stop.cancelled() => return,
@@ -136,66 +150,72 @@ pub(super) async fn send(socket: Arc<Udp>, shared: Arc<Shared>, mut queue: mpsc:
     }
 }
 
-struct Sender {
-    socket: Arc<Udp>,
+struct DatagramSender {
+    socket: Arc<UdpSockets>,
     shared: Arc<Shared>,
-    found: mpsc::Sender<Found>,
+    resolutions: mpsc::Sender<Resolution>,
 }
 
-impl Sender {
-    async fn take(&self, address: String, datagram: Datagram) {
-        let plan = lock(&self.shared.names).plan(&address, &datagram, Instant::now());
+impl DatagramSender {
+    async fn dispatch(&self, address: String, datagram: Datagram) {
+        let plan = lock(&self.shared.dns_cache).plan(&address, &datagram, Instant::now());
         if plan.dropped {
-            add(&self.shared.counters.datagrams_dropped);
+            increment(&self.shared.counters.datagrams_dropped);
         }
-        if !plan.to.is_empty() {
-            self.send_one(&address, &plan.to, &datagram).await;
+        if !plan.targets.is_empty() {
+            self.send_to_targets(&address, &plan.targets, &datagram).await;
         }
-        if plan.resolve {
+        if plan.should_resolve {
             self.resolve(address);
         }
     }
 
     /// Resolves in a task of its own, so that nothing waits for it.
     fn resolve(&self, address: String) {
-        let (shared, found) = (Arc::clone(&self.shared), self.found.clone());
+        let (shared, resolutions) = (Arc::clone(&self.shared), self.resolutions.clone());
         self.shared.spawn(async move {
-            let addresses = resolve(&address, shared.limits.resolve_time_max).await.unwrap_or_default();
+            let addresses = resolve(&address, shared.limits.resolve_timeout).await.unwrap_or_default();
             // The sender is gone only when all has stopped.
-            let _ = found.send((address, addresses)).await;
+            let _ = resolutions.send((address, addresses)).await;
         });
     }
 
-    async fn found(&self, address: &str, addresses: &[SocketAddr]) {
-        let (to, held) = lock(&self.shared.names).found(address, addresses, Instant::now());
-        for datagram in held {
-            if to.is_empty() {
-                add(&self.shared.counters.datagrams_dropped);
+    async fn handle_resolved(&self, address: &str, addresses: &[SocketAddr]) {
+        let (targets, pending) =
+            lock(&self.shared.dns_cache).handle_resolved(address, addresses, Instant::now());
+        for datagram in pending {
+            if targets.is_empty() {
+                increment(&self.shared.counters.datagrams_dropped);
             } else {
-                self.send_one(address, &to, &datagram).await;
+                self.send_to_targets(address, &targets, &datagram).await;
             }
         }
     }
 
     /// Sends it to each of these places, which are one node's. It is lost if it can go to none.
-    async fn send_one(&self, address: &str, places: &[SocketAddr], Datagram { to, bytes }: &Datagram) {
+    async fn send_to_targets(
+        &self,
+        address: &str,
+        targets: &[SocketAddr],
+        Datagram { to, bytes }: &Datagram,
+    ) {
         let packets = match &self.shared.cipher {
-            Some(cipher) => lock(cipher).seal(*to, places, bytes, std::time::Instant::now()),
-            None => places.iter().map(|at| (*at, bytes.to_vec())).collect(),
+            Some(cipher) => lock(cipher).seal(*to, targets, bytes, std::time::Instant::now()),
+            None => targets.iter().map(|target| (*target, bytes.to_vec())).collect(),
         };
         let mut sent = false;
-        for (at, packet) in packets {
-            match self.socket.send(&packet, at).await {
+        for (target, packet) in packets {
+            match self.socket.send(&packet, target).await {
                 Ok(()) => {
                     sent = true;
-                    add(&self.shared.counters.datagrams_out);
+                    increment(&self.shared.counters.datagrams_out);
                 }
-                Err(error) => tracing::debug!(address, %at, "cannot send a datagram: {error}"),
+                Err(error) => tracing::debug!(address, at = %target, "cannot send a datagram: {error}"),
             }
         }
         if !sent {
-            add(&self.shared.counters.datagrams_dropped);
-            lock(&self.shared.names).failed(address);
+            increment(&self.shared.counters.datagrams_dropped);
+            lock(&self.shared.dns_cache).invalidate(address);
         }
     }
 }
@@ -204,7 +224,7 @@ impl Sender {
 
 /// An address as people write it. A socket for both families shows one of IPv4 as one of IPv6, and would else have two names for
 /// one machine.
-pub(super) fn plain(address: SocketAddr) -> SocketAddr {
+pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) if v6.ip().to_ipv4_mapped().is_some() => {
             SocketAddr::new(v6.ip().to_canonical(), v6.port())
@@ -215,34 +235,34 @@ pub(super) fn plain(address: SocketAddr) -> SocketAddr {
 
 /// Sends to addresses of either family, and receives on the gossip port.
 #[derive(Debug)]
-pub(super) struct Udp {
-    bound: UdpSocket,
+pub(super) struct UdpSockets {
+    primary: UdpSocket,
     /// Bound to nothing, as those that make connections are: for addresses to which the other one cannot send. Made once there
     /// is such an address.
-    free: OnceCell<UdpSocket>,
+    fallback: OnceCell<UdpSocket>,
 }
 
-impl Udp {
-    pub(super) fn new(bound: UdpSocket) -> Udp {
-        Udp { bound, free: OnceCell::new() }
+impl UdpSockets {
+    pub(super) fn new(primary: UdpSocket) -> UdpSockets {
+        UdpSockets { primary, fallback: OnceCell::new() }
     }
 
     /// A datagram for the gossip port, and where it comes from.
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let (length, from) = self.bound.recv_from(buffer).await?;
-        Ok((length, plain(from)))
+        let (length, from) = self.primary.recv_from(buffer).await?;
+        Ok((length, canonical_address(from)))
     }
 
     /// Sends a datagram, by the gossip port where that can be.
     pub(super) async fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
-        let Err(error) = send_by(&self.bound, bytes, to).await else { return Ok(()) };
-        let free = self.free.get_or_try_init(unbound).await;
-        let Ok(free) = free else { return Err(error) };
-        send_by(free, bytes, to).await.map_err(|_| error)
+        let Err(error) = send_via(&self.primary, bytes, to).await else { return Ok(()) };
+        let fallback = self.fallback.get_or_try_init(bind_fallback).await;
+        let Ok(fallback) = fallback else { return Err(error) };
+        send_via(fallback, bytes, to).await.map_err(|_| error)
     }
 }
 
-async fn send_by(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
+async fn send_via(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
     let to = match to {
         SocketAddr::V4(v4) if socket.local_addr()?.is_ipv6() => {
             SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
@@ -253,7 +273,7 @@ async fn send_by(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) -> io::Result
 }
 
 /// For both families, where this machine has both.
-async fn unbound() -> io::Result<UdpSocket> {
+async fn bind_fallback() -> io::Result<UdpSocket> {
     match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await {
         Ok(socket) => Ok(socket),
         Err(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await,
@@ -265,29 +285,31 @@ mod tests {
     use super::*;
 
     /// Bound there, if this machine has such addresses.
-    async fn bound(address: &str) -> Option<Udp> {
-        UdpSocket::bind(address).await.ok().map(Udp::new)
+    async fn try_bind(address: &str) -> Option<UdpSockets> {
+        UdpSocket::bind(address).await.ok().map(UdpSockets::new)
     }
 
     #[tokio::test]
-    async fn datagrams_reach_either_family_from_a_socket_of_either() {
+    async fn sends_between_ipv4_and_ipv6_sockets() {
         for from in ["127.0.0.1:0", "0.0.0.0:0", "[::1]:0", "[::]:0"] {
             for to in ["127.0.0.1:0", "[::1]:0"] {
-                let (Some(from), Some(to)) = (bound(from).await, bound(to).await) else { continue };
+                let (Some(from), Some(to)) = (try_bind(from).await, try_bind(to).await) else { continue };
                 let mut buffer = [0; 8];
-                from.send(b"here", to.bound.local_addr().unwrap()).await.unwrap();
+                from.send(b"here", to.primary.local_addr().unwrap()).await.unwrap();
                 assert_eq!(to.receive(&mut buffer).await.unwrap().0, 4);
             }
         }
     }
 
     #[tokio::test]
-    async fn an_ipv4_address_is_shown_as_one() {
-        let (Some(both), Some(v4)) = (bound("[::]:0").await, bound("127.0.0.1:0").await) else { return };
-        let port = both.bound.local_addr().unwrap().port();
+    async fn reports_ipv4_mapped_sender_as_ipv4() {
+        let (Some(dual_stack), Some(v4)) = (try_bind("[::]:0").await, try_bind("127.0.0.1:0").await) else {
+            return;
+        };
+        let port = dual_stack.primary.local_addr().unwrap().port();
         v4.send(b"here", SocketAddr::from(([127, 0, 0, 1], port))).await.unwrap();
-        let from = both.receive(&mut [0; 8]).await.unwrap().1;
-        assert_eq!(from, v4.bound.local_addr().unwrap());
-        assert_eq!(plain("[::1]:7711".parse().unwrap()).to_string(), "[::1]:7711");
+        let from = dual_stack.receive(&mut [0; 8]).await.unwrap().1;
+        assert_eq!(from, v4.primary.local_addr().unwrap());
+        assert_eq!(canonical_address("[::1]:7711".parse().unwrap()).to_string(), "[::1]:7711");
     }
 }

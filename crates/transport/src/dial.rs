@@ -13,12 +13,14 @@ use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use crate::hello::{Answer, Hello, Identity, PRELUDE_BYTES, Purpose, Refusal, Welcome, encode_join};
-use crate::keys::Keys;
+use crate::handshake::{
+    ConnectionPurpose, HEADER_BYTES, HandshakeResponse, Hello, Identity, Refusal, Welcome, encode_join,
+};
+use crate::keys::ClusterKeys;
 use crate::limits::Limits;
-use crate::secured::{self, Proof, Reader, Secured, TlsError, Writer};
 use crate::shared::Shared;
-use crate::stream::{Patient, codec, write_frames};
+use crate::stream::{ReadTimeout, codec, write_frames};
+use crate::tls::{self, PeerAuth, PeerStream, Reader, TlsError, Writer};
 
 /// No name is taken to have more addresses than this.
 const ADDRESSES_MAX: usize = 16;
@@ -32,144 +34,155 @@ pub(super) enum DialError {
     Io { remote: SocketAddr, source: io::Error },
     #[error("{remote} {refusal}")]
     Refused { remote: SocketAddr, refusal: Refusal },
-    #[error("{remote} is not who it should be: {}", tls_error.what)]
-    Unproven { remote: SocketAddr, tls_error: TlsError },
-    #[error("{remote} answered what it must not: {what}")]
-    BadAnswer { remote: SocketAddr, what: String },
+    #[error("{remote} is not who it should be: {}", tls_error.message)]
+    Untrusted { remote: SocketAddr, tls_error: TlsError },
+    #[error("{remote} answered what it must not: {reason}")]
+    BadResponse { remote: SocketAddr, reason: String },
     #[error("a drill holds this node apart")]
     Isolated,
 }
 
-pub(super) type FrameReader = FramedRead<Patient<Reader>, LengthDelimitedCodec>;
+pub(super) type FrameReader = FramedRead<ReadTimeout<Reader>, LengthDelimitedCodec>;
 
 /// A connection on which frames may be sent.
 #[derive(Debug)]
-pub(super) struct Dialed {
+pub(super) struct OutboundConnection {
     pub reader: FrameReader,
     pub writer: Writer,
-    pub proof: Proof,
+    pub auth: PeerAuth,
     pub welcome: Welcome,
-    pub wire: u16,
+    pub wire_version: u16,
 }
 
 /// To whom a connection goes, and what is asked there.
-pub(super) struct Question<'a> {
+pub(super) struct HandshakeParams<'a> {
     pub limits: &'a Limits,
-    pub keys: Option<&'a Keys>,
+    pub keys: Option<&'a ClusterKeys>,
     /// What the other side's certificate must name.
-    pub name: Option<ServerName<'static>>,
-    pub first: Bytes,
-    pub answer_bytes_max: usize,
+    pub server_name: Option<ServerName<'static>>,
+    pub first_frame: Bytes,
+    pub response_bytes_max: usize,
     /// For all that follows the connecting.
-    pub time_max: Duration,
+    pub time_limit: Duration,
 }
 
 /// All addresses that `host:port` stands for at this moment.
-pub(super) async fn resolve(address: &str, time_max: Duration) -> Result<Vec<SocketAddr>, DialError> {
-    let failed = |source| DialError::Resolve { address: address.to_owned(), source };
-    let looked_up = timeout(time_max, tokio::net::lookup_host(address)).await;
-    let found = looked_up.map_err(|_| failed(io::ErrorKind::TimedOut.into()))?.map_err(failed)?;
-    let found: Vec<SocketAddr> = found.take(ADDRESSES_MAX).collect();
-    if found.is_empty() {
-        return Err(failed(io::ErrorKind::NotFound.into()));
+pub(super) async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<SocketAddr>, DialError> {
+    let resolve_error = |source| DialError::Resolve { address: address.to_owned(), source };
+    let lookup = timeout(time_limit, tokio::net::lookup_host(address)).await;
+    let addresses =
+        lookup.map_err(|_| resolve_error(io::ErrorKind::TimedOut.into()))?.map_err(resolve_error)?;
+    let addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
+    if addresses.is_empty() {
+        return Err(resolve_error(io::ErrorKind::NotFound.into()));
     }
-    Ok(found)
+    Ok(addresses)
 }
 
 /// Connects to a peer, trying every address of its name.
 pub(super) async fn dial(
     shared: &Shared,
-    me: &Identity,
+    identity: &Identity,
     peer: NodeId,
     address: &str,
-    purpose: Purpose,
-) -> Result<Dialed, DialError> {
-    let mut first_error = None;
+    purpose: ConnectionPurpose,
+) -> Result<OutboundConnection, DialError> {
+    let mut best_error = None;
     let (limits, keys) = (&shared.limits, shared.keys());
-    let name = keys.as_ref().and_then(|keys| keys.name(Some(peer), address));
-    for remote in resolve(address, limits.resolve_time_max).await? {
-        match dial_one(limits, (keys.as_deref(), name.clone()), me, (peer, remote), purpose).await {
-            Ok(dialed) => return Ok(dialed),
-            Err(error) => keep_better(&mut first_error, error),
+    let server_name = keys.as_ref().and_then(|keys| keys.server_name(Some(peer), address));
+    for remote in resolve(address, limits.resolve_timeout).await? {
+        match dial_address(limits, (keys.as_deref(), server_name.clone()), identity, (peer, remote), purpose)
+            .await
+        {
+            Ok(connection) => return Ok(connection),
+            Err(error) => keep_most_informative(&mut best_error, error),
         }
     }
-    Err(first_error.unwrap_or(DialError::Resolve {
+    Err(best_error.unwrap_or(DialError::Resolve {
         address: address.to_owned(),
         source: io::ErrorKind::NotFound.into(),
     }))
 }
 
 /// Of several failures a refusal says most, by either side, then the first.
-pub(super) fn keep_better(kept: &mut Option<DialError>, error: DialError) {
-    let refused = |error: &DialError| matches!(error, DialError::Refused { .. } | DialError::Unproven { .. });
-    let says_more = match kept {
+pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: DialError) {
+    let is_refusal =
+        |error: &DialError| matches!(error, DialError::Refused { .. } | DialError::Untrusted { .. });
+    let is_better = match best_error {
         None => true,
-        Some(kept) => !refused(kept) && refused(&error),
+        Some(current) => !is_refusal(current) && is_refusal(&error),
     };
-    if says_more {
-        *kept = Some(error);
+    if is_better {
+        *best_error = Some(error);
     }
 }
 
-async fn dial_one(
+async fn dial_address(
     limits: &Limits,
-    (keys, name): (Option<&Keys>, Option<ServerName<'static>>),
-    me: &Identity,
+    (keys, server_name): (Option<&ClusterKeys>, Option<ServerName<'static>>),
+    identity: &Identity,
     (peer, remote): (NodeId, SocketAddr),
-    purpose: Purpose,
-) -> Result<Dialed, DialError> {
+    purpose: ConnectionPurpose,
+) -> Result<OutboundConnection, DialError> {
     let hello = Hello {
-        cluster: me.cluster,
-        from: me.node,
+        cluster: identity.cluster,
+        from: identity.node,
         to: Some(peer),
-        incarnation: me.incarnation,
-        name: me.name.clone(),
-        contact: me.contact.clone(),
+        incarnation: identity.incarnation,
+        name: identity.name.clone(),
+        contact: identity.contact.clone(),
     };
-    let bad = |what: String| DialError::BadAnswer { remote, what };
-    let first = hello.encode(purpose, (limits.wire_min, limits.wire_max)).map_err(|e| bad(e.to_string()))?;
-    let (answer_bytes_max, time_max) = (limits.hello_bytes_max, limits.hello_time_max);
-    let question = Question { limits, keys, name, first, answer_bytes_max, time_max };
-    let (reader, writer, proof, answer) = exchange(question, remote).await?;
-    match answer {
-        Answer::Welcome { welcome, .. } if welcome.from != peer => {
-            Err(bad(format!("it is node {}", welcome.from)))
+    let bad_response = |reason: String| DialError::BadResponse { remote, reason };
+    let first_frame = hello
+        .encode(purpose, (limits.wire_version_min, limits.wire_version_max))
+        .map_err(|e| bad_response(e.to_string()))?;
+    let (response_bytes_max, time_limit) = (limits.hello_bytes_max, limits.handshake_timeout);
+    let params = HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit };
+    let (reader, writer, auth, response) = connect_and_handshake(params, remote).await?;
+    match response {
+        HandshakeResponse::Welcome { welcome, .. } if welcome.from != peer => {
+            Err(bad_response(format!("it is node {}", welcome.from)))
         }
-        Answer::Welcome { wire, .. } if wire < limits.wire_min || wire > limits.wire_max => {
-            Err(bad(format!("wire version {wire}")))
+        HandshakeResponse::Welcome { wire_version, .. }
+            if wire_version < limits.wire_version_min || wire_version > limits.wire_version_max =>
+        {
+            Err(bad_response(format!("wire version {wire_version}")))
         }
-        Answer::Welcome { wire, welcome } => Ok(Dialed { reader, writer, proof, welcome, wire }),
-        Answer::Refused(refusal) => Err(DialError::Refused { remote, refusal }),
-        Answer::Joined(_) => Err(bad("the answer to another question".to_owned())),
+        HandshakeResponse::Welcome { wire_version, welcome } => {
+            Ok(OutboundConnection { reader, writer, auth, welcome, wire_version })
+        }
+        HandshakeResponse::Refused(refusal) => Err(DialError::Refused { remote, refusal }),
+        HandshakeResponse::Joined(_) => Err(bad_response("the answer to another question".to_owned())),
     }
 }
 
 /// Connects to one address, has it prove itself, sends the first frame and reads its answer.
-pub(super) async fn exchange(
-    question: Question<'_>,
+pub(super) async fn connect_and_handshake(
+    params: HandshakeParams<'_>,
     remote: SocketAddr,
-) -> Result<(FrameReader, Writer, Proof, Answer), DialError> {
-    let Question { limits, keys, name, first, answer_bytes_max, time_max } = question;
-    let failed = |source: io::Error| match TlsError::within(&source) {
-        Some(tls_error) => DialError::Unproven { remote, tls_error },
+) -> Result<(FrameReader, Writer, PeerAuth, HandshakeResponse), DialError> {
+    let HandshakeParams { limits, keys, server_name, first_frame, response_bytes_max, time_limit } = params;
+    let dial_error = |source: io::Error| match TlsError::from_io_error(&source) {
+        Some(tls_error) => DialError::Untrusted { remote, tls_error },
         None => DialError::Io { remote, source },
     };
-    let late = |_| failed(io::ErrorKind::TimedOut.into());
-    let connected = timeout(limits.connect_time_max, TcpStream::connect(remote)).await;
-    let stream = connected.map_err(late)?.map_err(failed)?;
-    stream.set_nodelay(true).map_err(failed)?;
-    let asked = async {
-        let Secured { reader, mut writer, proof } = secured::call(keys, name, stream).await?;
-        let reader = Patient::new(reader, limits.silence_max);
-        let mut reader = FramedRead::new(reader, codec(answer_bytes_max));
-        write_frames(&mut writer, &[first], &mut BytesMut::new(), time_max).await?;
-        let answer = reader.next().await.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))?;
-        Ok::<_, io::Error>((reader, writer, proof, answer))
+    let timeout_error = |_| dial_error(io::ErrorKind::TimedOut.into());
+    let connected = timeout(limits.connect_timeout, TcpStream::connect(remote)).await;
+    let stream = connected.map_err(timeout_error)?.map_err(dial_error)?;
+    stream.set_nodelay(true).map_err(dial_error)?;
+    let handshake = async {
+        let PeerStream { reader, mut writer, auth } = tls::connect(keys, server_name, stream).await?;
+        let reader = ReadTimeout::new(reader, limits.idle_timeout);
+        let mut reader = FramedRead::new(reader, codec(response_bytes_max));
+        write_frames(&mut writer, &[first_frame], &mut BytesMut::new(), time_limit).await?;
+        let response = reader.next().await.unwrap_or(Err(io::ErrorKind::UnexpectedEof.into()))?;
+        Ok::<_, io::Error>((reader, writer, auth, response))
     };
-    let (reader, writer, proof, answer) = timeout(time_max, asked).await.map_err(late)?.map_err(failed)?;
-    let answer =
-        Answer::decode(answer.freeze()).map_err(|e| DialError::BadAnswer { remote, what: e.to_string() })?;
-    Ok((reader, writer, proof, answer))
+    let (reader, writer, auth, response) =
+        timeout(time_limit, handshake).await.map_err(timeout_error)?.map_err(dial_error)?;
+    let response = HandshakeResponse::decode(response.freeze())
+        .map_err(|e| DialError::BadResponse { remote, reason: e.to_string() })?;
+    Ok((reader, writer, auth, response))
 }
 
 // Asking to join: one question and one answer on a connection of its own.
@@ -187,7 +200,7 @@ pub enum JoinError {
     },
     /// Nobody answers at any of the name's addresses.
     #[error("{address} does not answer: {source}")]
-    NoAnswer {
+    Unreachable {
         /// The address as given.
         address: String,
         /// What happened at the first of its addresses.
@@ -202,20 +215,20 @@ pub enum JoinError {
         refusal: Refusal,
     },
     /// Somebody answers, and one of the two does not prove that it belongs to the other's cluster.
-    #[error("{address} is not trusted: {what}")]
-    Unproven {
+    #[error("{address} is not trusted: {reason}")]
+    Untrusted {
         /// The address as given.
         address: String,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// What answers is not Mangrove.
-    #[error("{address} answers, but not as a Mangrove node: {what}")]
-    BadAnswer {
+    #[error("{address} answers, but not as a Mangrove node: {reason}")]
+    BadResponse {
         /// The address as given.
         address: String,
         /// What is wrong.
-        what: String,
+        reason: String,
     },
     /// The request has more bytes than the other side takes. Nothing was sent.
     #[error("a request to join may have {max} bytes, this one has {length}")]
@@ -234,59 +247,63 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
     if length > max {
         return Err(JoinError::TooLong { length, max });
     }
-    let named = |error| JoinError::from_dial(address, error);
-    let first = encode_join(limits.wire_min, limits.wire_max, request);
-    let mut kept = None;
-    for remote in resolve(address, limits.resolve_time_max).await.map_err(named)? {
-        let question = Question {
+    let join_error = |error| JoinError::from_dial(address, error);
+    let first_frame = encode_join(limits.wire_version_min, limits.wire_version_max, request);
+    let mut best_error = None;
+    for remote in resolve(address, limits.resolve_timeout).await.map_err(join_error)? {
+        let params = HandshakeParams {
             limits,
             keys: keys.as_deref(),
-            name: keys.as_ref().and_then(|keys| keys.name(None, address)),
-            first: first.clone(),
-            answer_bytes_max: limits.frame_bytes_max.saturating_add(PRELUDE_BYTES),
-            time_max: limits.join_time_max,
+            server_name: keys.as_ref().and_then(|keys| keys.server_name(None, address)),
+            first_frame: first_frame.clone(),
+            response_bytes_max: limits.frame_bytes_max.saturating_add(HEADER_BYTES),
+            time_limit: limits.join_timeout,
         };
-        match exchange(question, remote).await.map(|(_, _, _, answer)| answer) {
-            Ok(Answer::Joined(answer)) => return Ok(answer),
-            Ok(Answer::Refused(refusal)) => keep_better(&mut kept, DialError::Refused { remote, refusal }),
-            Ok(Answer::Welcome { .. }) => {
-                let what = "the answer to another question".to_owned();
-                keep_better(&mut kept, DialError::BadAnswer { remote, what });
+        match connect_and_handshake(params, remote).await.map(|(_, _, _, response)| response) {
+            Ok(HandshakeResponse::Joined(response)) => return Ok(response),
+            Ok(HandshakeResponse::Refused(refusal)) => {
+                keep_most_informative(&mut best_error, DialError::Refused { remote, refusal })
+            }
+            Ok(HandshakeResponse::Welcome { .. }) => {
+                let reason = "the answer to another question".to_owned();
+                keep_most_informative(&mut best_error, DialError::BadResponse { remote, reason });
             }
             Err(error) => {
-                shared.count_unproven(&error);
-                keep_better(&mut kept, error);
+                shared.record_tls_failure(&error);
+                keep_most_informative(&mut best_error, error);
             }
         }
     }
-    Err(kept.map_or_else(|| JoinError::nobody(address), named))
+    Err(best_error.map_or_else(|| JoinError::no_addresses(address), join_error))
 }
 
 impl JoinError {
     /// Whether a Mangrove node has answered, and none of the two can say whose.
-    pub fn is_by_a_node(&self) -> bool {
-        matches!(self, JoinError::Refused { .. } | JoinError::Unproven { .. })
+    pub fn is_rejection(&self) -> bool {
+        matches!(self, JoinError::Refused { .. } | JoinError::Untrusted { .. })
     }
 
-    fn nobody(address: &str) -> JoinError {
-        JoinError::NoAnswer { address: address.to_owned(), source: io::ErrorKind::NotFound.into() }
+    fn no_addresses(address: &str) -> JoinError {
+        JoinError::Unreachable { address: address.to_owned(), source: io::ErrorKind::NotFound.into() }
     }
 
     /// This node is held apart from all others.
     pub(super) fn isolated(address: &str) -> JoinError {
         let source = io::Error::other("a drill holds this node apart");
-        JoinError::NoAnswer { address: address.to_owned(), source }
+        JoinError::Unreachable { address: address.to_owned(), source }
     }
 
     fn from_dial(address: &str, error: DialError) -> JoinError {
         let address = address.to_owned();
         match error {
             DialError::Resolve { source, .. } => JoinError::Resolve { address, source },
-            DialError::Io { source, .. } => JoinError::NoAnswer { address, source },
+            DialError::Io { source, .. } => JoinError::Unreachable { address, source },
             DialError::Refused { refusal, .. } => JoinError::Refused { address, refusal },
-            DialError::Unproven { tls_error, .. } => JoinError::Unproven { address, what: tls_error.what },
+            DialError::Untrusted { tls_error, .. } => {
+                JoinError::Untrusted { address, reason: tls_error.message }
+            }
             DialError::Isolated => JoinError::isolated(&address),
-            DialError::BadAnswer { what, .. } => JoinError::BadAnswer { address, what },
+            DialError::BadResponse { reason, .. } => JoinError::BadResponse { address, reason },
         }
     }
 }

@@ -17,33 +17,33 @@ impl Default for Isolation {
 
 impl Isolation {
     /// From now on for this long, whatever was asked before; none ends it.
-    pub(super) fn set(&self, how_long: Option<Duration>) {
-        self.0.send_replace(how_long.and_then(|time| Instant::now().checked_add(time)));
+    pub(super) fn set(&self, duration: Option<Duration>) {
+        self.0.send_replace(duration.and_then(|duration| Instant::now().checked_add(duration)));
     }
 
     /// Whether it holds now.
-    pub(super) fn holds(&self) -> bool {
-        holds(*self.0.borrow())
+    pub(super) fn is_active(&self) -> bool {
+        is_active(*self.0.borrow())
     }
 
     /// Waits until it holds.
-    pub(super) async fn begun(&self) {
-        let mut seen = self.0.subscribe();
+    pub(super) async fn wait_until_active(&self) {
+        let mut receiver = self.0.subscribe();
         // The sender lives in `self`.
-        let _ = seen.wait_for(|until| holds(*until)).await;
+        let _ = receiver.wait_for(|until| is_active(*until)).await;
     }
 
     /// Does something unless it holds, or begins meanwhile: then none.
-    pub(super) async fn unless<T>(&self, doing: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn run_unless_active<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            () = self.begun() => None,
-            done = doing => Some(done),
+            () = self.wait_until_active() => None,
+            output = future => Some(output),
         }
     }
 }
 
-fn holds(until: Option<Instant>) -> bool {
+fn is_active(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() < until)
 }
 
@@ -56,30 +56,30 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
 
     #[tokio::test]
-    async fn it_ends_by_itself_or_when_told() {
+    async fn ends_on_timeout_or_when_cleared() {
         let isolation = Isolation::default();
-        assert!(!isolation.holds());
+        assert!(!isolation.is_active());
         isolation.set(Some(100 * MS));
-        isolation.begun().await;
+        isolation.wait_until_active().await;
         sleep(110 * MS).await;
-        assert!(!isolation.holds());
+        assert!(!isolation.is_active());
         isolation.set(Some(3_600_000 * MS));
-        assert!(isolation.holds());
+        assert!(isolation.is_active());
         isolation.set(None);
-        assert!(!isolation.holds());
-        assert!(timeout(10 * MS, isolation.begun()).await.is_err());
+        assert!(!isolation.is_active());
+        assert!(timeout(10 * MS, isolation.wait_until_active()).await.is_err());
     }
 
     #[tokio::test]
-    async fn what_is_done_is_cut_short_when_it_begins() {
+    async fn cancels_running_future_when_activated() {
         let isolation = Isolation::default();
-        assert_eq!(isolation.unless(async { 7 }).await, Some(7));
-        let long = isolation.unless(sleep(3_600_000 * MS));
-        let cut = async {
+        assert_eq!(isolation.run_unless_active(async { 7 }).await, Some(7));
+        let long_sleep = isolation.run_unless_active(sleep(3_600_000 * MS));
+        let activate = async {
             sleep(10 * MS).await;
             isolation.set(Some(10_000 * MS));
         };
-        assert_eq!(tokio::join!(long, cut).0, None);
-        assert_eq!(isolation.unless(async { 7 }).await, None);
+        assert_eq!(tokio::join!(long_sleep, activate).0, None);
+        assert_eq!(isolation.run_unless_active(async { 7 }).await, None);
     }
 }

@@ -11,142 +11,142 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::counters::{add, add_many};
-use super::dial::{DialError, Dialed, dial};
-use super::hello::Purpose;
-use super::incoming::{DriverGone, Incoming, Loss, Way};
-use super::questions::Asking;
-use super::shared::{Incarnation, Shared, lock};
+use super::counters::{increment, increment_by};
+use super::dial::{DialError, OutboundConnection, dial};
+use super::events::{Direction, DisconnectReason, InboxClosed, TransportEvent};
+use super::handshake::ConnectionPurpose;
+use super::rpc::RpcClient;
+use super::shared::{LocalIncarnation, Shared, lock};
 use super::writer;
-use crate::hello::RefusalCode;
+use crate::handshake::RefusalCode;
 use crate::writer::Closer;
 
 /// How often people are told that one peer cannot be reached.
-const SAY_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a frame was not taken. The queue is as it was.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SendError {
     /// As many frames or bytes wait for the peer as may.
     #[error("the queue for this peer is full")]
-    Full,
+    QueueFull,
     /// Nobody has said where the peer is reached.
     #[error("no address is known for this peer")]
     NoAddress,
     /// The frame is empty or longer than frames may be.
     #[error("a frame must have at least one byte and must not be longer than the limit")]
-    Length,
+    InvalidLength,
     /// The transport is stopping.
     #[error("the transport is stopping")]
-    Stopping,
+    ShuttingDown,
 }
 
 impl From<QueueFull> for SendError {
     fn from(_: QueueFull) -> Self {
-        Self::Full
+        Self::QueueFull
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Peer {
     pub id: NodeId,
-    pub state: Mutex<State>,
+    pub state: Mutex<PeerState>,
     /// Told when frames, an address or the wish for a connection arrive.
     pub wake: Notify,
     /// Cancelled when the peer is forgotten.
-    gone: CancellationToken,
+    removed: CancellationToken,
     /// Cancelled when the peer's task has ended.
-    ended: CancellationToken,
+    task_done: CancellationToken,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
+pub(crate) struct PeerState {
     pub queue: SendQueue<Instant>,
-    pub asking: Asking,
+    pub rpc_client: RpcClient,
     pub address: String,
     /// The next attempt need not wait: the peer has another address than before, or has connected to this node.
-    is_there: bool,
-    wanted: bool,
+    skip_backoff: bool,
+    keep_connected: bool,
     /// Why the last attempt to connect failed; none once one did not.
-    trouble: Option<String>,
+    last_dial_error: Option<String>,
     connection: Option<(Arc<Closer>, WriterId)>,
 }
 
 impl Peer {
     pub(super) fn new(id: NodeId, address: String) -> Peer {
-        let state = State { address, ..State::default() };
-        let (gone, ended) = (CancellationToken::new(), CancellationToken::new());
-        Peer { id, state: Mutex::new(state), wake: Notify::new(), gone, ended }
+        let state = PeerState { address, ..PeerState::default() };
+        let (removed, task_done) = (CancellationToken::new(), CancellationToken::new());
+        Peer { id, state: Mutex::new(state), wake: Notify::new(), removed, task_done }
     }
 
     /// Where to connect from now on. A connection that stands is kept.
     pub(super) fn set_address(&self, address: String) {
         let mut state = lock(&self.state);
         if state.address != address {
-            (state.address, state.is_there) = (address, true);
+            (state.address, state.skip_backoff) = (address, true);
             self.wake.notify_one();
         }
     }
 
     /// The peer has connected to this node, and says that it is reached here.
-    pub(super) fn has_come(&self, address: &str) {
+    pub(super) fn handle_inbound_connection(&self, address: &str) {
         let mut state = lock(&self.state);
         // Of another address this node is told soon.
         if state.address == address {
-            state.is_there = true;
+            state.skip_backoff = true;
             self.wake.notify_one();
         }
     }
 
     #[cfg(test)]
-    pub(super) fn want(&self, wanted: bool) {
-        lock(&self.state).wanted = wanted;
+    pub(super) fn set_keep_connected(&self, keep_connected: bool) {
+        lock(&self.state).keep_connected = keep_connected;
         self.wake.notify_one();
     }
 
     /// Why no connection can be made, if the last attempt failed.
-    pub(super) fn trouble(&self) -> Option<String> {
-        lock(&self.state).trouble.clone()
+    pub(super) fn last_dial_error(&self) -> Option<String> {
+        lock(&self.state).last_dial_error.clone()
     }
 
     pub(super) fn push(&self, frame: OutFrame, shared: &Shared) -> Result<(), SendError> {
         let limits = &shared.limits;
         if frame.bytes.is_empty() || frame.bytes.len() > limits.frame_bytes_max {
-            return Err(SendError::Length);
+            return Err(SendError::InvalidLength);
         }
-        let room = (limits.queue_frames_max, limits.queue_bytes_max);
-        lock(&self.state).queue.push(frame, Instant::now(), room)?;
+        let capacity = (limits.queue_frames_max, limits.queue_bytes_max);
+        lock(&self.state).queue.push(frame, Instant::now(), capacity)?;
         self.wake.notify_one();
         Ok(())
     }
 
     /// Ends the connection and drops what is queued; frames queued after this go to the next one.
-    pub(super) fn close(&self, shared: &Shared, why: Loss) {
+    pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
         let mut state = lock(&self.state);
         let generation = state.queue.generation();
-        add_many(&shared.counters.frames_dropped, state.queue.discard_generation(generation));
-        state.asking = Asking::default();
+        increment_by(&shared.counters.frames_dropped, state.queue.discard_generation(generation));
+        state.rpc_client = RpcClient::default();
         if let Some((closer, _)) = &state.connection {
-            closer.close(why);
+            closer.close(reason);
         }
     }
 
     /// The same, if the connection gives way to one that the peer has made.
-    pub(super) fn give_way(&self, shared: &Shared, next: Connection) {
-        let own = self.incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
-        if let Some(why) = own.and_then(|own| own.superseded_by(next)) {
-            self.close(shared, why.into());
+    pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
+        let outbound = self.incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
+        if let Some(reason) = outbound.and_then(|outbound| outbound.superseded_by(newer)) {
+            self.close(shared, reason.into());
         }
     }
 
-    pub(super) fn forget(&self, shared: &Shared) {
-        self.gone.cancel();
-        self.close(shared, Loss::Asked);
+    pub(super) fn remove(&self, shared: &Shared) {
+        self.removed.cancel();
+        self.close(shared, DisconnectReason::ClosedLocally);
     }
 
     /// Ends when no connection is needed any more: the peer is forgotten, or the transport is
     /// stopping and nothing waits to be sent.
-    async fn given_up(&self, shared: &Shared) {
+    async fn wait_until_unneeded(&self, shared: &Shared) {
         let stopping = async {
             shared.closing.cancelled().await;
             if self.has_frames() {
@@ -154,14 +154,14 @@ impl Peer {
             }
         };
         tokio::select! {
-            () = self.gone.cancelled() => {}
+            () = self.removed.cancelled() => {}
             () = stopping => {}
         }
     }
 
     /// Waits, once the transport is stopping, until all that was queued is sent.
-    pub(super) async fn flushed(&self) {
-        self.ended.cancelled().await;
+    pub(super) async fn wait_flushed(&self) {
+        self.task_done.cancelled().await;
     }
 
     /// The incarnation that this node's connection is with, and where that is.
@@ -170,9 +170,9 @@ impl Peer {
         state.connection.as_ref().map(|(_, incarnation)| (*incarnation, state.address.clone()))
     }
 
-    fn wants_connection(&self) -> bool {
+    fn needs_connection(&self) -> bool {
         let state = lock(&self.state);
-        state.wanted || !state.queue.is_empty()
+        state.keep_connected || !state.queue.is_empty()
     }
 
     fn has_frames(&self) -> bool {
@@ -182,114 +182,116 @@ impl Peer {
 
 /// Keeps a connection to the peer while one is wanted, until the peer is forgotten or all stops.
 pub(super) async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
-    let _ended = peer.ended.clone().drop_guard();
+    let _done_guard = peer.task_done.clone().drop_guard();
     tokio::select! {
-        _ = keep_connected(&peer, &shared) => {}
+        _ = maintain_connection(&peer, &shared) => {}
         () = shared.stop.cancelled() => {}
     }
 }
 
-async fn keep_connected(peer: &Peer, shared: &Shared) -> Result<(), DriverGone> {
-    let mut attempts = Attempts::new(shared);
-    while let Some(Some(present)) = peer.gone.run_until_cancelled(next_attempt(peer, shared)).await {
+async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxClosed> {
+    let mut retry = DialRetry::new(shared);
+    while let Some(Some(local)) = peer.removed.run_until_cancelled(wait_until_needed(peer, shared)).await {
         let address = {
             let mut state = lock(&peer.state);
-            state.is_there = false;
+            state.skip_backoff = false;
             state.address.clone()
         };
-        let dialing = dial(shared, &present.identity, peer.id, &address, Purpose::Frames);
+        let dialing = dial(shared, &local.identity, peer.id, &address, ConnectionPurpose::Frames);
         let attempt = tokio::select! {
-            attempt = shared.isolation.unless(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
-            () = peer.given_up(shared) => break,
+            attempt = shared.isolation.run_unless_active(dialing) => attempt.unwrap_or(Err(DialError::Isolated)),
+            () = peer.wait_until_unneeded(shared) => break,
         };
         match attempt {
-            Ok(dialed) => {
-                add(&shared.counters.dialed);
-                let since = Instant::now();
-                serve(peer, shared, &present, dialed).await?;
-                attempts.backoff.record_disconnect(since.elapsed());
+            Ok(connection) => {
+                increment(&shared.counters.dialed);
+                let connected_at = Instant::now();
+                serve(peer, shared, &local, connection).await?;
+                retry.backoff.record_disconnect(connected_at.elapsed());
                 let mut state = lock(&peer.state);
                 // Two processes that take each other for the peer would end each other's connections without a pause.
-                state.is_there = state.address != address;
+                state.skip_backoff = state.address != address;
             }
-            Err(error) => failed(peer, shared, &mut attempts, &address, error).await?,
+            Err(error) => handle_dial_error(peer, shared, &mut retry, &address, error).await?,
         }
         tokio::select! {
-            () = sleep(attempts.backoff.next_delay(rand::random_range(0.5..=1.0))) => {}
-            () = is_there(peer) => {}
-            () = peer.given_up(shared) => break,
+            () = sleep(retry.backoff.next_delay(rand::random_range(0.5..=1.0))) => {}
+            () = wait_for_skip_backoff(peer) => {}
+            () = peer.wait_until_unneeded(shared) => break,
         }
         // Not where it has come: two members that end each other's connections would hardly pause.
         if lock(&peer.state).address != address {
-            attempts.backoff.reset();
+            retry.backoff.reset();
         }
     }
     Ok(())
 }
 
 /// Waits until there is something to connect for; `None` when there never will be again.
-async fn next_attempt(peer: &Peer, shared: &Shared) -> Option<Arc<Incarnation>> {
-    let mut present = shared.present.subscribe();
+async fn wait_until_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalIncarnation>> {
+    let mut incarnation_watch = shared.local_incarnation.subscribe();
     loop {
-        let me = present.borrow_and_update().clone();
-        let wanted = peer.wants_connection();
+        let local = incarnation_watch.borrow_and_update().clone();
+        let needs_connection = peer.needs_connection();
         if shared.closing.is_cancelled() {
-            return me.filter(|_| peer.has_frames());
+            return local.filter(|_| peer.has_frames());
         }
-        if let (Some(me), true) = (me, wanted) {
-            return Some(me);
+        if let (Some(local), true) = (local, needs_connection) {
+            return Some(local);
         }
         tokio::select! {
             () = peer.wake.notified() => {}
-            changed = present.changed() => changed.ok()?,
+            changed = incarnation_watch.changed() => changed.ok()?,
             () = shared.closing.cancelled() => {}
         }
     }
 }
 
 /// Ends when the peer is known to be there.
-async fn is_there(peer: &Peer) {
-    while !lock(&peer.state).is_there {
+async fn wait_for_skip_backoff(peer: &Peer) {
+    while !lock(&peer.state).skip_backoff {
         peer.wake.notified().await;
     }
 }
 
-async fn failed(
+async fn handle_dial_error(
     peer: &Peer,
     shared: &Shared,
-    attempts: &mut Attempts,
+    retry: &mut DialRetry,
     address: &str,
     error: DialError,
-) -> Result<(), DriverGone> {
-    add(&shared.counters.dial_failures);
-    shared.count_unproven(&error);
+) -> Result<(), InboxClosed> {
+    increment(&shared.counters.dial_failures);
+    shared.record_tls_failure(&error);
     let not_ready =
         matches!(&error, DialError::Refused { refusal, .. } if refusal.code == RefusalCode::NotReady);
-    let may_say = !matches!(error, DialError::Isolated) && attempts.may_say();
-    if may_say && not_ready {
+    let should_log = !matches!(error, DialError::Isolated) && retry.should_log();
+    if should_log && not_ready {
         // It starts, most often.
         tracing::info!(peer = %peer.id, address, "a peer cannot take a connection yet: {error}");
-    } else if may_say {
+    } else if should_log {
         tracing::warn!(peer = %peer.id, address, "cannot connect to a peer: {error}");
     } else {
         tracing::debug!(peer = %peer.id, address, "cannot connect to a peer: {error}");
     }
-    lock(&peer.state).trouble = Some(error.to_string());
+    lock(&peer.state).last_dial_error = Some(error.to_string());
     if let DialError::Refused { refusal, .. } = error {
-        attempts.backoff.set_to_max();
-        shared.tell(Incoming::Refused { peer: peer.id, refusal }).await?;
+        retry.backoff.set_to_max();
+        shared.send_event(TransportEvent::Refused { peer: peer.id, refusal }).await?;
     }
     let dropped = {
         let mut state = lock(&peer.state);
-        let waits_since = state.queue.oldest_queued_at();
-        let overdue = waits_since.is_some_and(|since| since.elapsed() >= shared.limits.queue_wait_max);
+        let oldest_queued_at = state.queue.oldest_queued_at();
+        let overdue = oldest_queued_at.is_some_and(|since| since.elapsed() >= shared.limits.queue_timeout);
         let generation = state.queue.generation();
         if overdue { state.queue.discard_generation(generation) } else { 0 }
     };
     if dropped > 0 {
-        add_many(&shared.counters.frames_dropped, dropped);
-        let (way, why) = (Way::Out, Loss::Unreachable);
-        shared.tell(Incoming::Disconnected { peer: peer.id, incarnation: None, way, why }).await?;
+        increment_by(&shared.counters.frames_dropped, dropped);
+        let (direction, reason) = (Direction::Outbound, DisconnectReason::Unreachable);
+        shared
+            .send_event(TransportEvent::Disconnected { peer: peer.id, incarnation: None, direction, reason })
+            .await?;
     }
     Ok(())
 }
@@ -298,51 +300,56 @@ async fn failed(
 async fn serve(
     peer: &Peer,
     shared: &Shared,
-    present: &Incarnation,
-    dialed: Dialed,
-) -> Result<(), DriverGone> {
-    let incarnation = dialed.welcome.incarnation;
-    let closer = Arc::new(Closer::new(&present.ends));
+    local: &LocalIncarnation,
+    connection: OutboundConnection,
+) -> Result<(), InboxClosed> {
+    let incarnation = connection.welcome.incarnation;
+    let closer = Arc::new(Closer::new(&local.cancellation));
     let generation = {
         let mut state = lock(&peer.state);
-        (state.connection, state.trouble) = (Some((Arc::clone(&closer), incarnation)), None);
-        if peer.gone.is_cancelled() {
-            closer.close(Loss::Asked);
+        (state.connection, state.last_dial_error) = (Some((Arc::clone(&closer), incarnation)), None);
+        if peer.removed.is_cancelled() {
+            closer.close(DisconnectReason::ClosedLocally);
         }
         state.queue.generation()
     };
-    shared.links.give_way(peer.id, Connection { dialed: true, incarnation });
-    let why = writer::serve(peer, shared, dialed, &closer, generation).await;
+    shared.inbound_links.close_if_superseded(peer.id, Connection { dialed: true, incarnation });
+    let reason = writer::serve(peer, shared, connection, &closer, generation).await;
     let dropped = {
         let mut state = lock(&peer.state);
         state.connection = None;
         state.queue.discard_generation(generation)
     };
-    add_many(&shared.counters.frames_dropped, dropped);
-    tracing::debug!(peer = %peer.id, "connection to a peer ended: {why}");
+    increment_by(&shared.counters.frames_dropped, dropped);
+    tracing::debug!(peer = %peer.id, "connection to a peer ended: {reason}");
     shared
-        .tell(Incoming::Disconnected { peer: peer.id, incarnation: Some(incarnation), way: Way::Out, why })
+        .send_event(TransportEvent::Disconnected {
+            peer: peer.id,
+            incarnation: Some(incarnation),
+            direction: Direction::Outbound,
+            reason,
+        })
         .await
 }
 
 /// The pause before the next attempt, and when people were last told of a failure.
 #[derive(Debug)]
-struct Attempts {
+struct DialRetry {
     backoff: Backoff,
-    said: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
-impl Attempts {
-    fn new(shared: &Shared) -> Attempts {
+impl DialRetry {
+    fn new(shared: &Shared) -> DialRetry {
         let backoff = Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max);
-        Attempts { backoff, said: None }
+        DialRetry { backoff, last_logged: None }
     }
 
-    fn may_say(&mut self) -> bool {
-        let may = self.said.is_none_or(|at| at.elapsed() >= SAY_EVERY);
-        if may {
-            self.said = Some(Instant::now());
+    fn should_log(&mut self) -> bool {
+        let is_due = self.last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            self.last_logged = Some(Instant::now());
         }
-        may
+        is_due
     }
 }

@@ -15,20 +15,20 @@ const SECRETS_MAX: usize = 2;
 /// What a secret begins with as text, so that people and scanners know one where it lies about.
 const PREFIX: &str = "mangrove-secret-";
 
-const BYTES: usize = 32;
+const SECRET_BYTES: usize = 32;
 
 /// Of its hash, behind the secret: a text that was cut or mistyped is noticed.
-const CHECK_BYTES: usize = 4;
+const CHECKSUM_BYTES: usize = 4;
 
-/// One secret. Only [`Secret::text`] shows it.
+/// One secret. Only [`Secret::encode`] shows it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret([u8; BYTES]);
+pub struct Secret([u8; SECRET_BYTES]);
 
 /// The secrets that hold: one is used, all are accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
-    used: Secret,
-    other: Option<Secret>,
+    primary: Secret,
+    secondary: Option<Secret>,
 }
 
 /// Why a text holds no secrets. Says nothing of the text itself.
@@ -42,7 +42,7 @@ pub enum SecretError {
     TooMany,
     /// A line is something else, or was cut or altered.
     #[error("its line {0} is no secret as `mangrove secret new` makes them, or it was cut or altered")]
-    Line(usize),
+    InvalidLine(usize),
 }
 
 impl Secret {
@@ -54,50 +54,50 @@ impl Secret {
 
     /// The secret in words: one line without spaces, 64 characters.
     #[must_use]
-    pub fn text(&self) -> String {
-        let whole = [self.0.as_slice(), &self.check()].concat();
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(whole))
+    pub fn encode(&self) -> String {
+        let payload = [self.0.as_slice(), &self.checksum()].concat();
+        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(payload))
     }
 
     fn parse(text: &str) -> Option<Self> {
-        let whole = URL_SAFE_NO_PAD.decode(text.strip_prefix(PREFIX)?).ok()?;
-        let (bytes, check) = whole.split_first_chunk::<BYTES>()?;
+        let payload = URL_SAFE_NO_PAD.decode(text.strip_prefix(PREFIX)?).ok()?;
+        let (bytes, checksum) = payload.split_first_chunk::<SECRET_BYTES>()?;
         let secret = Self(*bytes);
-        (secret.check() == check).then_some(secret)
+        (secret.checksum() == checksum).then_some(secret)
     }
 
-    fn check(&self) -> [u8; CHECK_BYTES] {
-        first(&self.derive("mangrove 2026 secret checksum v1"))
+    fn checksum(&self) -> [u8; CHECKSUM_BYTES] {
+        first_four_bytes(&self.derive_key("mangrove 2026 secret checksum v1"))
     }
 
     /// A key for one purpose, which is written nowhere else in the program. Knowing it tells nothing of the secret or of
     /// another purpose's key.
     #[must_use]
-    pub fn derive(&self, purpose: &'static str) -> [u8; 32] {
+    pub fn derive_key(&self, purpose: &'static str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.0)
     }
 
     /// What tells secrets apart, for logs and on the wire.
     #[must_use]
     pub fn id(&self) -> SecretId {
-        SecretId(first(&self.derive("mangrove 2026 secret id v1")))
+        SecretId(first_four_bytes(&self.derive_key("mangrove 2026 secret id v1")))
     }
 }
 
 /// Whether there is a secret in a text, or the beginning of one.
 #[must_use]
-pub fn stands_in(text: &str) -> bool {
+pub fn contains_secret(text: &str) -> bool {
     text.contains(PREFIX)
 }
 
 /// Whether a file is named as if somebody had said a secret in place of its path.
 #[must_use]
-pub fn stands_in_name(path: &Path) -> bool {
+pub fn file_name_contains_secret(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     name.split_whitespace().any(|word| word.starts_with(PREFIX))
 }
 
-fn first(key: &[u8; 32]) -> [u8; 4] {
+fn first_four_bytes(key: &[u8; 32]) -> [u8; 4] {
     key.first_chunk().copied().unwrap_or_default()
 }
 
@@ -124,33 +124,34 @@ impl Secrets {
     /// # Errors
     /// [`SecretError`] where there is none, or anything else.
     pub fn parse(text: &str) -> Result<Self, SecretError> {
-        let mut found: Vec<Secret> = Vec::new();
+        let mut secrets: Vec<Secret> = Vec::new();
         for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().starts_with('#')) {
             // `cat` puts two into one word where the first file has no newline at its end.
             let line = line.replace(PREFIX, &format!(" {PREFIX}"));
-            let words =
-                line.split(|letter: char| letter.is_whitespace() || letter == ',' || BOM.contains(letter));
+            let words = line.split(|character: char| {
+                character.is_whitespace() || character == ',' || BOM.contains(character)
+            });
             for word in words.filter(|word| !word.is_empty()) {
-                let secret = Secret::parse(word).ok_or(SecretError::Line(index + 1))?;
-                if !found.contains(&secret) {
-                    found.push(secret);
+                let secret = Secret::parse(word).ok_or(SecretError::InvalidLine(index + 1))?;
+                if !secrets.contains(&secret) {
+                    secrets.push(secret);
                 }
             }
         }
-        let mut found = found.into_iter();
-        let (used, other) = (found.next().ok_or(SecretError::Missing)?, found.next());
-        if found.next().is_some() { Err(SecretError::TooMany) } else { Ok(Self { used, other }) }
+        let mut secrets = secrets.into_iter();
+        let (primary, secondary) = (secrets.next().ok_or(SecretError::Missing)?, secrets.next());
+        if secrets.next().is_some() { Err(SecretError::TooMany) } else { Ok(Self { primary, secondary }) }
     }
 
     /// The one that this node proves itself by.
     #[must_use]
-    pub fn used(&self) -> &Secret {
-        &self.used
+    pub fn primary(&self) -> &Secret {
+        &self.primary
     }
 
     /// All by which others may prove themselves, the used one first.
     pub fn accepted(&self) -> impl Iterator<Item = &Secret> {
-        std::iter::once(&self.used).chain(&self.other)
+        std::iter::once(&self.primary).chain(&self.secondary)
     }
 }
 
@@ -159,41 +160,49 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_goes_through_its_text_and_shows_itself_nowhere_else() {
+    fn round_trips_and_hides_secret_in_debug_output() {
         let secret = Secret::random();
-        let text = secret.text();
+        let text = secret.encode();
         assert_eq!(text.len(), 64);
-        assert_eq!(Secrets::parse(&format!("{text}\n")).unwrap().used(), &secret);
-        let shown = format!("{secret:?} {:?} {}", Secrets::parse(&text), secret.id());
-        assert!(!shown.contains(text.strip_prefix(PREFIX).unwrap()) && shown.contains("hidden"), "{shown}");
-        assert_ne!(secret.derive("a"), secret.derive("b"));
+        assert_eq!(Secrets::parse(&format!("{text}\n")).unwrap().primary(), &secret);
+        let debug_output = format!("{secret:?} {:?} {}", Secrets::parse(&text), secret.id());
+        assert!(
+            !debug_output.contains(text.strip_prefix(PREFIX).unwrap()) && debug_output.contains("hidden"),
+            "{debug_output}"
+        );
+        assert_ne!(secret.derive_key("a"), secret.derive_key("b"));
         assert_ne!(Secret::random(), secret);
     }
 
     #[test]
-    fn the_first_of_two_is_used_and_both_are_accepted() {
+    fn first_secret_is_primary_and_both_are_accepted() {
         let (one, two, three) = (Secret::random(), Secret::random(), Secret::random());
-        let file = format!("# of the web cluster\n\n  {}\n{}\n{}\n", one.text(), two.text(), one.text());
+        let file =
+            format!("# of the web cluster\n\n  {}\n{}\n{}\n", one.encode(), two.encode(), one.encode());
         let secrets = Secrets::parse(&file).unwrap();
-        assert_eq!(secrets.used(), &one);
+        assert_eq!(secrets.primary(), &one);
         assert_eq!(secrets.accepted().collect::<Vec<_>>(), [&one, &two]);
-        assert_eq!(Secrets::parse(&format!("{},{}", one.text(), two.text())).unwrap(), secrets);
-        assert_eq!(Secrets::parse(&format!("{}{}\n", one.text(), two.text())).unwrap(), secrets, "by cat");
-        let more = format!("{file}{}", three.text());
-        assert_eq!(Secrets::parse(&more), Err(SecretError::TooMany));
+        assert_eq!(Secrets::parse(&format!("{},{}", one.encode(), two.encode())).unwrap(), secrets);
+        assert_eq!(
+            Secrets::parse(&format!("{}{}\n", one.encode(), two.encode())).unwrap(),
+            secrets,
+            "by cat"
+        );
+        let three_secrets = format!("{file}{}", three.encode());
+        assert_eq!(Secrets::parse(&three_secrets), Err(SecretError::TooMany));
     }
 
     #[test]
-    fn what_is_no_secret_is_told_by_its_line_alone() {
-        let text = Secret::random().text();
+    fn parse_error_reports_only_line_number() {
+        let text = Secret::random().encode();
         assert_eq!(Secrets::parse("\n# nothing\n"), Err(SecretError::Missing));
         let mut altered = text.clone().into_bytes();
         altered[30] = if altered[30] == b'A' { b'B' } else { b'A' };
         let altered = String::from_utf8(altered).unwrap();
-        for bad in ["password", &text[..63], &text[1..], &altered, &format!("{text}AAAA"), PREFIX] {
-            let error = Secrets::parse(&format!("{text}\n{bad}\n")).unwrap_err();
-            assert_eq!(error, SecretError::Line(2), "{bad}");
-            assert!(!error.to_string().contains(bad));
+        for invalid in ["password", &text[..63], &text[1..], &altered, &format!("{text}AAAA"), PREFIX] {
+            let error = Secrets::parse(&format!("{text}\n{invalid}\n")).unwrap_err();
+            assert_eq!(error, SecretError::InvalidLine(2), "{invalid}");
+            assert!(!error.to_string().contains(invalid));
         }
     }
 }

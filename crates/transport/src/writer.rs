@@ -13,168 +13,172 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::counters::add_many;
-use super::dial::{Dialed, FrameReader};
-use super::incoming::{DriverGone, Incoming, Loss};
+use super::counters::increment_by;
+use super::dial::{FrameReader, OutboundConnection};
+use super::events::{DisconnectReason, InboxClosed, TransportEvent};
 use super::peer::Peer;
 use super::shared::{Shared, lock};
-use super::stream::{classify, write_beat, write_frames};
-use crate::secured::Writer;
+use super::stream::{classify_read_error, write_frames, write_keepalive};
+use crate::tls::Writer;
 
 /// Tells the driver of the connection and sends until it ends; says why it did.
 pub(super) async fn serve(
     peer: &Peer,
     shared: &Shared,
-    dialed: Dialed,
+    connection: OutboundConnection,
     closer: &Closer,
     generation: u64,
-) -> Loss {
-    let Dialed { mut reader, writer, proof, welcome, wire } = dialed;
-    let begun = Incoming::Dialed { peer: peer.id, incarnation: welcome.incarnation, wire };
-    let mut sender = Sender::new(peer, shared, writer, generation);
+) -> DisconnectReason {
+    let OutboundConnection { mut reader, writer, auth, welcome, wire_version } = connection;
+    let dialed_event =
+        TransportEvent::Dialed { peer: peer.id, incarnation: welcome.incarnation, wire_version };
+    let mut sender = FrameSender::new(peer, shared, writer, generation);
     let sending = async {
-        match sender.wire.alive_during(shared.tell(begun)).await {
+        match sender.sink.with_keepalives(shared.send_event(dialed_event)).await {
             Ok(Ok(())) => sender.send_all().await,
-            Ok(Err(DriverGone)) => Loss::Stopping,
-            Err(error) => loss(&error),
+            Ok(Err(InboxClosed)) => DisconnectReason::ShuttingDown,
+            Err(error) => classify_write_error(&error),
         }
     };
     let serving = async {
         tokio::select! {
-            why = sending => why,
-            why = listen(&mut reader, shared) => why,
-            why = closer.ended() => why,
-            why = shared.withdrawn(&proof) => why,
+            reason = sending => reason,
+            reason = read_keepalives(&mut reader, shared) => reason,
+            reason = closer.closed() => reason,
+            reason = shared.wait_until_untrusted(&auth) => reason,
         }
     };
-    shared.isolation.unless(serving).await.unwrap_or(Loss::Isolated)
+    shared.isolation.run_unless_active(serving).await.unwrap_or(DisconnectReason::Isolated)
 }
 
 /// The other side says nothing on this connection but that it is alive.
-async fn listen(reader: &mut FrameReader, shared: &Shared) -> Loss {
+async fn read_keepalives(reader: &mut FrameReader, shared: &Shared) -> DisconnectReason {
     loop {
         match reader.next().await {
-            None => return Loss::Ended,
+            None => return DisconnectReason::ClosedByPeer,
             Some(Ok(frame)) if frame.is_empty() => {}
-            Some(Ok(_)) => return Loss::BadInput,
+            Some(Ok(_)) => return DisconnectReason::BadInput,
             Some(Err(error)) => {
-                let (why, bad) = classify(&error);
-                if let Some(bad) = bad {
-                    shared.counters.bad(bad);
+                let (reason, kind) = classify_read_error(&error);
+                if let Some(kind) = kind {
+                    shared.counters.record_bad_input(kind);
                 }
-                return why;
+                return reason;
             }
         }
     }
 }
 
 /// The two halves of sending, so that one can go on while the other waits.
-struct Sender<'a> {
-    taker: Taker<'a>,
-    wire: Wire<'a>,
+struct FrameSender<'a> {
+    source: BatchSource<'a>,
+    sink: FrameSink<'a>,
 }
 
-impl<'a> Sender<'a> {
+impl<'a> FrameSender<'a> {
     fn new(peer: &'a Peer, shared: &'a Shared, writer: Writer, generation: u64) -> Self {
-        let every = shared.limits.beat_every;
-        let mut beat = interval_at(Instant::now() + every, every);
-        beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let taker = Taker { peer, shared, generation, durable: None };
-        Sender { taker, wire: Wire { peer, shared, writer, generation, beat, buffer: BytesMut::new() } }
+        let interval = shared.limits.keepalive_interval;
+        let mut keepalive = interval_at(Instant::now() + interval, interval);
+        keepalive.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let source = BatchSource { peer, shared, generation, durable_seq: None };
+        FrameSender {
+            source,
+            sink: FrameSink { peer, shared, writer, generation, keepalive, buffer: BytesMut::new() },
+        }
     }
 
-    async fn send_all(self) -> Loss {
-        let delay = self.taker.shared.limits.send_delay;
-        if delay.is_zero() { self.send_at_once().await } else { self.send_late(delay).await }
+    async fn send_all(self) -> DisconnectReason {
+        let delay = self.source.shared.limits.send_delay;
+        if delay.is_zero() { self.send_immediately().await } else { self.send_delayed(delay).await }
     }
 
-    async fn send_at_once(mut self) -> Loss {
+    async fn send_immediately(mut self) -> DisconnectReason {
         loop {
-            let batch = match self.wire.alive_during(self.taker.next()).await {
-                Ok(Next::Batch(batch)) => batch,
-                Ok(Next::Closing) => return self.wire.finish().await,
-                Ok(Next::Lost(why)) => return why,
-                Err(error) => return loss(&error),
+            let batch = match self.sink.with_keepalives(self.source.next()).await {
+                Ok(SendStep::Batch(batch)) => batch,
+                Ok(SendStep::Shutdown) => return self.sink.finish().await,
+                Ok(SendStep::Disconnect(reason)) => return reason,
+                Err(error) => return classify_write_error(&error),
             };
-            if let Err(error) = self.wire.send(&batch).await {
-                return loss(&error);
+            if let Err(error) = self.sink.send(&batch).await {
+                return classify_write_error(&error);
             }
         }
     }
 
     /// Batches on their way count as waiting in the queue, which bounds them.
-    async fn send_late(self, delay: Duration) -> Loss {
-        let Sender { mut taker, mut wire } = self;
-        let (late, mut due) = mpsc::unbounded_channel();
-        let taking = async {
+    async fn send_delayed(self, delay: Duration) -> DisconnectReason {
+        let FrameSender { mut source, mut sink } = self;
+        let (delayed_sender, mut delayed_receiver) = mpsc::unbounded_channel();
+        let dequeuing = async {
             loop {
-                let next = taker.next().await;
-                let ended = !matches!(next, Next::Batch(_));
-                if late.send((Instant::now() + delay, next)).is_err() || ended {
+                let next = source.next().await;
+                let is_last = !matches!(next, SendStep::Batch(_));
+                if delayed_sender.send((Instant::now() + delay, next)).is_err() || is_last {
                     return std::future::pending().await;
                 }
             }
         };
         let writing = async {
             loop {
-                let at = async {
-                    let (at, next) = due.recv().await?;
-                    sleep_until(at).await;
+                let next_due = async {
+                    let (due_at, next) = delayed_receiver.recv().await?;
+                    sleep_until(due_at).await;
                     Some(next)
                 };
-                let sent = match wire.alive_during(at).await {
-                    Ok(Some(Next::Batch(batch))) => wire.send(&batch).await,
-                    Ok(Some(Next::Lost(why))) => return why,
-                    Ok(Some(Next::Closing) | None) => return wire.finish().await,
+                let result = match sink.with_keepalives(next_due).await {
+                    Ok(Some(SendStep::Batch(batch))) => sink.send(&batch).await,
+                    Ok(Some(SendStep::Disconnect(reason))) => return reason,
+                    Ok(Some(SendStep::Shutdown) | None) => return sink.finish().await,
                     Err(error) => Err(error),
                 };
-                if let Err(error) = sent {
-                    return loss(&error);
+                if let Err(error) = result {
+                    return classify_write_error(&error);
                 }
             }
         };
         tokio::select! {
-            why = writing => why,
-            why = taking => why,
+            reason = writing => reason,
+            reason = dequeuing => reason,
         }
     }
 }
 
 /// What is to be done next.
-enum Next {
+enum SendStep {
     /// These are to be written.
     Batch(FrameBatch),
     /// The transport is stopping and nothing waits.
-    Closing,
+    Shutdown,
     /// The first frame that waits can never leave.
-    Lost(Loss),
+    Disconnect(DisconnectReason),
 }
 
 /// Takes frames from the queue as they become durable.
-struct Taker<'a> {
+struct BatchSource<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
     generation: u64,
     /// All writes up to this one are known to be durable.
-    durable: Option<Seq>,
+    durable_seq: Option<Seq>,
 }
 
-impl Taker<'_> {
+impl BatchSource<'_> {
     /// Waits for frames that may leave. What was not handed out stays queued if this is dropped.
-    async fn next(&mut self) -> Next {
+    async fn next(&mut self) -> SendStep {
         loop {
-            let first = lock(&self.peer.state).queue.first_required_seq(self.generation);
-            match first {
-                Some(after) => match self.wait_durable(after).await {
-                    Ok(durable) => {
-                        let durable = self.look_ahead(durable);
-                        return Next::Batch(
-                            lock(&self.peer.state).queue.take_batch(self.generation, durable),
+            let first_required_seq = lock(&self.peer.state).queue.first_required_seq(self.generation);
+            match first_required_seq {
+                Some(required_seq) => match self.wait_durable(required_seq).await {
+                    Ok(durable_seq) => {
+                        let durable_seq = self.advance_durable_seq(durable_seq);
+                        return SendStep::Batch(
+                            lock(&self.peer.state).queue.take_batch(self.generation, durable_seq),
                         );
                     }
-                    Err(why) => return Next::Lost(why),
+                    Err(reason) => return SendStep::Disconnect(reason),
                 },
-                None if self.shared.closing.is_cancelled() => return Next::Closing,
+                None if self.shared.closing.is_cancelled() => return SendStep::Shutdown,
                 None => tokio::select! {
                     () = self.peer.wake.notified() => {}
                     () = self.shared.closing.cancelled() => {}
@@ -184,60 +188,62 @@ impl Taker<'_> {
     }
 
     /// Waits until the write is durable.
-    async fn wait_durable(&mut self, after: Seq) -> Result<Seq, Loss> {
-        if let Some(durable) = self.durable
-            && durable >= after
+    async fn wait_durable(&mut self, required_seq: Seq) -> Result<Seq, DisconnectReason> {
+        if let Some(durable_seq) = self.durable_seq
+            && durable_seq >= required_seq
         {
-            return Ok(durable);
+            return Ok(durable_seq);
         }
-        match self.shared.gate.pass(after).await {
+        match self.shared.gate.wait_durable(required_seq).await {
             Ok(()) => {
-                self.durable = Some(after);
-                Ok(after)
+                self.durable_seq = Some(required_seq);
+                Ok(required_seq)
             }
             Err(reason) => {
                 tracing::error!(peer = %self.peer.id, "a frame is not sent: {reason}");
-                Err(Loss::NotDurable)
+                Err(DisconnectReason::NotDurable)
             }
         }
     }
 
     /// Raises what is known to be durable as far as the next run of frames needs, without waiting,
     /// so that small frames behind one flush leave together.
-    fn look_ahead(&mut self, durable: Seq) -> Seq {
-        let wanted = lock(&self.peer.state).queue.batch_required_seq(self.generation);
-        match wanted {
-            Some(after) if after > durable => match self.shared.gate.pass(after).now_or_never() {
-                Some(Ok(())) => {
-                    self.durable = Some(after);
-                    after
+    fn advance_durable_seq(&mut self, durable_seq: Seq) -> Seq {
+        let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.generation);
+        match batch_required_seq {
+            Some(required_seq) if required_seq > durable_seq => {
+                match self.shared.gate.wait_durable(required_seq).now_or_never() {
+                    Some(Ok(())) => {
+                        self.durable_seq = Some(required_seq);
+                        required_seq
+                    }
+                    _ => durable_seq,
                 }
-                _ => durable,
-            },
-            _ => durable,
+            }
+            _ => durable_seq,
         }
     }
 }
 
 /// Writes frames, and now and then that this side is alive.
-struct Wire<'a> {
+struct FrameSink<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
     writer: Writer,
     generation: u64,
-    beat: Interval,
+    keepalive: Interval,
     buffer: BytesMut,
 }
 
-impl Wire<'_> {
+impl FrameSink<'_> {
     /// Waits for something, and says meanwhile that this side is alive.
-    async fn alive_during<T>(&mut self, waiting: impl Future<Output = T>) -> io::Result<T> {
-        tokio::pin!(waiting);
+    async fn with_keepalives<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
+        tokio::pin!(future);
         loop {
             tokio::select! {
-                done = &mut waiting => return Ok(done),
-                _ = self.beat.tick() => {
-                    write_beat(&mut self.writer, self.shared.limits.write_time_max).await?;
+                output = &mut future => return Ok(output),
+                _ = self.keepalive.tick() => {
+                    write_keepalive(&mut self.writer, self.shared.limits.write_timeout).await?;
                 }
             }
         }
@@ -245,28 +251,28 @@ impl Wire<'_> {
 
     async fn send(&mut self, batch: &FrameBatch) -> io::Result<()> {
         let FrameBatch { frames, bytes } = batch;
-        let stall_max = self.shared.limits.write_time_max;
-        write_frames(&mut self.writer, frames, &mut self.buffer, stall_max).await?;
+        let write_timeout = self.shared.limits.write_timeout;
+        write_frames(&mut self.writer, frames, &mut self.buffer, write_timeout).await?;
         lock(&self.peer.state).queue.mark_written(self.generation, batch);
-        add_many(&self.shared.counters.frames_out, frames.len());
-        add_many(&self.shared.counters.bytes_out, *bytes);
+        increment_by(&self.shared.counters.frames_out, frames.len());
+        increment_by(&self.shared.counters.bytes_out, *bytes);
         Ok(())
     }
 
     /// Everything is written: says so to the other side and waits until it has read it all.
-    async fn finish(&mut self) -> Loss {
+    async fn finish(&mut self) -> DisconnectReason {
         match self.writer.shutdown().await {
             // `listen` ends when the other side closes in turn.
             Ok(()) => std::future::pending().await,
-            Err(error) => loss(&error),
+            Err(error) => classify_write_error(&error),
         }
     }
 }
 
-fn loss(error: &io::Error) -> Loss {
+fn classify_write_error(error: &io::Error) -> DisconnectReason {
     match error.kind() {
-        io::ErrorKind::TimedOut => Loss::Stalled,
-        _ => Loss::Broken,
+        io::ErrorKind::TimedOut => DisconnectReason::WriteTimeout,
+        _ => DisconnectReason::ConnectionError,
     }
 }
 
@@ -275,29 +281,29 @@ fn loss(error: &io::Error) -> Loss {
 /// Ends one connection when it is told to, or when what it hangs on ends.
 #[derive(Debug)]
 pub(super) struct Closer {
-    token: CancellationToken,
-    why: OnceLock<Loss>,
+    cancellation: CancellationToken,
+    reason: OnceLock<DisconnectReason>,
 }
 
 impl Closer {
     /// A closer that ends with `parent` (this node's present incarnation) as well.
     pub(super) fn new(parent: &CancellationToken) -> Closer {
-        Closer { token: parent.child_token(), why: OnceLock::new() }
+        Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
     }
 
     /// Ends the connection. Only the first reason is kept.
-    pub(super) fn close(&self, why: Loss) {
-        let _ = self.why.set(why);
-        self.token.cancel();
+    pub(super) fn close(&self, reason: DisconnectReason) {
+        let _ = self.reason.set(reason);
+        self.cancellation.cancel();
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.token.is_cancelled()
+        self.cancellation.is_cancelled()
     }
 
     /// Waits for the end and says why.
-    pub(super) async fn ended(&self) -> Loss {
-        self.token.cancelled().await;
-        self.why.get().copied().unwrap_or(Loss::OwnIncarnation)
+    pub(super) async fn closed(&self) -> DisconnectReason {
+        self.cancellation.cancelled().await;
+        self.reason.get().copied().unwrap_or(DisconnectReason::LocalIncarnationChanged)
     }
 }

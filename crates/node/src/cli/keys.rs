@@ -135,7 +135,7 @@ pub(crate) fn discreet(mut error: Error, command: Option<&OsStr>) -> Error {
 
 /// Whether a text has a cluster's secret or an access token in it.
 fn holds_proof(text: &str) -> bool {
-    secret::stands_in(text) || access_token::stands_in(text)
+    secret::contains_secret(text) || access_token::contains_access_token(text)
 }
 
 /// The error for a file that cannot be used, and was named by `what`. Its name is not shown where that is what should stand in it.

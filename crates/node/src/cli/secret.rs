@@ -35,7 +35,7 @@ struct New {
 
 pub(crate) fn run(arguments: Secret) -> Result<(), CliError> {
     let What::New(New { file }) = arguments.what;
-    let Some(path) = file else { return output::print(ClusterSecret::random().text() + "\n") };
+    let Some(path) = file else { return output::print(ClusterSecret::random().encode() + "\n") };
     match write(&path) {
         Ok(()) => {
             output::say(&format!(
@@ -55,6 +55,6 @@ pub(crate) fn run(arguments: Secret) -> Result<(), CliError> {
 /// Writes a new secret to a file that is not there yet, for its owner alone.
 pub(crate) fn write(path: &Path) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-    writeln!(file, "{}", ClusterSecret::random().text())?;
+    writeln!(file, "{}", ClusterSecret::random().encode())?;
     file.sync_all()
 }

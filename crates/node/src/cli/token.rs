@@ -172,7 +172,7 @@ fn operator(path: &Path) -> Result<(), CliError> {
     let file = std::fs::read(path).map_err(|error| refused(format!("cannot be read: {error}")))?;
     let text = model::text::decode_text(file).map_err(|error| refused(format!("cannot be used: {error}")))?;
     let secrets = Secrets::parse(&text).map_err(|error| refused(format!("cannot be used: {error}")))?;
-    output::print(format!("{}\n", Token::operator(secrets.used()).text()))
+    output::print(format!("{}\n", Token::operator(secrets.primary()).encode()))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use gossip::wire::{self, Frame, WireError};
 use model::{NodeId, WriterId};
-use transport::{Inbox, Incoming};
+use transport::{Inbox, TransportEvent};
 
 /// Frames for another thread. A smaller one is unpacked sooner than a thread wakes; a larger one is left to its session.
 const LARGE_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
@@ -21,7 +21,7 @@ pub enum Arrival {
     /// A frame, or why its bytes are none.
     Frame { peer: NodeId, incarnation: WriterId, frame: Result<Frame, WireError> },
     /// Anything but a frame.
-    Other(Incoming),
+    Other(TransportEvent),
 }
 
 /// An inbox, and what was taken out of it ahead of time.
@@ -46,10 +46,11 @@ impl Arrivals {
                 incoming = self.inbox.recv(), if self.ahead.len() < AHEAD_MAX => incoming,
             };
             let incoming = incoming.ok_or("the transport ended")?;
-            if matches!(&incoming, Incoming::Frame { bytes, .. } if LARGE_BYTES.contains(&bytes.len())) {
+            if matches!(&incoming, TransportEvent::Frame { bytes, .. } if LARGE_BYTES.contains(&bytes.len()))
+            {
                 let unpacked = tokio::task::spawn_blocking(|| Arrival::of(incoming));
                 self.ahead.push_back(unpacked.map(|done| done.map_err(|error| error.to_string())).boxed());
-            } else if self.ahead.is_empty() || matches!(incoming, Incoming::Datagram { .. }) {
+            } else if self.ahead.is_empty() || matches!(incoming, TransportEvent::Datagram { .. }) {
                 return Ok(Arrival::of(incoming));
             } else {
                 self.ahead.push_back(ready(Ok(Arrival::of(incoming))).boxed());
@@ -64,9 +65,9 @@ impl Arrivals {
 }
 
 impl Arrival {
-    fn of(incoming: Incoming) -> Arrival {
+    fn of(incoming: TransportEvent) -> Arrival {
         match incoming {
-            Incoming::Frame { peer, incarnation, bytes } => {
+            TransportEvent::Frame { peer, incarnation, bytes } => {
                 Arrival::Frame { peer, incarnation, frame: wire::decode(&bytes).map(Frame::into_unpacked) }
             }
             other => Arrival::Other(other),
@@ -80,13 +81,13 @@ mod tests {
 
     use gossip::session::{SessionFrame, SessionId};
     use model::ClusterId;
-    use transport::{Contact, DurableGate, Identity, Limits, OutFrame, Transport};
+    use transport::{Contact, DurabilityGate, Identity, Limits, OutFrame, Transport};
 
     use super::*;
 
     async fn node(number: u64) -> (Transport, Inbox) {
         let (anywhere, gate) =
-            ("127.0.0.1:0".parse().unwrap(), DurableGate::new(|_| ready(Ok::<_, String>(()))));
+            ("127.0.0.1:0".parse().unwrap(), DurabilityGate::new(|_| ready(Ok::<_, String>(()))));
         let (transport, inbox) = Transport::start(anywhere, Limits::default(), gate, None).await.unwrap();
         let address = transport.local_address().to_string();
         let contact = Contact { gossip: address.clone(), http: address, stamp: 1 };

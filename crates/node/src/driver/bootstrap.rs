@@ -18,7 +18,7 @@ use http_api::Warning;
 use model::{ClusterId, DigestKey};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use transport::{Inbox, Incoming, Transport};
+use transport::{Inbox, Transport, TransportEvent};
 
 use super::member::ActiveMember;
 use super::unmet::listed;
@@ -95,15 +95,15 @@ fn news(
 pub(super) async fn ask(transport: &Transport, seed: &str, request: Bytes) -> SeedResult {
     match timeout(SEED_REQUEST_TIMEOUT, transport.join(seed, request)).await {
         Err(_) => SeedResult::Unreachable("no answer in time".into()),
-        Ok(Err(error)) if error.is_by_a_node() => SeedResult::Declined(error.to_string()),
+        Ok(Err(error)) if error.is_rejection() => SeedResult::Declined(error.to_string()),
         Ok(Err(error)) => SeedResult::Unreachable(error.to_string()),
         Ok(Ok(answer)) => SeedResult::from_bytes(&answer),
     }
 }
 
 /// Another node asks this one, which has no cluster either.
-fn answer(incoming: Option<Incoming>, bootstrap: &mut Bootstrap, line: &Timeline) {
-    let Some(Incoming::JoinAsked { request, reply, .. }) = incoming else { return };
+fn answer(incoming: Option<TransportEvent>, bootstrap: &mut Bootstrap, line: &Timeline) {
+    let Some(TransportEvent::JoinRequest { request, reply, .. }) = incoming else { return };
     let answer =
         JoinResponse::for_request(&request, |request| bootstrap.handle_join_request(line.now(), request));
     reply.send(answer.encode().into());

@@ -43,7 +43,7 @@ impl Node {
         let others = meta.membership.members().filter(|id| with_data && *id != meta.node);
         let others: Vec<_> =
             others.filter_map(|id| Some((id, meta.membership.contact(id)?.gossip.clone()))).collect();
-        if let Some(refusal) = self.transport.refused_as_copy(&identity, &others).await {
+        if let Some(refusal) = self.transport.check_for_duplicate(&identity, &others).await {
             return Err(self.copy(refusal.reason));
         }
         self.transport.set_identity(identity).map_err(|error| Fatal::Settings(error.to_string()))
@@ -53,7 +53,7 @@ impl Node {
     pub(super) async fn until_copy(&self, member: &Arc<ActiveMember>) -> Fatal {
         let refusal = loop {
             let refusing = member.refusals.next_as_copy().await;
-            if let Some(refusal) = self.transport.give_way(refusing).await {
+            if let Some(refusal) = self.transport.yield_to_duplicate(refusing).await {
                 break refusal;
             }
             tracing::warn!(

@@ -73,14 +73,14 @@ impl Drills {
 
 #[cfg(test)]
 mod tests {
-    use transport::{DurableGate, Limits};
+    use transport::{DurabilityGate, Limits};
 
     use super::*;
 
     async fn drills(allowed: bool) -> Drills {
         let any = "127.0.0.1:0".parse().unwrap();
         let (transport, _inbox) =
-            Transport::start(any, Limits::default(), DurableGate::open(), None).await.unwrap();
+            Transport::start(any, Limits::default(), DurabilityGate::always_open(), None).await.unwrap();
         Drills::new("n1".to_owned(), allowed, transport)
     }
 

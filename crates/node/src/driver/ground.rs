@@ -9,7 +9,7 @@ use model::NodeId;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::{CancellationToken, DropGuard};
-use transport::{BindError, DurableGate, Inbox, Keys, Limits, Transport};
+use transport::{BindError, ClusterKeys, DurabilityGate, Inbox, Limits, Transport};
 
 use super::files::NodeFiles;
 use super::keys::Proofs;
@@ -36,7 +36,7 @@ impl Ground {
     ///
     /// # Errors
     /// Why there is no node.
-    pub async fn take(settings: &Settings, gate: DurableGate) -> Result<Self, Fatal> {
+    pub async fn take(settings: &Settings, gate: DurabilityGate) -> Result<Self, Fatal> {
         let mut patience = Patience::new(settings.start_wait);
         let watchdog = Arc::<Watchdog>::default();
         let _watching = watchdog.start(&settings.data_dir);
@@ -140,8 +140,8 @@ impl TransportRuntime {
     pub async fn start(
         &self,
         settings: &Settings,
-        gate: DurableGate,
-        keys: Option<Keys>,
+        gate: DurabilityGate,
+        keys: Option<ClusterKeys>,
     ) -> Result<(Transport, Inbox), Fatal> {
         let ended = || Fatal::Failed("the transport's thread ended".into());
         let runtime = self.runtime.as_ref().ok_or_else(ended)?;
@@ -167,8 +167,8 @@ impl Drop for TransportRuntime {
 }
 
 /// Lets nothing out before it is durable, in the store that the node has at that time.
-pub fn gate(holder: Arc<OnceLock<Arc<NodeState>>>) -> DurableGate {
-    DurableGate::new(move |seq| {
+pub fn gate(holder: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
+    DurabilityGate::new(move |seq| {
         let member = holder.get().and_then(|node_state| node_state.member());
         async move {
             match member {

@@ -10,7 +10,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
-use transport::provider;
+use transport::crypto_provider;
 
 use super::keys::{read, warn_if_open};
 use super::reread;
@@ -47,7 +47,7 @@ impl ResolvesServerCert for Shown {
 impl Shown {
     fn replace(&self, found: &Found) -> Result<(), String> {
         let certified = found.certified()?;
-        if let Some(why) = certified.cert.first().and_then(certificate::out_of_time) {
+        if let Some(why) = certified.cert.first().and_then(certificate::validity_error) {
             return Err(format!("the certificate of http_cert {why}"));
         }
         self.warn_of_other_host(&certified);
@@ -58,7 +58,7 @@ impl Shown {
 
     /// Clients may well reach the node by the name that is there; other members and `mangrove status` do not.
     fn warn_of_other_host(&self, certified: &CertifiedKey) {
-        if !certified.cert.first().is_some_and(|own| certificate::names(own, &self.host)) {
+        if !certified.cert.first().is_some_and(|own| certificate::is_valid_for_host(own, &self.host)) {
             let host = &self.host;
             tracing::warn!(
                 "the certificate of http_cert does not name {host}, by which others are told this node: see http_names"
@@ -69,7 +69,7 @@ impl Shown {
     /// When the certificate ends that is shown now, in seconds since 1970.
     pub fn ends(&self) -> Option<u64> {
         let shown = self.now.read().unwrap_or_else(PoisonError::into_inner);
-        certificate::ends(shown.cert.first()?)
+        certificate::expires_at(shown.cert.first()?)
     }
 }
 
@@ -90,15 +90,15 @@ pub async fn begin(settings: &Settings, stop: &CancellationToken) -> Result<Opti
     let (found, certified) = first.map_err(Fatal::Settings)?;
     warn_if_open("http_key", &files.key);
     // Better than none: who knows that may go on.
-    if let Some(why) = certified.cert.first().and_then(certificate::out_of_time) {
+    if let Some(why) = certified.cert.first().and_then(certificate::validity_error) {
         tracing::error!("the certificate of http_cert {why}: clients refuse it");
     }
     let advertised = settings.http_advertised(settings.http, settings.gossip);
     let address = advertised.trim_start_matches("https://");
-    let host = certificate::host_of(address).unwrap_or(address).to_owned();
+    let host = certificate::host_from_address(address).unwrap_or(address).to_owned();
     let shown = Arc::new(Shown { now: RwLock::new(Arc::clone(&certified)), host });
     shown.warn_of_other_host(&certified);
-    let config = ServerConfig::builder_with_provider(Arc::new(provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| Fatal::Settings(format!("TLS cannot be used: {error}")))?
         .with_no_client_auth()
@@ -126,12 +126,12 @@ impl Found {
             return Err("http_cert has no certificate in PEM: give it the node's own, and then those between it and its authority".into());
         }
         // Only the first is looked into by what serves it; clients look into all.
-        if let Some(at) = chain.iter().position(|one| !certificate::is_whole(one)) {
+        if let Some(at) = chain.iter().position(|one| !certificate::is_well_formed(one)) {
             return Err(format!("certificate {} in http_cert is damaged", at + 1));
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key)
             .map_err(|error| format!("http_key has no private key: {error}"))?;
-        CertifiedKey::from_der(chain, key, &provider())
+        CertifiedKey::from_der(chain, key, &crypto_provider())
             .map(Arc::new)
             .map_err(|error| format!("http_cert and http_key cannot be used together: {error}"))
     }

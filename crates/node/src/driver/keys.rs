@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use model::NodeId;
 use model::text::{decode_text, normalize_to_utf8};
-use transport::{Certificates, Keys, Transport};
+use transport::{Certificates, ClusterKeys, Transport};
 
 use super::reread;
 use crate::exit::Fatal;
@@ -55,7 +55,7 @@ impl Proofs {
     ///
     /// # Errors
     /// What they name cannot be read or used.
-    pub async fn begin(settings: &Settings, node: NodeId) -> Result<Option<(Self, Keys)>, Fatal> {
+    pub async fn begin(settings: &Settings, node: NodeId) -> Result<Option<(Self, ClusterKeys)>, Fatal> {
         let secrets = match (&settings.secret, &settings.secret_file) {
             (Some(secrets), _) => SecretSource::Said(secrets.clone()),
             (None, Some(path)) => SecretSource::File(path.clone()),
@@ -73,7 +73,7 @@ impl Proofs {
         let first = reread::first(|| source.read(), |found| source.keys(found)).await;
         let (taken, keys) = first.map_err(Fatal::Settings)?;
         // Better than none: its day may come, or another one in its place.
-        if let Some(why) = keys.out_of_time() {
+        if let Some(why) = keys.validity_error() {
             tracing::error!(
                 "the certificate of tls_cert {why}: until that changes other nodes refuse this one"
             );
@@ -87,7 +87,7 @@ impl Proofs {
         let Self { source, taken } = self;
         let take = |found: &Found| {
             let keys = source.keys(found)?;
-            if let Some(why) = keys.out_of_time() {
+            if let Some(why) = keys.validity_error() {
                 return Err(format!("the certificate of tls_cert {why}"));
             }
             transport.set_keys(keys);
@@ -131,10 +131,10 @@ impl Source {
         Ok(Found { secrets, certificates })
     }
 
-    fn keys(&self, Found { secrets, certificates }: &Found) -> Result<Keys, String> {
+    fn keys(&self, Found { secrets, certificates }: &Found) -> Result<ClusterKeys, String> {
         let keys = match certificates {
-            Some(own) => Keys::from_certificates(secrets, own, self.node, &self.address),
-            None => Keys::from_secrets(secrets, self.node),
+            Some(own) => ClusterKeys::from_certificates(secrets, own, self.node, &self.address),
+            None => ClusterKeys::from_secrets(secrets, self.node),
         };
         keys.map_err(|error| error.to_string())
     }
@@ -143,7 +143,7 @@ impl Source {
     fn tell(&self, Found { secrets, certificates }: &Found, what: &str) {
         let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
         let own_certificates = certificates.is_some();
-        tracing::info!(used = %secrets.used().id(), accepted = %accepted.join(","), own_certificates, "{what}");
+        tracing::info!(used = %secrets.primary().id(), accepted = %accepted.join(","), own_certificates, "{what}");
         self.warn_of_open_files();
     }
 

@@ -228,7 +228,7 @@ impl NodeState {
 
     /// Hashes of the access tokens that follow from the cluster's secrets.
     pub fn operators(&self) -> Vec<Hash> {
-        self.transport.keys().map(|keys| keys.operators().to_vec()).unwrap_or_default()
+        self.transport.keys().map(|keys| keys.operator_token_hashes().to_vec()).unwrap_or_default()
     }
 
     /// The member, if it is one.

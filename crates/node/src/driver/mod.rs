@@ -184,7 +184,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let parts = (drills, measuring, transport.clone());
     let node_state = NodeState::starting(node_id, name.clone(), reached, limits, parts, traces);
     let node_state = Arc::clone(holder.get_or_init(|| Arc::new(node_state)));
-    transport.set_answerer(quorum::answerer(&node_state));
+    transport.set_rpc_handler(quorum::answerer(&node_state));
     let request = JoinRequest {
         node: node_id,
         name,

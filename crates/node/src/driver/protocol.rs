@@ -20,7 +20,10 @@ use storage::{Seq, Store, StoreError};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use transport::{Inbox, Incoming, JoinReply, OutFrame, RefusalCode, SendError, Transport, WIRE_FORGETS, Way};
+use transport::{
+    Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent,
+    WIRE_VERSION_MEMBER_GC,
+};
 
 use super::arrivals::{Arrival, Arrivals};
 use super::files::NodeFiles;
@@ -156,17 +159,17 @@ impl Protocol {
                 Some(Event::Frame { from: peer, incarnation, frame })
             }
             Arrival::Frame { peer, frame: Err(error), .. } => {
-                self.transport.bad_frame(peer, &error.to_string());
+                self.transport.report_bad_frame(peer, &error.to_string());
                 None
             }
             Arrival::Other(incoming) => self.translate_other(incoming),
         }
     }
 
-    fn translate_other(&mut self, incoming: Incoming) -> Option<Event> {
+    fn translate_other(&mut self, incoming: TransportEvent) -> Option<Event> {
         match incoming {
-            Incoming::Accepted { peer, incarnation, contact, wire, .. } => {
-                let forgets = wire >= WIRE_FORGETS;
+            TransportEvent::Accepted { peer, incarnation, contact, wire_version: wire, .. } => {
+                let forgets = wire >= WIRE_VERSION_MEMBER_GC;
                 Some(Event::Connected {
                     peer,
                     incarnation,
@@ -174,32 +177,39 @@ impl Protocol {
                     supports_gc: forgets,
                 })
             }
-            Incoming::Dialed { peer, incarnation, wire, .. } => {
+            TransportEvent::Dialed { peer, incarnation, wire_version: wire, .. } => {
                 self.member.refusals.taken(peer);
-                Some(Event::Connected { peer, incarnation, address: None, supports_gc: wire >= WIRE_FORGETS })
+                Some(Event::Connected {
+                    peer,
+                    incarnation,
+                    address: None,
+                    supports_gc: wire >= WIRE_VERSION_MEMBER_GC,
+                })
             }
             // It comes as an arrival of its own.
-            Incoming::Frame { .. } => None,
-            Incoming::Receiving { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
-            Incoming::Disconnected { peer, way, why, .. } => {
+            TransportEvent::Frame { .. } => None,
+            TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
+            TransportEvent::Disconnected { peer, direction: way, reason: why, .. } => {
                 tracing::debug!(%peer, ?way, %why, "connection ended");
-                Some(Event::Disconnected { peer, dialed: way == Way::Out })
+                Some(Event::Disconnected { peer, dialed: way == Direction::Outbound })
             }
-            Incoming::Refused { peer, refusal } => {
+            TransportEvent::Refused { peer, refusal } => {
                 tracing::debug!(%peer, ?refusal, "connection refused");
                 self.member.refusals.refused(peer, &refusal);
-                if refusal.code == RefusalCode::RunsAlready && self.transport.gives_way_at(peer) {
+                if refusal.code == RefusalCode::DuplicateNode
+                    && self.transport.should_yield_to_duplicate(peer)
+                {
                     self.member.refusals.as_copy(peer);
                 }
                 None
             }
-            Incoming::JoinAsked { reply, .. } if reply.is_abandoned() => None,
-            Incoming::JoinAsked { request, reply, .. } => {
+            TransportEvent::JoinRequest { reply, .. } if reply.is_abandoned() => None,
+            TransportEvent::JoinRequest { request, reply, .. } => {
                 let id = self.member.replies.number();
                 self.replies.insert(id, reply);
                 Some(Event::JoinRequest { reply: id, request })
             }
-            Incoming::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
+            TransportEvent::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
         }
     }
 }
@@ -252,7 +262,7 @@ impl Runtime for Machine<'_> {
     }
 
     fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes) {
-        self.protocol.transport.send_to(to, address, bytes);
+        self.protocol.transport.send_datagram(to, address, bytes);
     }
 
     fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
@@ -263,8 +273,8 @@ impl Runtime for Machine<'_> {
             traces.answered(question, &member.flusher, out.after);
         }
         match transport.try_send(to, out) {
-            Ok(()) | Err(SendError::NoAddress | SendError::Stopping) => Ok(()),
-            Err(SendError::Full | SendError::Length) => Err(QueueFull),
+            Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),
+            Err(SendError::QueueFull | SendError::InvalidLength) => Err(QueueFull),
         }
     }
 
@@ -274,7 +284,7 @@ impl Runtime for Machine<'_> {
 
     fn disconnect(&mut self, peer: NodeId, forget: bool) {
         let transport = &self.protocol.transport;
-        if forget { transport.forget(peer) } else { transport.close(peer) }
+        if forget { transport.remove_peer(peer) } else { transport.close(peer) }
     }
 
     fn respond_to_join(&mut self, reply: ReplyId, answer: Bytes) {

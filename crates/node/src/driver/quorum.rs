@@ -15,7 +15,7 @@ use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};
 use rand::seq::IteratorRandom;
 use storage::Seq;
 use tokio::sync::Notify;
-use transport::{Answerer, Heard};
+use transport::{RpcHandler, RpcReply};
 
 use super::member::{ActiveMember, NodeState};
 use super::replies::Unanswered;
@@ -156,12 +156,12 @@ impl ActiveMember {
         }
         let question = alike.encode();
         // All are asked before the first is waited for.
-        let answers: Vec<_> = asked.iter().map(|id| self.transport.ask(*id, question.clone())).collect();
+        let answers: Vec<_> = asked.iter().map(|id| self.transport.send_rpc(*id, question.clone())).collect();
         for answer in answers {
             let Some(answer) = answer else { return false };
             let answer = match answer.await {
-                Ok(Heard::Answer(answer)) => Ok(answer),
-                Ok(Heard::NotYet(answer)) => {
+                Ok(RpcReply::Response(answer)) => Ok(answer),
+                Ok(RpcReply::Pending(answer)) => {
                     late.notify_one();
                     answer.await
                 }
@@ -211,9 +211,9 @@ impl ActiveMember {
 }
 
 /// Answers members that ask whether this node holds the same of a key, on the runtime from which this is called.
-pub fn answerer(node_state: &Arc<NodeState>) -> Answerer {
+pub fn answerer(node_state: &Arc<NodeState>) -> RpcHandler {
     let node_state = Arc::downgrade(node_state);
-    Answerer::new(move |from, question| {
+    RpcHandler::new(move |from, question| {
         node_state.upgrade().and_then(|node_state| answer(&node_state, from, question))
     })
 }

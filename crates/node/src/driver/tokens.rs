@@ -22,7 +22,7 @@ use storage::{LIST_BYTES_MAX, ListingQuery, ListingRow};
 
 use super::member::ActiveMember;
 use super::service::{NodeService, failed, put};
-use crate::access_token::{AccessToken, OPERATOR};
+use crate::access_token::{AccessToken, OPERATOR_NAME};
 
 /// Tokens are listed so many at a time.
 const ROWS: usize = 1_000;
@@ -83,7 +83,7 @@ pub(super) async fn access(service: &NodeService, text: &str) -> Result<Access, 
         reason: "that is no access token as `mangrove token new` makes them, or it was cut".into(),
     })?;
     let hash = token.hash();
-    if token.name == OPERATOR {
+    if token.name == OPERATOR_NAME {
         let operators = service.node_state.operators();
         let rights = Rights { admin: true, ..Rights::default() };
         return match operators.contains(&hash) {
@@ -116,7 +116,7 @@ pub(super) async fn make_token(
 ) -> Result<NewAccessToken, ServiceError> {
     let TokenRequest { name, rights, ttl } = request;
     let exists = || ServiceError::TokenExists { name: name.clone() };
-    let key = key(&name).filter(|_| name != OPERATOR).ok_or_else(exists)?;
+    let key = key(&name).filter(|_| name != OPERATOR_NAME).ok_or_else(exists)?;
     let token = AccessToken::random(&name);
     let record = serde_json::to_vec(&Record::of(&token, &rights));
     let record = record.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
@@ -142,7 +142,7 @@ pub(super) async fn make_token(
     let view =
         view.ok_or_else(|| ServiceError::Internal { reason: "a token was stored and is not there".into() })?;
     tracing::info!(target: "audit", token = %name, "an access token was made");
-    Ok(NewAccessToken { view, token: token.text() })
+    Ok(NewAccessToken { view, token: token.encode() })
 }
 
 pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<(), ServiceError> {

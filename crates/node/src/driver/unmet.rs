@@ -166,7 +166,7 @@ pub(crate) enum Way {
 
 impl Way {
     fn to(member: &ActiveMember, other: NodeId) -> Way {
-        match member.transport.trouble(other) {
+        match member.transport.last_dial_error(other) {
             Some(trouble) => Way::Fails(trouble),
             None if member.transport.is_connected(other) => Way::Stands,
             None => Way::Unknown,

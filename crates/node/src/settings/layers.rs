@@ -138,7 +138,7 @@ fn read(said: &Layer, which: impl Iterator<Item = &'static Setting>) -> Result<S
         let is_unread = setting.is_path() && !matches!(by, By::Flag(_)) && has_variable(bare(text));
         let taken = if is_unread { None } else { (setting.read)(&mut settings, bare(text)) };
         taken.ok_or_else(|| {
-            let hidden = setting.is_secret() || secret::stands_in(text);
+            let hidden = setting.is_secret() || secret::contains_secret(text);
             let shown = if hidden { "something else".to_owned() } else { format!("{text:?}") };
             SettingsError(format!("{} is {shown}, but it wants {}", who(said, setting.key), setting.wanted()))
         })?;

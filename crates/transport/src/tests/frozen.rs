@@ -5,7 +5,7 @@ use std::time::Instant;
 use tokio::net::TcpListener;
 
 use super::super::cipher::DatagramCipher;
-use super::super::hello::{Asks, First, FormError, Welcome, encode_join};
+use super::super::handshake::{FirstFrame, HandshakeFormatError, HandshakeRequest, Welcome, encode_join};
 use super::super::keys::HeartbeatKey;
 use super::*;
 use crate::golden::{Golden, each};
@@ -17,99 +17,106 @@ fn golden() -> Golden {
 
 /// What an old member is asked for.
 #[derive(Debug, PartialEq)]
-enum Asked {
-    Hello(Purpose, Hello),
+enum DecodedRequest {
+    Hello(ConnectionPurpose, Hello),
     Join(Bytes),
 }
 
-fn asked(first: &[u8]) -> Result<Asked, FormError> {
-    let first = First::decode(Bytes::copy_from_slice(first), 2 << 10)?;
-    assert_eq!((first.wire_min, first.wire_max), (1, 1));
-    Ok(match first.asks {
-        Asks::Hello(purpose, body) => Asked::Hello(purpose, Hello::decode(&body)?),
-        Asks::Join(request) => Asked::Join(request),
+fn decode_request(bytes: &[u8]) -> Result<DecodedRequest, HandshakeFormatError> {
+    let first_frame = FirstFrame::decode(Bytes::copy_from_slice(bytes), 2 << 10)?;
+    assert_eq!((first_frame.wire_version_min, first_frame.wire_version_max), (1, 1));
+    Ok(match first_frame.request {
+        HandshakeRequest::Hello(purpose, body) => DecodedRequest::Hello(purpose, Hello::decode(&body)?),
+        HandshakeRequest::Join(request) => DecodedRequest::Join(request),
     })
 }
 
 #[test]
-fn the_first_exchange_keeps_its_form() {
+fn handshake_encoding_is_frozen() {
     let mut golden = golden();
     let hello = Hello { to: Some(NodeId(2)), ..hello(1, 100) };
-    for (name, purpose) in each!(Purpose {
-        Frames "hello, for frames" = Purpose::Frames,
-        Questions "hello, for questions" = Purpose::Questions,
+    for (name, purpose) in each!(ConnectionPurpose {
+        Frames "hello, for frames" = ConnectionPurpose::Frames,
+        Rpc "hello, for questions" = ConnectionPurpose::Rpc,
     }) {
         let bytes = hello.encode(purpose, (1, 1)).unwrap();
-        golden.holds(name, &Asked::Hello(purpose, hello.clone()), &bytes, asked);
+        golden.holds(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
     }
-    let join = Asked::Join("request".into());
-    golden.holds("a request to join", &join, &encode_join(1, 1, b"request"), asked);
+    let join = DecodedRequest::Join("request".into());
+    golden.holds("a request to join", &join, &encode_join(1, 1, b"request"), decode_request);
 
-    let refused = |code| Answer::Refused(Refusal::new(code, "why"));
-    let answers = each!(Answer {
+    let refused = |code| HandshakeResponse::Refused(Refusal::new(code, "why"));
+    let responses = each!(HandshakeResponse {
         Welcome "welcome" =
-            Answer::Welcome { wire: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200) } },
-        Joined "the answer to a request to join" = Answer::Joined("answer".into()),
+            HandshakeResponse::Welcome { wire_version: 1, welcome: Welcome { from: NodeId(2), incarnation: WriterId(200) } },
+        Joined "the answer to a request to join" = HandshakeResponse::Joined("answer".into()),
         Refused "refused" = refused(RefusalCode::Other(99)),
     });
     let refusals = each!(RefusalCode {
         WrongCluster "refused: another cluster" = RefusalCode::WrongCluster,
         NoCommonVersion "refused: no common version" = RefusalCode::NoCommonVersion,
-        NotWhoYouMeant "refused: not who you meant" = RefusalCode::NotWhoYouMeant,
-        TooMany "refused: too many" = RefusalCode::TooMany,
+        WrongNode "refused: not who you meant" = RefusalCode::WrongNode,
+        TooManyConnections "refused: too many" = RefusalCode::TooManyConnections,
         NotReady "refused: not ready" = RefusalCode::NotReady,
-        Yourself "refused: yourself" = RefusalCode::Yourself,
-        Unproven "refused: unproven" = RefusalCode::Unproven,
-        RunsAlready "refused: runs already" = RefusalCode::RunsAlready,
+        SelfConnection "refused: yourself" = RefusalCode::SelfConnection,
+        Unauthenticated "refused: unproven" = RefusalCode::Unauthenticated,
+        DuplicateNode "refused: runs already" = RefusalCode::DuplicateNode,
         Other "refused: another reason" = RefusalCode::Other(98),
     });
     let refusals = refusals.into_iter().map(|(name, code)| (name, refused(code)));
-    for (name, answer) in answers.into_iter().chain(refusals) {
-        let read = |bytes: &[u8]| Answer::decode(Bytes::copy_from_slice(bytes)).map(|is| format!("{is:?}"));
-        golden.holds(name, &format!("{answer:?}"), &answer.encode(1, 1).unwrap(), read);
+    for (name, response) in responses.into_iter().chain(refusals) {
+        let decode = |bytes: &[u8]| {
+            HandshakeResponse::decode(Bytes::copy_from_slice(bytes)).map(|decoded| format!("{decoded:?}"))
+        };
+        golden.holds(name, &format!("{response:?}"), &response.encode(1, 1).unwrap(), decode);
     }
     golden.finish();
 }
 
 /// All that a member of the last version writes on a connection to this one, and the other way round.
 #[tokio::test]
-async fn a_member_of_the_last_version_is_heard_and_understands() {
+async fn interoperates_with_previous_version() {
     let mut golden = Golden::of(include_str!("../../../../tests/frozen/connection.txt"));
     // It offers a version more, which only another of today takes; what it writes is the same but for that.
-    let limits = Limits { wire_max: 1, ..Limits::default() };
-    assert_eq!(Limits::default().common_wire(1, 1), Some(1));
-    let mut today = node_with(2, limits).await;
+    let limits = Limits { wire_version_max: 1, ..Limits::default() };
+    assert_eq!(Limits::default().negotiate_wire_version(1, 1), Some(1));
+    let mut current_node = start_node_with(2, limits).await;
     let listener = TcpListener::bind(any_port()).await.unwrap();
-    today.transport.set_contact(NodeId(1), &listener.local_addr().unwrap().to_string());
-    today.send(1, "first");
-    let mut from_today = Raw(listener.accept().await.unwrap().0);
-    let mut said = vec![0; from_today.0.read_u32().await.unwrap() as usize];
-    from_today.0.read_exact(&mut said).await.unwrap();
-    golden.writes("its hello", &said);
+    current_node.transport.set_contact(NodeId(1), &listener.local_addr().unwrap().to_string());
+    current_node.send(1, "first");
+    let mut from_current = RawPeer(listener.accept().await.unwrap().0);
+    let mut hello_bytes = vec![0; from_current.0.read_u32().await.unwrap() as usize];
+    from_current.0.read_exact(&mut hello_bytes).await.unwrap();
+    golden.writes("its hello", &hello_bytes);
     let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100) };
-    from_today.frame(&Answer::Welcome { wire: 1, welcome }.encode(1, 1).unwrap()).await;
+    from_current
+        .send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap())
+        .await;
     let mut frames = vec![0; 9];
-    from_today.0.read_exact(&mut frames).await.unwrap();
+    from_current.0.read_exact(&mut frames).await.unwrap();
     golden.writes("its first frame", &frames);
 
-    let mut old = Raw::connect(&today).await;
+    let mut old_node = RawPeer::connect(&current_node).await;
     // A sign of life, and a frame.
-    let said = [&framed(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
-    let said = golden.writes("what the other says", &said).unwrap_or(said);
-    old.bytes(&said).await;
-    assert!(matches!(old.answer().await, Some(Answer::Welcome { wire: 1, .. })));
-    assert_eq!(today.next_frame().await, (1, 100, "last".into()));
+    let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
+    let old_bytes = golden.writes("what the other says", &old_bytes).unwrap_or(old_bytes);
+    old_node.send_bytes(&old_bytes).await;
+    assert!(matches!(
+        old_node.read_response().await,
+        Some(HandshakeResponse::Welcome { wire_version: 1, .. })
+    ));
+    assert_eq!(current_node.next_frame().await, (1, 100, "last".into()));
     golden.finish();
 }
 
-fn framed(hello: &Hello) -> Vec<u8> {
-    let hello = hello.encode(Purpose::Frames, (1, 1)).unwrap();
+fn framed_hello(hello: &Hello) -> Vec<u8> {
+    let hello = hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap();
     [&(hello.len() as u32).to_be_bytes()[..], &hello[..]].concat()
 }
 
 /// Two that know nothing of each other need three packets until a heartbeat counts.
 #[test]
-fn sealed_heartbeats_keep_their_form() {
+fn sealed_heartbeat_encoding_is_frozen() {
     let mut golden = Golden::of(include_str!("../../../../tests/frozen/sealed.txt"));
     let now = Instant::now();
     let member = |n: u8| {
@@ -119,15 +126,16 @@ fn sealed_heartbeats_keep_their_form() {
             SocketAddr::from(([127, 0, 0, 1], n.into())),
         )
     };
-    let ((mut one, at_one), (mut other, at_other)) = (member(1), member(2));
-    let said = Bytes::from_static(b"a heartbeat");
-    let question = one.seal(NodeId(2), &[at_other], &said, now).remove(0).1;
-    let question = golden.writes("a question for the other's clock", &question).unwrap_or(question);
-    let answer = other.open(&question, at_one, now).unwrap().answers.remove(0).1;
-    let answer = golden.writes("the answer", &answer).unwrap_or(answer);
-    let heartbeat = one.open(&answer, at_other, now).unwrap().answers.remove(0).1;
-    golden.holds("a heartbeat", &Some(said), &heartbeat, |bytes| {
-        other.open(bytes, at_one, now).map(|opened| opened.said)
+    let ((mut first, first_address), (mut second, second_address)) = (member(1), member(2));
+    let payload = Bytes::from_static(b"a heartbeat");
+    let clock_request = first.seal(NodeId(2), &[second_address], &payload, now).remove(0).1;
+    let clock_request =
+        golden.writes("a question for the other's clock", &clock_request).unwrap_or(clock_request);
+    let response = second.open(&clock_request, first_address, now).unwrap().replies.remove(0).1;
+    let response = golden.writes("the answer", &response).unwrap_or(response);
+    let heartbeat = first.open(&response, second_address, now).unwrap().replies.remove(0).1;
+    golden.holds("a heartbeat", &Some(payload), &heartbeat, |bytes| {
+        second.open(bytes, first_address, now).map(|opened| opened.payload)
     });
     golden.finish();
 }

@@ -1,19 +1,19 @@
 //! The transport over real loopback sockets.
 
-mod asking;
+mod bad_input;
 mod datagrams;
 mod delay;
+mod duplicate_node;
 mod exchange;
-mod flow;
+mod flow_control;
 mod frozen;
-mod hostile;
 mod incarnations;
 mod isolation;
-mod joining;
+mod join;
 mod operator;
-mod secured;
-mod stopping;
-mod twins;
+mod rpc;
+mod shutdown;
+mod tls;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -25,26 +25,26 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::hello::{Answer, Hello, Purpose};
+use super::handshake::{ConnectionPurpose, HandshakeResponse, Hello};
 use super::*;
 
 /// Long enough for anything that is to happen, on a busy machine.
-const SOON: Duration = Duration::from_secs(10);
+const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long enough to see that something does not happen.
-const WHILE: Duration = Duration::from_millis(200);
+const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
-struct Node {
+struct TestNode {
     transport: Transport,
     inbox: Inbox,
 }
 
-fn cluster() -> ClusterId {
+fn cluster_id() -> ClusterId {
     ClusterId([7; 16])
 }
 
 fn identity(node: u64, incarnation: u64) -> Identity {
     Identity {
-        cluster: cluster(),
+        cluster: cluster_id(),
         node: NodeId(node),
         incarnation: WriterId(incarnation),
         name: format!("node-{node}"),
@@ -56,20 +56,20 @@ fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().unwrap()
 }
 
-async fn start_at(address: SocketAddr, limits: Limits, gate: DurableGate) -> Node {
+async fn start_at(address: SocketAddr, limits: Limits, gate: DurabilityGate) -> TestNode {
     let (transport, inbox) = Transport::start(address, limits, gate, None).await.unwrap();
-    Node { transport, inbox }
+    TestNode { transport, inbox }
 }
 
 /// A node with the id, in the incarnation `id * 100`.
-async fn node_with(id: u64, limits: Limits) -> Node {
-    let node = start_at(any_port(), limits, DurableGate::open()).await;
+async fn start_node_with(id: u64, limits: Limits) -> TestNode {
+    let node = start_at(any_port(), limits, DurabilityGate::always_open()).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
     node
 }
 
-async fn node(id: u64) -> Node {
-    node_with(id, Limits::default()).await
+async fn start_node(id: u64) -> TestNode {
+    start_node_with(id, Limits::default()).await
 }
 
 fn frame(bytes: impl Into<Bytes>) -> OutFrame {
@@ -77,19 +77,19 @@ fn frame(bytes: impl Into<Bytes>) -> OutFrame {
 }
 
 fn frame_after(bytes: impl Into<Bytes>, seq: u64) -> OutFrame {
-    OutFrame { bytes: bytes.into(), after: seq_of(seq), best_effort: false }
+    OutFrame { bytes: bytes.into(), after: to_seq(seq), best_effort: false }
 }
 
-fn seq_of(seq: u64) -> Seq {
+fn to_seq(seq: u64) -> Seq {
     Seq(seq)
 }
 
-impl Node {
+impl TestNode {
     fn address(&self) -> String {
         self.transport.local_address().to_string()
     }
 
-    fn knows(&self, id: u64, other: &Node) {
+    fn add_peer(&self, id: u64, other: &TestNode) {
         self.transport.set_contact(NodeId(id), &other.address());
     }
 
@@ -97,127 +97,129 @@ impl Node {
         self.transport.try_send(NodeId(to), frame(bytes)).unwrap();
     }
 
-    async fn next(&mut self) -> Incoming {
-        timeout(SOON, self.inbox.recv()).await.expect("nothing happened").unwrap()
+    async fn next_event(&mut self) -> TransportEvent {
+        timeout(TEST_TIMEOUT, self.inbox.recv()).await.expect("nothing happened").unwrap()
     }
 
     /// The next frame; what else happens is passed over.
     async fn next_frame(&mut self) -> (u64, u64, Bytes) {
         loop {
-            if let Incoming::Frame { peer, incarnation, bytes } = self.next().await {
+            if let TransportEvent::Frame { peer, incarnation, bytes } = self.next_event().await {
                 return (peer.0, incarnation.0, bytes);
             }
         }
     }
 
     /// The next end of a connection; what else happens is passed over.
-    async fn next_loss(&mut self) -> (u64, Option<u64>, Way, Loss) {
+    async fn next_disconnect(&mut self) -> (u64, Option<u64>, Direction, DisconnectReason) {
         loop {
-            if let Incoming::Disconnected { peer, incarnation, way, why } = self.next().await {
-                return (peer.0, incarnation.map(|incarnation| incarnation.0), way, why);
+            if let TransportEvent::Disconnected { peer, incarnation, direction, reason } =
+                self.next_event().await
+            {
+                return (peer.0, incarnation.map(|incarnation| incarnation.0), direction, reason);
             }
         }
     }
 
     async fn next_dialed(&mut self) -> (u64, u64) {
         loop {
-            if let Incoming::Dialed { peer, incarnation, .. } = self.next().await {
+            if let TransportEvent::Dialed { peer, incarnation, .. } = self.next_event().await {
                 return (peer.0, incarnation.0);
             }
         }
     }
 
-    async fn no_frame_for_a_while(&mut self) {
-        let seen = timeout(WHILE, self.next_frame()).await;
-        assert!(seen.is_err(), "{seen:?}");
+    async fn assert_no_frame(&mut self) {
+        let result = timeout(QUIET_PERIOD, self.next_frame()).await;
+        assert!(result.is_err(), "{result:?}");
     }
 
-    fn counted(&self) -> Snapshot {
+    fn counters(&self) -> CounterSnapshot {
         self.transport.counters().snapshot()
     }
 
-    async fn counts(&self, what: impl Fn(Snapshot) -> bool) {
-        let counted = async {
-            while !what(self.counted()) {
+    async fn wait_for_counters(&self, predicate: impl Fn(CounterSnapshot) -> bool) {
+        let polling = async {
+            while !predicate(self.counters()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(SOON, counted).await.unwrap_or_else(|_| panic!("{:?}", self.counted()));
+        timeout(TEST_TIMEOUT, polling).await.unwrap_or_else(|_| panic!("{:?}", self.counters()));
     }
 }
 
 /// A peer made by hand.
-struct Raw(TcpStream);
+struct RawPeer(TcpStream);
 
-impl Raw {
-    async fn connect(to: &Node) -> Raw {
-        Raw(TcpStream::connect(to.transport.local_address()).await.unwrap())
+impl RawPeer {
+    async fn connect(to: &TestNode) -> RawPeer {
+        RawPeer(TcpStream::connect(to.transport.local_address()).await.unwrap())
     }
 
     /// Connects and says hello as node `id`.
-    async fn greet(to: &Node, id: u64, incarnation: u64) -> Raw {
-        let mut raw = Raw::connect(to).await;
-        raw.hello(hello(id, incarnation)).await;
-        match raw.answer().await {
-            Some(Answer::Welcome { .. }) => raw,
+    async fn connect_as(to: &TestNode, id: u64, incarnation: u64) -> RawPeer {
+        let mut raw = RawPeer::connect(to).await;
+        raw.send_hello(hello(id, incarnation)).await;
+        match raw.read_response().await {
+            Some(HandshakeResponse::Welcome { .. }) => raw,
             other => panic!("{other:?}"),
         }
     }
 
-    async fn hello(&mut self, hello: Hello) {
-        self.frame(&hello.encode(Purpose::Frames, (1, 1)).unwrap()).await;
+    async fn send_hello(&mut self, hello: Hello) {
+        self.send_frame(&hello.encode(ConnectionPurpose::Frames, (1, 1)).unwrap()).await;
     }
 
-    async fn frame(&mut self, bytes: &[u8]) {
+    async fn send_frame(&mut self, bytes: &[u8]) {
         let mut framed = BytesMut::new();
         framed.put_u32(bytes.len() as u32);
         framed.put_slice(bytes);
-        self.bytes(&framed).await;
+        self.send_bytes(&framed).await;
     }
 
-    async fn bytes(&mut self, bytes: &[u8]) {
+    async fn send_bytes(&mut self, bytes: &[u8]) {
         // The other side may have closed already, which is then what the test looks for.
         let _ = self.0.write_all(bytes).await;
     }
 
-    async fn answer(&mut self) -> Option<Answer> {
-        let length = timeout(SOON, self.0.read_u32()).await.unwrap().ok()?;
+    async fn read_response(&mut self) -> Option<HandshakeResponse> {
+        let length = timeout(TEST_TIMEOUT, self.0.read_u32()).await.unwrap().ok()?;
         let mut bytes = vec![0; length as usize];
         self.0.read_exact(&mut bytes).await.ok()?;
-        Some(Answer::decode(bytes.into()).unwrap())
+        Some(HandshakeResponse::decode(bytes.into()).unwrap())
     }
 
-    async fn refusal(&mut self) -> RefusalCode {
-        match self.answer().await {
-            Some(Answer::Refused(refusal)) => refusal.code,
+    async fn read_refusal(&mut self) -> RefusalCode {
+        match self.read_response().await {
+            Some(HandshakeResponse::Refused(refusal)) => refusal.code,
             other => panic!("{other:?}"),
         }
     }
 
     /// Waits until the other side has closed the connection.
-    async fn closed(&mut self) {
+    async fn assert_closed(&mut self) {
         let mut rest = Vec::new();
-        let ended = timeout(SOON, self.0.read_to_end(&mut rest)).await;
-        assert!(ended.is_ok(), "the connection is still open");
+        let result = timeout(TEST_TIMEOUT, self.0.read_to_end(&mut rest)).await;
+        assert!(result.is_ok(), "the connection is still open");
     }
 }
 
 fn hello(id: u64, incarnation: u64) -> Hello {
-    let me = identity(id, incarnation);
+    let local = identity(id, incarnation);
     Hello {
-        cluster: me.cluster,
-        from: me.node,
+        cluster: local.cluster,
+        from: local.node,
         to: None,
-        incarnation: me.incarnation,
-        name: me.name,
-        contact: me.contact,
+        incarnation: local.incarnation,
+        name: local.name,
+        contact: local.contact,
     }
 }
 
 /// Both send a frame and receive the other's: whatever happened before, they still work.
-async fn still_works(a: &mut Node, a_id: u64, b: &mut Node, b_id: u64) {
-    a.knows(b_id, b);
-    b.knows(a_id, a);
+async fn assert_ping_pong(a: &mut TestNode, a_id: u64, b: &mut TestNode, b_id: u64) {
+    a.add_peer(b_id, b);
+    b.add_peer(a_id, a);
     a.send(b_id, "ping");
     assert_eq!(b.next_frame().await.2, "ping");
     b.send(a_id, "pong");

@@ -82,7 +82,7 @@ impl Measuring {
     /// For whom there is a certificate that ends, and when.
     fn certificates(&self) -> Vec<(&'static str, u64)> {
         let clients = self.certificate.as_ref().and_then(|shown| shown.ends());
-        let members = self.transport.keys().and_then(|keys| keys.ends());
+        let members = self.transport.keys().and_then(|keys| keys.expires_at());
         [("clients", clients), ("members", members)]
             .into_iter()
             .filter_map(|(of, at)| Some((of, at?)))

@@ -11,7 +11,7 @@ fn what_is_kept_of_an_access_token_stays() {
     golden.writes("the key", key("web").unwrap().as_bytes());
     let text = "mangrove-token-web.CQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQk";
     let token = AccessToken::parse(text).unwrap();
-    assert_eq!(token.text(), text, "clients keep access tokens as they were given out");
+    assert_eq!(token.encode(), text, "clients keep access tokens as they were given out");
     let rights =
         Rights { read: vec![b"a b/".to_vec(), Vec::new()], write: vec![b"c/".to_vec()], admin: true };
     let record = serde_json::to_vec(&Record::of(&token, &rights)).unwrap();

@@ -16,24 +16,24 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// Bytes before the body of a first frame or its answer.
-pub(super) const PRELUDE_BYTES: usize = 9;
+pub(super) const HEADER_BYTES: usize = 9;
 const MAGIC: [u8; 4] = *b"MGRV";
 const BODY_BYTES_MAX: usize = 2 << 10;
 
 const KIND_HELLO: u8 = 1;
 const KIND_JOIN: u8 = 2;
-const KIND_QUESTIONS: u8 = 3;
+const KIND_RPC: u8 = 3;
 const KIND_WELCOME: u8 = 16;
 const KIND_REFUSED: u8 = 17;
 const KIND_JOINED: u8 = 18;
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub(super) enum ConnectionPurpose {
     /// Frames, which are taken in order and not answered on it.
     Frames,
     /// Questions, each of which is answered on it.
-    Questions,
+    Rpc,
 }
 
 /// Says who calls, and whom it means.
@@ -56,135 +56,148 @@ pub(super) struct Welcome {
 
 /// The first frame of an accepted connection, with the versions that the caller speaks.
 #[derive(Debug)]
-pub(super) struct First {
-    pub wire_min: u16,
-    pub wire_max: u16,
-    pub asks: Asks,
+pub(super) struct FirstFrame {
+    pub wire_version_min: u16,
+    pub wire_version_max: u16,
+    pub request: HandshakeRequest,
 }
 
 /// What a caller wants.
 #[derive(Debug)]
-pub(super) enum Asks {
+pub(super) enum HandshakeRequest {
     /// To send frames, or questions; the body is read once a common version is known.
-    Hello(Purpose, Bytes),
+    Hello(ConnectionPurpose, Bytes),
     /// To join the cluster.
     Join(Bytes),
 }
 
 /// What the first frame is answered with.
 #[derive(Debug)]
-pub(super) enum Answer {
-    Welcome { wire: u16, welcome: Welcome },
+pub(super) enum HandshakeResponse {
+    Welcome { wire_version: u16, welcome: Welcome },
     Refused(Refusal),
     Joined(Bytes),
 }
 
 /// Why a first frame or its answer cannot be read.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-pub(super) enum FormError {
+pub(super) enum HandshakeFormatError {
     #[error("does not begin as Mangrove's frames do")]
-    NotOurs,
+    BadMagic,
     #[error("is of unknown kind {0}")]
-    Kind(u8),
+    UnknownKind(u8),
     #[error("has {0} bytes, more than a first frame may have")]
     TooLong(usize),
     #[error("cannot be decoded: {0}")]
-    Body(String),
+    InvalidBody(String),
 }
 
 impl Hello {
-    pub(super) fn encode(&self, purpose: Purpose, wires: (u16, u16)) -> Result<Bytes, FormError> {
+    pub(super) fn encode(
+        &self,
+        purpose: ConnectionPurpose,
+        wire_versions: (u16, u16),
+    ) -> Result<Bytes, HandshakeFormatError> {
         let kind = match purpose {
-            Purpose::Frames => KIND_HELLO,
-            Purpose::Questions => KIND_QUESTIONS,
+            ConnectionPurpose::Frames => KIND_HELLO,
+            ConnectionPurpose::Rpc => KIND_RPC,
         };
-        Ok(frame(kind, wires.0, wires.1, &encode(self)?))
+        Ok(encode_frame(kind, wire_versions.0, wire_versions.1, &encode_body(self)?))
     }
 
-    pub(super) fn decode(body: &[u8]) -> Result<Hello, FormError> {
-        let hello: Hello = decode(body)?;
-        check_texts(&hello.name, &hello.contact).map_err(|e| FormError::Body(e.to_string()))?;
+    pub(super) fn decode(body: &[u8]) -> Result<Hello, HandshakeFormatError> {
+        let hello: Hello = decode_body(body)?;
+        validate_texts(&hello.name, &hello.contact)
+            .map_err(|e| HandshakeFormatError::InvalidBody(e.to_string()))?;
         Ok(hello)
     }
 }
 
-pub(super) fn encode_join(wire_min: u16, wire_max: u16, request: &[u8]) -> Bytes {
-    frame(KIND_JOIN, wire_min, wire_max, request)
+pub(super) fn encode_join(wire_version_min: u16, wire_version_max: u16, request: &[u8]) -> Bytes {
+    encode_frame(KIND_JOIN, wire_version_min, wire_version_max, request)
 }
 
-impl First {
-    pub(super) fn decode(bytes: Bytes, hello_bytes_max: usize) -> Result<First, FormError> {
+impl FirstFrame {
+    pub(super) fn decode(bytes: Bytes, hello_bytes_max: usize) -> Result<FirstFrame, HandshakeFormatError> {
         let length = bytes.len();
-        let (kind, wire_min, wire_max, body) = open(bytes)?;
-        let asks = match kind {
-            KIND_HELLO | KIND_QUESTIONS if length > hello_bytes_max => {
-                return Err(FormError::TooLong(length));
+        let (kind, wire_version_min, wire_version_max, body) = split_frame(bytes)?;
+        let request = match kind {
+            KIND_HELLO | KIND_RPC if length > hello_bytes_max => {
+                return Err(HandshakeFormatError::TooLong(length));
             }
-            KIND_HELLO => Asks::Hello(Purpose::Frames, body),
-            KIND_QUESTIONS => Asks::Hello(Purpose::Questions, body),
-            KIND_JOIN => Asks::Join(body),
-            other => return Err(FormError::Kind(other)),
+            KIND_HELLO => HandshakeRequest::Hello(ConnectionPurpose::Frames, body),
+            KIND_RPC => HandshakeRequest::Hello(ConnectionPurpose::Rpc, body),
+            KIND_JOIN => HandshakeRequest::Join(body),
+            other => return Err(HandshakeFormatError::UnknownKind(other)),
         };
-        Ok(First { wire_min, wire_max, asks })
+        Ok(FirstFrame { wire_version_min, wire_version_max, request })
     }
 }
 
-impl Answer {
-    pub(super) fn encode(&self, wire_min: u16, wire_max: u16) -> Result<Bytes, FormError> {
+impl HandshakeResponse {
+    pub(super) fn encode(
+        &self,
+        wire_version_min: u16,
+        wire_version_max: u16,
+    ) -> Result<Bytes, HandshakeFormatError> {
         Ok(match self {
-            Answer::Welcome { wire, welcome } => frame(KIND_WELCOME, *wire, *wire, &encode(welcome)?),
-            Answer::Refused(refusal) => {
-                let body = encode(&(refusal.code.number(), refusal.reason.as_str()))?;
-                frame(KIND_REFUSED, wire_min, wire_max, &body)
+            HandshakeResponse::Welcome { wire_version, welcome } => {
+                encode_frame(KIND_WELCOME, *wire_version, *wire_version, &encode_body(welcome)?)
             }
-            Answer::Joined(bytes) => frame(KIND_JOINED, wire_min, wire_max, bytes),
+            HandshakeResponse::Refused(refusal) => {
+                let body = encode_body(&(refusal.code.to_u8(), refusal.reason.as_str()))?;
+                encode_frame(KIND_REFUSED, wire_version_min, wire_version_max, &body)
+            }
+            HandshakeResponse::Joined(bytes) => {
+                encode_frame(KIND_JOINED, wire_version_min, wire_version_max, bytes)
+            }
         })
     }
 
-    pub(super) fn decode(bytes: Bytes) -> Result<Answer, FormError> {
-        let (kind, wire, _, body) = open(bytes)?;
+    pub(super) fn decode(bytes: Bytes) -> Result<HandshakeResponse, HandshakeFormatError> {
+        let (kind, wire_version, _, body) = split_frame(bytes)?;
         match kind {
-            KIND_WELCOME => Ok(Answer::Welcome { wire, welcome: decode(&body)? }),
+            KIND_WELCOME => Ok(HandshakeResponse::Welcome { wire_version, welcome: decode_body(&body)? }),
             KIND_REFUSED => {
-                let (code, reason): (u8, String) = decode(&body)?;
-                Ok(Answer::Refused(Refusal::new(RefusalCode::from_number(code), reason)))
+                let (code, reason): (u8, String) = decode_body(&body)?;
+                Ok(HandshakeResponse::Refused(Refusal::new(RefusalCode::from_u8(code), reason)))
             }
-            KIND_JOINED => Ok(Answer::Joined(body)),
-            other => Err(FormError::Kind(other)),
+            KIND_JOINED => Ok(HandshakeResponse::Joined(body)),
+            other => Err(HandshakeFormatError::UnknownKind(other)),
         }
     }
 }
 
-fn frame(kind: u8, low: u16, high: u16, body: &[u8]) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(PRELUDE_BYTES + body.len());
+fn encode_frame(kind: u8, version_min: u16, version_max: u16, body: &[u8]) -> Bytes {
+    let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len());
     bytes.put_slice(&MAGIC);
     bytes.put_u8(kind);
-    bytes.put_u16(low);
-    bytes.put_u16(high);
+    bytes.put_u16(version_min);
+    bytes.put_u16(version_max);
     bytes.put_slice(body);
     bytes.freeze()
 }
 
-fn open(mut bytes: Bytes) -> Result<(u8, u16, u16, Bytes), FormError> {
-    let body = if bytes.len() < PRELUDE_BYTES { None } else { Some(bytes.split_off(PRELUDE_BYTES)) };
+fn split_frame(mut bytes: Bytes) -> Result<(u8, u16, u16, Bytes), HandshakeFormatError> {
+    let body = if bytes.len() < HEADER_BYTES { None } else { Some(bytes.split_off(HEADER_BYTES)) };
     match (bytes.as_ref(), body) {
-        (&[a, b, c, d, kind, low_1, low_2, high_1, high_2], Some(body)) if [a, b, c, d] == MAGIC => {
-            Ok((kind, u16::from_be_bytes([low_1, low_2]), u16::from_be_bytes([high_1, high_2]), body))
+        (&[a, b, c, d, kind, min_high, min_low, max_high, max_low], Some(body)) if [a, b, c, d] == MAGIC => {
+            Ok((kind, u16::from_be_bytes([min_high, min_low]), u16::from_be_bytes([max_high, max_low]), body))
         }
-        _ => Err(FormError::NotOurs),
+        _ => Err(HandshakeFormatError::BadMagic),
     }
 }
 
-fn encode<T: Serialize>(body: &T) -> Result<Vec<u8>, FormError> {
+fn encode_body<T: Serialize>(body: &T) -> Result<Vec<u8>, HandshakeFormatError> {
     let config = bincode::config::standard().with_limit::<BODY_BYTES_MAX>();
-    bincode::serde::encode_to_vec(body, config).map_err(|e| FormError::Body(e.to_string()))
+    bincode::serde::encode_to_vec(body, config).map_err(|e| HandshakeFormatError::InvalidBody(e.to_string()))
 }
 
-fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, FormError> {
+fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HandshakeFormatError> {
     let config = bincode::config::standard().with_limit::<BODY_BYTES_MAX>();
     match bincode::serde::decode_from_slice(body, config) {
         Ok((value, _)) => Ok(value),
-        Err(e) => Err(FormError::Body(e.to_string())),
+        Err(e) => Err(HandshakeFormatError::InvalidBody(e.to_string())),
     }
 }
 
@@ -223,10 +236,10 @@ pub struct Identity {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum IdentityError {
     /// A text is empty where it must not be, longer than 255 bytes or has control characters.
-    #[error("the {what} must have at most {TEXT_BYTES_MAX} bytes and no control characters: {text:?}")]
-    Text {
+    #[error("the {field} must have at most {TEXT_BYTES_MAX} bytes and no control characters: {text:?}")]
+    InvalidText {
         /// Which text.
-        what: &'static str,
+        field: &'static str,
         /// The text itself.
         text: String,
     },
@@ -238,19 +251,19 @@ impl Identity {
         (self.cluster, self.node, self.incarnation) == (other.cluster, other.node, other.incarnation)
     }
 
-    pub(super) fn check(&self) -> Result<(), IdentityError> {
-        check_texts(&self.name, &self.contact)
+    pub(super) fn validate(&self) -> Result<(), IdentityError> {
+        validate_texts(&self.name, &self.contact)
     }
 }
 
 /// The same bounds for what is told to peers and for what they tell.
-fn check_texts(name: &str, contact: &Contact) -> Result<(), IdentityError> {
+fn validate_texts(name: &str, contact: &Contact) -> Result<(), IdentityError> {
     let texts = [("name", name), ("gossip address", &contact.gossip), ("HTTP address", &contact.http)];
-    for (what, text) in texts {
-        let bad = text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control);
-        if bad || (what == "name" && text.is_empty()) {
-            let shown = text.chars().take(TEXT_BYTES_MAX).collect();
-            return Err(IdentityError::Text { what, text: shown });
+    for (field, text) in texts {
+        let invalid = text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control);
+        if invalid || (field == "name" && text.is_empty()) {
+            let truncated = text.chars().take(TEXT_BYTES_MAX).collect();
+            return Err(IdentityError::InvalidText { field, text: truncated });
         }
     }
     Ok(())
@@ -277,17 +290,17 @@ pub enum RefusalCode {
     /// The two programs speak no common wire version.
     NoCommonVersion,
     /// Another node answers at this address.
-    NotWhoYouMeant,
+    WrongNode,
     /// The other side has as many connections as it takes.
-    TooMany,
+    TooManyConnections,
     /// The other node has not joined a cluster yet, or is stopping.
     NotReady,
     /// The caller reached itself.
-    Yourself,
+    SelfConnection,
     /// The other node has a cluster secret, and the caller does not prove that it has the same.
-    Unproven,
+    Unauthenticated,
     /// The caller is a copy of a node that runs: the other side has that one.
-    RunsAlready,
+    DuplicateNode,
     /// A code that this version does not know.
     Other(u8),
 }
@@ -307,30 +320,30 @@ impl fmt::Display for Refusal {
 }
 
 impl RefusalCode {
-    pub(super) fn number(self) -> u8 {
+    pub(super) fn to_u8(self) -> u8 {
         match self {
             RefusalCode::WrongCluster => 1,
             RefusalCode::NoCommonVersion => 2,
-            RefusalCode::NotWhoYouMeant => 3,
-            RefusalCode::TooMany => 4,
+            RefusalCode::WrongNode => 3,
+            RefusalCode::TooManyConnections => 4,
             RefusalCode::NotReady => 5,
-            RefusalCode::Yourself => 6,
-            RefusalCode::Unproven => 7,
-            RefusalCode::RunsAlready => 8,
+            RefusalCode::SelfConnection => 6,
+            RefusalCode::Unauthenticated => 7,
+            RefusalCode::DuplicateNode => 8,
             RefusalCode::Other(number) => number,
         }
     }
 
-    fn from_number(number: u8) -> RefusalCode {
+    fn from_u8(number: u8) -> RefusalCode {
         match number {
             1 => RefusalCode::WrongCluster,
             2 => RefusalCode::NoCommonVersion,
-            3 => RefusalCode::NotWhoYouMeant,
-            4 => RefusalCode::TooMany,
+            3 => RefusalCode::WrongNode,
+            4 => RefusalCode::TooManyConnections,
             5 => RefusalCode::NotReady,
-            6 => RefusalCode::Yourself,
-            7 => RefusalCode::Unproven,
-            8 => RefusalCode::RunsAlready,
+            6 => RefusalCode::SelfConnection,
+            7 => RefusalCode::Unauthenticated,
+            8 => RefusalCode::DuplicateNode,
             other => RefusalCode::Other(other),
         }
     }

@@ -11,8 +11,8 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 use tokio_util::either::Either;
 
-use crate::counters::Bad;
-use crate::keys::Keys;
+use crate::counters::BadInputKind;
+use crate::keys::ClusterKeys;
 
 /// The first byte of whoever speaks TLS. No frame begins so: its first byte is that of a length far below it.
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
@@ -22,99 +22,103 @@ pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<TlsStream<TcpStream>>>
 
 /// By what the other side has proven itself.
 #[derive(Debug)]
-pub(super) enum Proof {
+pub(super) enum PeerAuth {
     /// This node has no keys and asks for none.
-    NotAsked,
+    NotRequired,
     /// By nothing, although this node asks for it: the caller speaks in the clear.
     Missing,
     /// By certificates that were accepted when the connection was made.
-    Shown(Vec<CertificateDer<'static>>),
+    Certificates(Vec<CertificateDer<'static>>),
 }
 
 /// Both directions of a connection, and who is at its other end.
 #[derive(Debug)]
-pub(super) struct Secured {
+pub(super) struct PeerStream {
     pub reader: Reader,
     pub writer: Writer,
-    pub proof: Proof,
+    pub auth: PeerAuth,
 }
 
-impl Secured {
-    fn plain(stream: TcpStream, proof: Proof) -> Secured {
+impl PeerStream {
+    fn from_tcp(stream: TcpStream, auth: PeerAuth) -> PeerStream {
         let (reader, writer) = stream.into_split();
-        Secured { reader: Either::Left(reader), writer: Either::Left(writer), proof }
+        PeerStream { reader: Either::Left(reader), writer: Either::Left(writer), auth }
     }
 
-    fn sealed(stream: TlsStream<TcpStream>) -> Secured {
+    fn from_tls(stream: TlsStream<TcpStream>) -> PeerStream {
         // Both sides have shown some, else there would be no stream.
-        let shown = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
-        Secured { reader: Either::Right(reader), writer: Either::Right(writer), proof: Proof::Shown(shown) }
+        PeerStream {
+            reader: Either::Right(reader),
+            writer: Either::Right(writer),
+            auth: PeerAuth::Certificates(chain),
+        }
     }
 }
 
 /// A connection on its way to another runtime. One in the clear is waited for there; TLS can only be moved whole, so the runtime from
 /// which it comes still waits for its bytes.
 #[derive(Debug)]
-pub(super) enum Moving {
-    Plain(std::net::TcpStream),
-    Sealed(ReadHalf<TlsStream<TcpStream>>, WriteHalf<TlsStream<TcpStream>>),
+pub(super) enum DetachedStream {
+    Tcp(std::net::TcpStream),
+    Tls(ReadHalf<TlsStream<TcpStream>>, WriteHalf<TlsStream<TcpStream>>),
 }
 
-impl Moving {
+impl DetachedStream {
     /// None where the halves are not of one connection, or it has failed.
     pub(super) fn new(reader: Reader, writer: Writer) -> Option<Self> {
         match (reader, writer) {
             (Either::Left(reader), Either::Left(writer)) => {
-                reader.reunite(writer).ok()?.into_std().ok().map(Self::Plain)
+                reader.reunite(writer).ok()?.into_std().ok().map(Self::Tcp)
             }
-            (Either::Right(reader), Either::Right(writer)) => Some(Self::Sealed(reader, writer)),
+            (Either::Right(reader), Either::Right(writer)) => Some(Self::Tls(reader, writer)),
             _ => None,
         }
     }
 
     /// Both directions, on the runtime where this is called.
-    pub(super) fn here(self) -> io::Result<(Reader, Writer)> {
+    pub(super) fn attach(self) -> io::Result<(Reader, Writer)> {
         match self {
-            Self::Plain(stream) => {
+            Self::Tcp(stream) => {
                 let (reader, writer) = TcpStream::from_std(stream)?.into_split();
                 Ok((Either::Left(reader), Either::Left(writer)))
             }
-            Self::Sealed(reader, writer) => Ok((Either::Right(reader), Either::Right(writer))),
+            Self::Tls(reader, writer) => Ok((Either::Right(reader), Either::Right(writer))),
         }
     }
 }
 
 /// Takes a connection. One in the clear is handed on, to be refused in words that its caller understands.
-pub(super) async fn accept(keys: Option<&Keys>, stream: TcpStream) -> io::Result<Secured> {
-    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
-    let mut first = [0];
-    stream.peek(&mut first).await?;
-    if first != [TLS_FIRST_BYTE] {
-        return Ok(Secured::plain(stream, Proof::Missing));
+pub(super) async fn accept(keys: Option<&ClusterKeys>, stream: TcpStream) -> io::Result<PeerStream> {
+    let Some(keys) = keys else { return Ok(PeerStream::from_tcp(stream, PeerAuth::NotRequired)) };
+    let mut first_byte = [0];
+    stream.peek(&mut first_byte).await?;
+    if first_byte != [TLS_FIRST_BYTE] {
+        return Ok(PeerStream::from_tcp(stream, PeerAuth::Missing));
     }
-    keys.acceptor.accept(stream).await.map(|stream| Secured::sealed(stream.into()))
+    keys.acceptor.accept(stream).await.map(|stream| PeerStream::from_tls(stream.into()))
 }
 
 /// Goes on with a connection that was made, to whom the name says. `None` as its name: what the certificate must name cannot
 /// be told.
-pub(super) async fn call(
-    keys: Option<&Keys>,
-    name: Option<ServerName<'static>>,
+pub(super) async fn connect(
+    keys: Option<&ClusterKeys>,
+    server_name: Option<ServerName<'static>>,
     stream: TcpStream,
-) -> io::Result<Secured> {
-    let Some(keys) = keys else { return Ok(Secured::plain(stream, Proof::NotAsked)) };
-    let name =
-        name.ok_or_else(|| io::Error::other("its address is no name that a certificate could have"))?;
-    let shaken = keys.connector.connect(name, stream).await;
-    let ended = |error: io::Error| match error.kind() {
+) -> io::Result<PeerStream> {
+    let Some(keys) = keys else { return Ok(PeerStream::from_tcp(stream, PeerAuth::NotRequired)) };
+    let server_name = server_name
+        .ok_or_else(|| io::Error::other("its address is no name that a certificate could have"))?;
+    let handshake = keys.connector.connect(server_name, stream).await;
+    let explain_early_close = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             error.kind(),
             "it ended the connection instead of a TLS handshake; its log says why",
         ),
         _ => error,
     };
-    shaken.map(|stream| Secured::sealed(stream.into())).map_err(ended)
+    handshake.map(|stream| PeerStream::from_tls(stream.into())).map_err(explain_early_close)
 }
 
 // Why a connection with TLS was not made, in words that say what to do, and under what it is counted.
@@ -122,39 +126,39 @@ pub(super) async fn call(
 /// What was wrong with the other side, as this node sees it.
 #[derive(Debug)]
 pub(super) struct TlsError {
-    pub bad: Bad,
-    pub what: String,
+    pub kind: BadInputKind,
+    pub message: String,
 }
 
 impl TlsError {
     /// What a failed read, write or handshake says about the other side's proof; nothing where the network failed.
-    pub(super) fn within(error: &io::Error) -> Option<TlsError> {
-        error.get_ref()?.downcast_ref::<Error>().map(Self::of)
+    pub(super) fn from_io_error(error: &io::Error) -> Option<TlsError> {
+        error.get_ref()?.downcast_ref::<Error>().map(Self::from_rustls)
     }
 
-    pub(super) fn of(error: &Error) -> TlsError {
-        let (bad, what) = match error {
-            Error::InvalidCertificate(error) => (Bad::Certificate, certificate(error)),
-            Error::NoCertificatesPresented => (Bad::Certificate, "it has shown no certificate".to_owned()),
-            Error::AlertReceived(alert) => match refused(*alert) {
-                Some(why) => (Bad::Certificate, format!("it refuses this node's certificate: {why}")),
-                None => (Bad::Tls, format!("it ended the TLS handshake: {alert:?}")),
+    pub(super) fn from_rustls(error: &Error) -> TlsError {
+        let (kind, message) = match error {
+            Error::InvalidCertificate(error) => (BadInputKind::CertificateRejected, describe_certificate_error(error)),
+            Error::NoCertificatesPresented => (BadInputKind::CertificateRejected, "it has shown no certificate".to_owned()),
+            Error::AlertReceived(alert) => match describe_certificate_alert(*alert) {
+                Some(reason) => (BadInputKind::CertificateRejected, format!("it refuses this node's certificate: {reason}")),
+                None => (BadInputKind::TlsProtocol, format!("it ended the TLS handshake: {alert:?}")),
             },
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => (
-                Bad::Plain,
+                BadInputKind::Unencrypted,
                 "it answers without TLS: it has no cluster secret, and this node has one; give it the same with \
                  --secret-file"
                     .to_owned(),
             ),
-            other => (Bad::Tls, format!("it does not speak TLS 1.3 as it must: {other}")),
+            other => (BadInputKind::TlsProtocol, format!("it does not speak TLS 1.3 as it must: {other}")),
         };
-        TlsError { bad, what }
+        TlsError { kind, message }
     }
 }
 
-const FOREIGN: &str = "made from another secret, or by an authority that is not trusted; compare --secret-file (or --tls-ca) on both nodes";
+const UNTRUSTED_ISSUER_HINT: &str = "made from another secret, or by an authority that is not trusted; compare --secret-file (or --tls-ca) on both nodes";
 
-fn certificate(error: &CertificateError) -> String {
+fn describe_certificate_error(error: &CertificateError) -> String {
     match error {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
             "its certificate has expired".to_owned()
@@ -163,20 +167,22 @@ fn certificate(error: &CertificateError) -> String {
             "its certificate is not valid yet, by this machine's clock".to_owned()
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            format!("its certificate was {FOREIGN}")
+            format!("its certificate was {UNTRUSTED_ISSUER_HINT}")
         }
         other => format!("its certificate is refused: {other}"),
     }
 }
 
 /// Why the other side refuses this node's certificate, if that is what the alert says.
-fn refused(alert: AlertDescription) -> Option<String> {
+fn describe_certificate_alert(alert: AlertDescription) -> Option<String> {
     match alert {
         // TLS has one alert for both.
         AlertDescription::CertificateExpired => {
             Some("it has expired or is not valid yet, by that machine's clock".to_owned())
         }
-        AlertDescription::UnknownCA | AlertDescription::DecryptError => Some(format!("it was {FOREIGN}")),
+        AlertDescription::UnknownCA | AlertDescription::DecryptError => {
+            Some(format!("it was {UNTRUSTED_ISSUER_HINT}"))
+        }
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
@@ -193,8 +199,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_that_only_holds_later_is_not_called_expired() {
-        let told = TlsError::of(&Error::AlertReceived(AlertDescription::CertificateExpired)).what;
-        assert!(told.contains("or is not valid yet"), "{told}");
+    fn expiry_alert_also_mentions_not_yet_valid() {
+        let message =
+            TlsError::from_rustls(&Error::AlertReceived(AlertDescription::CertificateExpired)).message;
+        assert!(message.contains("or is not valid yet"), "{message}");
     }
 }

@@ -10,16 +10,16 @@ use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::limits::Limits;
-use crate::hello::{Contact, Refusal};
+use crate::handshake::{Contact, Refusal};
 
 /// After so many datagrams in a row, an event waiting in the other queue comes first.
-const DATAGRAMS_IN_A_ROW: u32 = 32;
+const CONSECUTIVE_DATAGRAMS_MAX: u32 = 32;
 
 /// One thing that happened.
 #[derive(Debug)]
-pub enum Incoming {
+pub enum TransportEvent {
     /// A peer connected to this node; its frames follow. A later connection of the same peer takes
-    /// the place of an earlier one, whose [`Incoming::Disconnected`] comes first.
+    /// the place of an earlier one, whose [`TransportEvent::Disconnected`] comes first.
     Accepted {
         /// Who connected, by its own word.
         peer: NodeId,
@@ -30,7 +30,7 @@ pub enum Incoming {
         /// Where it says it is reached.
         contact: Contact,
         /// The wire version agreed on.
-        wire: u16,
+        wire_version: u16,
         /// Where the connection comes from.
         remote: SocketAddr,
     },
@@ -41,7 +41,7 @@ pub enum Incoming {
         /// The incarnation it is in.
         incarnation: WriterId,
         /// The wire version agreed on.
-        wire: u16,
+        wire_version: u16,
     },
     /// A frame. While its bytes (or parts of them) are held, they count against the bytes that may
     /// wait for the driver: copy what is to be kept for long.
@@ -54,7 +54,7 @@ pub enum Incoming {
         bytes: Bytes,
     },
     /// Part of a frame has arrived over a slow link. It is reported about twice a second while bytes arrive.
-    Receiving {
+    PartialFrame {
         /// The sender.
         peer: NodeId,
         /// The bytes that have arrived since the last report or frame.
@@ -69,9 +69,9 @@ pub enum Incoming {
         /// The incarnation it was in; `None` when it was never reached.
         incarnation: Option<WriterId>,
         /// Which of the two connections with this peer.
-        way: Way,
+        direction: Direction,
         /// Why.
-        why: Loss,
+        reason: DisconnectReason,
     },
     /// A peer refused this node's connection. It is dialed again, slowly.
     Refused {
@@ -81,7 +81,7 @@ pub enum Incoming {
         refusal: Refusal,
     },
     /// A node asks to join. Dropping the reply refuses it.
-    JoinAsked {
+    JoinRequest {
         /// The request as sent.
         request: Bytes,
         /// Where it comes from.
@@ -100,72 +100,72 @@ pub enum Incoming {
 
 /// Which of the two connections between this node and a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum Direction {
     /// The peer's connection, on which its frames arrive.
-    In,
+    Inbound,
     /// This node's connection, on which its own frames leave.
-    Out,
+    Outbound,
 }
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loss {
+pub enum DisconnectReason {
     /// The other side closed it.
-    Ended,
+    ClosedByPeer,
     /// The network or the other side broke it.
-    Broken,
+    ConnectionError,
     /// Nothing was heard for too long.
-    Silent,
+    IdleTimeout,
     /// Nothing could be written for too long.
-    Stalled,
+    WriteTimeout,
     /// The other side sent what it must not.
     BadInput,
     /// A later connection of the same peer took its place.
     Replaced,
     /// The peer has begun another incarnation.
-    OtherIncarnation,
+    PeerIncarnationChanged,
     /// This node has begun another incarnation or changed its cluster.
-    OwnIncarnation,
+    LocalIncarnationChanged,
     /// The driver asked for it.
-    Asked,
+    ClosedLocally,
     /// No connection could be made, and what waited for it has waited too long.
     Unreachable,
     /// A write that a frame tells of will never be durable.
     NotDurable,
     /// The certificate by which the peer proved itself is accepted no more.
-    Unproven,
+    CertificateRejected,
     /// A drill holds this node apart.
     Isolated,
     /// This node is stopping.
-    Stopping,
+    ShuttingDown,
 }
 
-impl From<SupersedeReason> for Loss {
-    fn from(why: SupersedeReason) -> Self {
-        match why {
+impl From<SupersedeReason> for DisconnectReason {
+    fn from(reason: SupersedeReason) -> Self {
+        match reason {
             SupersedeReason::Replaced => Self::Replaced,
-            SupersedeReason::NewIncarnation => Self::OtherIncarnation,
+            SupersedeReason::NewIncarnation => Self::PeerIncarnationChanged,
         }
     }
 }
 
-impl fmt::Display for Loss {
+impl fmt::Display for DisconnectReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Loss::Ended => "closed by the other side",
-            Loss::Broken => "connection broken",
-            Loss::Silent => "nothing heard for too long",
-            Loss::Stalled => "nothing could be written for too long",
-            Loss::BadInput => "bad input",
-            Loss::Replaced => "replaced by a later connection",
-            Loss::OtherIncarnation => "the peer began another life",
-            Loss::OwnIncarnation => "this node began another life",
-            Loss::Asked => "closed by this node",
-            Loss::Unreachable => "cannot be reached",
-            Loss::NotDurable => "a write cannot be made durable",
-            Loss::Unproven => "its certificate is accepted no more",
-            Loss::Isolated => "a drill holds this node apart",
-            Loss::Stopping => "this node is stopping",
+            DisconnectReason::ClosedByPeer => "closed by the other side",
+            DisconnectReason::ConnectionError => "connection broken",
+            DisconnectReason::IdleTimeout => "nothing heard for too long",
+            DisconnectReason::WriteTimeout => "nothing could be written for too long",
+            DisconnectReason::BadInput => "bad input",
+            DisconnectReason::Replaced => "replaced by a later connection",
+            DisconnectReason::PeerIncarnationChanged => "the peer began another life",
+            DisconnectReason::LocalIncarnationChanged => "this node began another life",
+            DisconnectReason::ClosedLocally => "closed by this node",
+            DisconnectReason::Unreachable => "cannot be reached",
+            DisconnectReason::NotDurable => "a write cannot be made durable",
+            DisconnectReason::CertificateRejected => "its certificate is accepted no more",
+            DisconnectReason::Isolated => "a drill holds this node apart",
+            DisconnectReason::ShuttingDown => "this node is stopping",
         })
     }
 }
@@ -173,47 +173,47 @@ impl fmt::Display for Loss {
 /// Takes the answer to a node that asks to join.
 #[derive(Debug)]
 pub struct JoinReply {
-    answer: oneshot::Sender<Bytes>,
+    sender: oneshot::Sender<Bytes>,
 }
 
 impl JoinReply {
     pub(super) fn new() -> (JoinReply, oneshot::Receiver<Bytes>) {
-        let (answer, answered) = oneshot::channel();
-        (JoinReply { answer }, answered)
+        let (sender, receiver) = oneshot::channel();
+        (JoinReply { sender }, receiver)
     }
 
     /// Whether nobody waits for the answer any more: the asker has gone, or its time (10 s) is over.
     pub fn is_abandoned(&self) -> bool {
-        self.answer.is_closed()
+        self.sender.is_closed()
     }
 
     /// Sends the answer, at most as long as a frame. An asker that has gone meanwhile gets none.
-    pub fn send(self, answer: Bytes) {
+    pub fn send(self, response: Bytes) {
         // The asker may be gone; it will ask again.
-        let _ = self.answer.send(answer);
+        let _ = self.sender.send(response);
     }
 }
 
 /// The driver's end: bounded queues of what happened. While it is not emptied, peers wait.
 #[derive(Debug)]
 pub struct Inbox {
-    events: mpsc::Receiver<Incoming>,
-    datagrams: mpsc::Receiver<Incoming>,
-    datagrams_in_a_row: u32,
+    events: mpsc::Receiver<TransportEvent>,
+    datagrams: mpsc::Receiver<TransportEvent>,
+    consecutive_datagrams: u32,
 }
 
 impl Inbox {
     /// An inbox that nothing arrives in: what is left where another one was taken from.
     pub fn closed() -> Inbox {
         let ((_, events), (_, datagrams)) = (mpsc::channel(1), mpsc::channel(1));
-        Inbox { events, datagrams, datagrams_in_a_row: 0 }
+        Inbox { events, datagrams, consecutive_datagrams: 0 }
     }
 
     /// The next thing that happened; `None` once the transport is gone. Datagrams overtake the
     /// rest, so that heartbeats do not wait behind data. Safe to cancel.
-    pub async fn recv(&mut self) -> Option<Incoming> {
-        if self.datagrams_in_a_row >= DATAGRAMS_IN_A_ROW {
-            self.datagrams_in_a_row = 0;
+    pub async fn recv(&mut self) -> Option<TransportEvent> {
+        if self.consecutive_datagrams >= CONSECUTIVE_DATAGRAMS_MAX {
+            self.consecutive_datagrams = 0;
             if let Ok(event) = self.events.try_recv() {
                 return Some(event);
             }
@@ -221,11 +221,11 @@ impl Inbox {
         tokio::select! {
             biased;
             Some(datagram) = self.datagrams.recv() => {
-                self.datagrams_in_a_row += 1;
+                self.consecutive_datagrams += 1;
                 Some(datagram)
             }
             Some(event) = self.events.recv() => {
-                self.datagrams_in_a_row = 0;
+                self.consecutive_datagrams = 0;
                 Some(event)
             }
             else => None,
@@ -235,57 +235,57 @@ impl Inbox {
 
 /// The driver has gone away; there is nobody to tell anything.
 #[derive(Debug)]
-pub(super) struct DriverGone;
+pub(super) struct InboxClosed;
 
 /// The transport's end.
 #[derive(Debug)]
-pub(super) struct Handoff {
-    events: mpsc::Sender<Incoming>,
-    datagrams: mpsc::Sender<Incoming>,
-    bytes: Arc<Semaphore>,
+pub(super) struct EventSender {
+    events: mpsc::Sender<TransportEvent>,
+    datagrams: mpsc::Sender<TransportEvent>,
+    byte_budget: Arc<Semaphore>,
     bytes_max: u32,
 }
 
-impl Handoff {
-    pub(super) fn new(limits: &Limits) -> (Handoff, Inbox) {
-        let (events, events_out) = mpsc::channel(limits.inbox_events_max.max(1));
-        let (datagrams, datagrams_out) = mpsc::channel(limits.inbox_datagrams_max.max(1));
+impl EventSender {
+    pub(super) fn new(limits: &Limits) -> (EventSender, Inbox) {
+        let (events, event_receiver) = mpsc::channel(limits.inbox_events_max.max(1));
+        let (datagrams, datagram_receiver) = mpsc::channel(limits.inbox_datagrams_max.max(1));
         let bytes_max = u32::try_from(limits.inbox_bytes_max).unwrap_or(u32::MAX).max(1);
-        let bytes = Arc::new(Semaphore::new(bytes_max as usize));
-        let inbox = Inbox { events: events_out, datagrams: datagrams_out, datagrams_in_a_row: 0 };
-        (Handoff { events, datagrams, bytes, bytes_max }, inbox)
+        let byte_budget = Arc::new(Semaphore::new(bytes_max as usize));
+        let inbox = Inbox { events: event_receiver, datagrams: datagram_receiver, consecutive_datagrams: 0 };
+        (EventSender { events, datagrams, byte_budget, bytes_max }, inbox)
     }
 
     /// Waits for room, then tells the driver.
-    pub(super) async fn tell(&self, event: Incoming) -> Result<(), DriverGone> {
-        self.events.send(event).await.map_err(|_| DriverGone)
+    pub(super) async fn send(&self, event: TransportEvent) -> Result<(), InboxClosed> {
+        self.events.send(event).await.map_err(|_| InboxClosed)
     }
 
     /// Waits for room in events and in bytes, then hands the frame over.
-    pub(super) async fn frame(
+    pub(super) async fn send_frame(
         &self,
         peer: NodeId,
         incarnation: WriterId,
         bytes: Bytes,
-    ) -> Result<(), DriverGone> {
+    ) -> Result<(), InboxClosed> {
         let cost = u32::try_from(bytes.len()).unwrap_or(u32::MAX).min(self.bytes_max);
-        let permit = Arc::clone(&self.bytes).acquire_many_owned(cost).await.map_err(|_| DriverGone)?;
-        let bytes = Bytes::from_owner(Charged { bytes, _permit: permit });
-        self.tell(Incoming::Frame { peer, incarnation, bytes }).await
+        let permit = Arc::clone(&self.byte_budget).acquire_many_owned(cost).await.map_err(|_| InboxClosed)?;
+        let bytes = Bytes::from_owner(BudgetedBytes { bytes, _permit: permit });
+        self.send(TransportEvent::Frame { peer, incarnation, bytes }).await
     }
 
-    pub(super) async fn datagram(&self, bytes: Bytes, from: SocketAddr) -> Result<(), DriverGone> {
-        self.datagrams.send(Incoming::Datagram { bytes, from }).await.map_err(|_| DriverGone)
+    pub(super) async fn send_datagram(&self, bytes: Bytes, from: SocketAddr) -> Result<(), InboxClosed> {
+        self.datagrams.send(TransportEvent::Datagram { bytes, from }).await.map_err(|_| InboxClosed)
     }
 }
 
 /// Bytes that count as waiting for the driver until the last reference to them is dropped.
-struct Charged {
+struct BudgetedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 }
 
-impl AsRef<[u8]> for Charged {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

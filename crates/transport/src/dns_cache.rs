@@ -1,0 +1,254 @@
+//! The addresses behind names, for datagrams: kept for a while, resolved again in the background. Of several addresses of a name
+//! the peer may listen on one alone, and only what comes from there shows which.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::datagrams::Datagram;
+
+/// A name that could not be resolved is not tried again sooner.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Datagrams kept for a name while it is resolved for the first time.
+const PENDING_MAX: usize = 4;
+/// Names being resolved at one time.
+const RESOLVING_MAX: usize = 16;
+/// So many addresses of a name are used.
+const ADDRESSES_MAX: usize = 8;
+/// After so many datagrams without one from there an address counts no more as the one that answers. More than are sent to a
+/// member that answers before it has done so.
+const UNANSWERED_MAX: u32 = 16;
+
+/// What is known of names. It does no IO: it says what to resolve and takes what was found.
+#[derive(Debug)]
+pub(super) struct DnsCache {
+    hosts: BTreeMap<String, CachedHost>,
+    capacity: usize,
+    ttl: Duration,
+    lookups_in_flight: usize,
+}
+
+#[derive(Debug)]
+struct CachedHost {
+    addresses: Vec<SocketAddr>,
+    /// From which of them a datagram came last, and how many were sent there since.
+    preferred: Option<(SocketAddr, u32)>,
+    resolved_at: Option<Instant>,
+    last_lookup: Option<Instant>,
+    is_resolving: bool,
+    pending: Vec<Datagram>,
+    last_used: Instant,
+}
+
+/// What to do with a datagram.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SendPlan {
+    /// Send it there now: to each of these.
+    pub targets: Vec<SocketAddr>,
+    /// Resolve the name, and say what was found.
+    pub should_resolve: bool,
+    /// It is neither sent nor kept.
+    pub dropped: bool,
+}
+
+impl DnsCache {
+    pub(super) fn new(capacity: usize, ttl: Duration) -> DnsCache {
+        DnsCache { hosts: BTreeMap::new(), capacity: capacity.max(1), ttl, lookups_in_flight: 0 }
+    }
+
+    /// Where a datagram for `address` goes. One for a name not resolved yet is held, if it can be.
+    pub(super) fn plan(&mut self, address: &str, datagram: &Datagram, now: Instant) -> SendPlan {
+        if let Ok(target) = address.parse() {
+            return SendPlan { targets: vec![target], should_resolve: false, dropped: false };
+        }
+        if !self.hosts.contains_key(address) && !self.ensure_capacity() {
+            return SendPlan { targets: Vec::new(), should_resolve: false, dropped: true };
+        }
+        let can_resolve = self.lookups_in_flight < RESOLVING_MAX;
+        let host = self.hosts.entry(address.to_owned()).or_insert_with(|| CachedHost::new(now));
+        host.last_used = now;
+        let elapsed = |since: Instant| now.saturating_duration_since(since);
+        let stale = host.resolved_at.is_none_or(|since| elapsed(since) >= self.ttl);
+        let can_retry = host.last_lookup.is_none_or(|since| elapsed(since) >= RETRY_DELAY);
+        let should_resolve = stale && can_retry && can_resolve && !host.is_resolving;
+        if should_resolve {
+            host.is_resolving = true;
+            host.last_lookup = Some(now);
+            self.lookups_in_flight += 1;
+        }
+        let mut dropped = false;
+        if host.addresses.is_empty() {
+            dropped = !host.is_resolving || host.pending.len() >= PENDING_MAX;
+            if !dropped {
+                host.pending.push(datagram.clone());
+            }
+        }
+        SendPlan { targets: host.next_targets(), should_resolve, dropped }
+    }
+
+    /// Takes what a name resolved to (nothing: it failed); hands back the datagrams that waited and
+    /// where they go. A name that fails keeps the addresses it had.
+    pub(super) fn handle_resolved(
+        &mut self,
+        address: &str,
+        resolved: &[SocketAddr],
+        now: Instant,
+    ) -> (Vec<SocketAddr>, Vec<Datagram>) {
+        self.lookups_in_flight = self.lookups_in_flight.saturating_sub(1);
+        let Some(host) = self.hosts.get_mut(address) else { return (Vec::new(), Vec::new()) };
+        host.is_resolving = false;
+        if !resolved.is_empty() {
+            host.addresses = resolved.iter().copied().take(ADDRESSES_MAX).collect();
+            host.preferred = host.preferred.filter(|(preferred, _)| host.addresses.contains(preferred));
+            host.resolved_at = Some(now);
+        }
+        let pending = std::mem::take(&mut host.pending);
+        (if pending.is_empty() { Vec::new() } else { host.next_targets() }, pending)
+    }
+
+    /// A datagram came from there: of a name with several addresses this one answers.
+    pub(super) fn record_source(&mut self, from: SocketAddr) {
+        let multi_address_hosts = self.hosts.values_mut().filter(|host| host.addresses.len() > 1);
+        for host in multi_address_hosts.filter(|host| host.addresses.contains(&from)) {
+            host.preferred = Some((from, 0));
+        }
+    }
+
+    /// Sending to this name failed: resolve it again when it is next used.
+    pub(super) fn invalidate(&mut self, address: &str) {
+        if let Some(host) = self.hosts.get_mut(address) {
+            host.resolved_at = None;
+        }
+    }
+
+    /// Forgets the name that was used longest ago, if there are as many as may be.
+    fn ensure_capacity(&mut self) -> bool {
+        if self.hosts.len() < self.capacity {
+            return true;
+        }
+        let idle = self.hosts.iter().filter(|(_, host)| !host.is_resolving);
+        let oldest = idle.min_by_key(|(_, host)| host.last_used).map(|(address, _)| address.clone());
+        oldest.is_some_and(|address| self.hosts.remove(&address).is_some())
+    }
+}
+
+impl CachedHost {
+    fn new(now: Instant) -> CachedHost {
+        let (addresses, pending) = (Vec::new(), Vec::new());
+        CachedHost {
+            addresses,
+            preferred: None,
+            resolved_at: None,
+            last_lookup: None,
+            is_resolving: false,
+            pending,
+            last_used: now,
+        }
+    }
+
+    /// Where the next datagram goes: to the address that answers, or to all while none does.
+    fn next_targets(&mut self) -> Vec<SocketAddr> {
+        match &mut self.preferred {
+            Some((preferred, unanswered)) if *unanswered < UNANSWERED_MAX => {
+                *unanswered += 1;
+                vec![*preferred]
+            }
+            _ => self.addresses.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn datagram() -> Datagram {
+        Datagram { to: model::NodeId(1), bytes: "x".into() }
+    }
+
+    fn at(millis: u64) -> Instant {
+        static START: std::sync::OnceLock<Instant> = std::sync::OnceLock::new();
+        *START.get_or_init(Instant::now) + Duration::from_millis(millis)
+    }
+
+    fn addresses(texts: &[&str]) -> Vec<SocketAddr> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn caches_addresses_and_resolves_again_after_ttl() {
+        let mut cache = DnsCache::new(8, Duration::from_secs(5));
+        let datagram = datagram();
+        let first = cache.plan("a:1", &datagram, at(0));
+        assert_eq!(first, SendPlan { targets: vec![], should_resolve: true, dropped: false });
+        let second = cache.plan("a:1", &datagram, at(1));
+        assert_eq!(
+            second,
+            SendPlan { targets: vec![], should_resolve: false, dropped: false },
+            "one question at a time"
+        );
+        let resolved = addresses(&["[::1]:1"]);
+        let (targets, pending) = cache.handle_resolved("a:1", &resolved, at(2));
+        assert_eq!((&targets, pending.len()), (&resolved, 2));
+        assert!(!cache.plan("a:1", &datagram, at(4_000)).should_resolve);
+        let expired = cache.plan("a:1", &datagram, at(5_002));
+        assert_eq!(
+            (&expired.targets, expired.should_resolve),
+            (&resolved, true),
+            "sent to the known address meanwhile"
+        );
+        cache.handle_resolved("a:1", &[], at(5_003));
+        let after_failure = cache.plan("a:1", &datagram, at(5_500));
+        assert_eq!(
+            after_failure,
+            SendPlan { targets: resolved, should_resolve: false, dropped: false },
+            "a failure keeps what was known"
+        );
+        assert!(cache.plan("a:1", &datagram, at(6_100)).should_resolve);
+        let moved = addresses(&["10.0.0.9:1"]);
+        cache.handle_resolved("a:1", &moved, at(6_200));
+        assert_eq!(cache.plan("a:1", &datagram, at(6_300)).targets, moved);
+        cache.invalidate("a:1");
+        assert!(cache.plan("a:1", &datagram, at(7_300)).should_resolve, "an error makes it old");
+    }
+
+    #[test]
+    fn prefers_responding_address_and_falls_back_to_all() {
+        let mut cache = DnsCache::new(8, Duration::from_secs(1_000));
+        let datagram = datagram();
+        cache.plan("a:1", &datagram, at(0));
+        let all = addresses(&["[::1]:1", "10.0.0.1:1", "10.0.0.2:1"]);
+        assert_eq!(cache.handle_resolved("a:1", &all, at(1)).0, all);
+        cache.record_source(addresses(&["10.0.0.3:1"])[0]);
+        assert_eq!(cache.plan("a:1", &datagram, at(2)).targets, all, "that is somebody else");
+        for responder in [all[1], all[2]] {
+            cache.record_source(responder);
+            for _ in 0..UNANSWERED_MAX {
+                assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, [responder]);
+            }
+            assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, all, "it answers no more");
+        }
+        cache.record_source(all[2]);
+        cache.handle_resolved("a:1", &all[..2], at(4));
+        assert_eq!(cache.plan("a:1", &datagram, at(5)).targets, all[..2], "that address is gone");
+    }
+
+    #[test]
+    fn bounds_hosts_and_pending_datagrams() {
+        let mut cache = DnsCache::new(4, Duration::from_secs(5));
+        let datagram = datagram();
+        for n in 0..100 {
+            let address = format!("host-{n}:1");
+            for _ in 0..10 {
+                cache.plan(&address, &datagram, at(n));
+            }
+            assert!(cache.hosts.len() <= 4);
+            assert!(cache.hosts.values().all(|host| host.pending.len() <= PENDING_MAX));
+            cache.handle_resolved(&address, &[], at(n));
+        }
+        assert!(cache.hosts.contains_key("host-99:1"));
+        assert_eq!(cache.lookups_in_flight, 0);
+    }
+}

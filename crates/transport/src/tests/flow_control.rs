@@ -1,0 +1,247 @@
+//! Queues, backpressure, durability.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::*;
+
+/// A gate that lets through what is at or under the number, and fails for the number `u64::MAX`.
+fn manual_gate() -> (watch::Sender<u64>, DurabilityGate) {
+    let (durable, durable_watch) = watch::channel(0);
+    let gate = DurabilityGate::new(move |seq| {
+        let mut durable_watch = durable_watch.clone();
+        async move {
+            if seq == to_seq(u64::MAX) {
+                return Err("the disk is full".to_owned());
+            }
+            let result = durable_watch.wait_for(|durable| seq <= to_seq(*durable)).await;
+            result.map(|_| ()).map_err(|e| e.to_string())
+        }
+    });
+    (durable, gate)
+}
+
+async fn start_gated_node(id: u64, limits: Limits) -> (watch::Sender<u64>, TestNode) {
+    let (durable, gate) = manual_gate();
+    let node = start_at(any_port(), limits, gate).await;
+    node.transport.set_identity(identity(id, id * 100)).unwrap();
+    (durable, node)
+}
+
+#[tokio::test]
+async fn frame_waits_until_durable() {
+    let limits = Limits {
+        keepalive_interval: Duration::from_millis(50),
+        idle_timeout: Duration::from_millis(500),
+        ..Limits::default()
+    };
+    let (durable, a) = start_gated_node(1, limits.clone()).await;
+    let mut b = start_node_with(2, limits).await;
+    a.add_peer(2, &b);
+    for (bytes, required_seq) in [("free", 0), ("five", 5), ("behind", 0), ("nine", 9)] {
+        a.transport.try_send(NodeId(2), frame_after(bytes, required_seq)).unwrap();
+    }
+    assert_eq!(b.next_frame().await.2, "free");
+    durable.send_replace(4);
+    b.assert_no_frame().await;
+    tokio::time::sleep(Duration::from_millis(700)).await;
+    assert_eq!(a.counters().dialed, 1, "the connection is kept alive meanwhile");
+    durable.send_replace(5);
+    assert_eq!(b.next_frame().await.2, "five");
+    assert_eq!(b.next_frame().await.2, "behind");
+    b.assert_no_frame().await;
+    durable.send_replace(100);
+    assert_eq!(b.next_frame().await.2, "nine");
+    assert_eq!(a.counters().dialed, 1);
+}
+
+#[tokio::test]
+async fn frame_is_dropped_if_its_write_fails() {
+    let (_durable, mut a) = start_gated_node(1, Limits::default()).await;
+    let mut b = start_node(2).await;
+    a.add_peer(2, &b);
+    a.transport.try_send(NodeId(2), frame_after("lost", u64::MAX)).unwrap();
+    a.transport.try_send(NodeId(2), frame_after("behind it", 0)).unwrap();
+    assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::NotDurable));
+    a.transport.try_send(NodeId(2), frame_after("later", 0)).unwrap();
+    assert_eq!(b.next_frame().await.2, "later");
+    assert_eq!(a.counters().frames_dropped, 2);
+}
+
+#[tokio::test]
+async fn queue_is_bounded_by_frames_and_bytes() {
+    let limits = Limits { queue_frames_max: 10, queue_bytes_max: 1_000, ..Limits::default() };
+    let (durable, a) = start_gated_node(1, limits).await;
+    let mut b = start_node(2).await;
+    a.add_peer(2, &b);
+    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_after(vec![1; bytes], 1));
+    for _ in 0..10 {
+        push(1).unwrap();
+    }
+    assert_eq!(push(1), Err(SendError::QueueFull));
+    assert_eq!(a.counters().queue_full, 1);
+    durable.send_replace(1);
+    for _ in 0..10 {
+        b.next_frame().await;
+    }
+    a.wait_for_counters(|counters| counters.frames_out == 10).await;
+    let (durable, a) = start_gated_node(3, Limits { queue_bytes_max: 1_000, ..Limits::default() }).await;
+    a.add_peer(2, &b);
+    let push = |bytes: usize| a.transport.try_send(NodeId(2), frame_after(vec![1; bytes], 1));
+    push(5_000).expect("a single frame always fits into an empty queue");
+    assert_eq!(push(1), Err(SendError::QueueFull));
+    durable.send_replace(1);
+    assert_eq!(b.next_frame().await.2.len(), 5_000);
+    a.wait_for_counters(|counters| counters.frames_out == 1).await;
+    push(600).unwrap();
+}
+
+#[tokio::test]
+async fn best_effort_frames_leave_capacity_for_others() {
+    let limits = Limits { queue_frames_max: 10, queue_bytes_max: 1_000, ..Limits::default() };
+    let (_durable, a) = start_gated_node(1, limits).await;
+    let b = start_node(2).await;
+    a.add_peer(2, &b);
+    let push = |bytes: usize, best_effort| {
+        a.transport.try_send(NodeId(2), OutFrame { best_effort, ..frame_after(vec![1; bytes], 1) })
+    };
+    (0..5).for_each(|_| push(1, true).unwrap());
+    assert_eq!(push(1, true), Err(SendError::QueueFull));
+    push(400, false).unwrap();
+    push(400, false).unwrap();
+    assert_eq!((push(1, true), push(1, false)), (Err(SendError::QueueFull), Ok(())));
+}
+
+#[tokio::test]
+async fn slow_driver_applies_backpressure() {
+    const FRAME_BYTES: usize = 100_000;
+    let receiver_limits = Limits { inbox_bytes_max: 4 * FRAME_BYTES, ..Limits::default() };
+    let sender_limits = Limits { queue_bytes_max: 8 * FRAME_BYTES, ..Limits::default() };
+    let (a, mut b) = (start_node_with(1, sender_limits).await, start_node_with(2, receiver_limits).await);
+    a.add_peer(2, &b);
+    let mut sent: u32 = 0;
+    let mut consecutive_full = 0;
+    while consecutive_full < 50 {
+        let mut bytes = sent.to_be_bytes().to_vec();
+        bytes.resize(FRAME_BYTES, 0);
+        match a.transport.try_send(NodeId(2), frame(bytes)) {
+            Ok(()) => (sent, consecutive_full) = (sent + 1, 0),
+            Err(_) => {
+                consecutive_full += 1;
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+        assert!(sent < 1_000, "100 MB have gone somewhere");
+    }
+    assert!(b.counters().frames_in <= 6, "{:?}", b.counters());
+    let mut retained = Vec::new();
+    for n in 0..sent {
+        let (_, _, bytes) = b.next_frame().await;
+        assert_eq!(bytes.slice(..4).as_ref(), n.to_be_bytes());
+        retained.push(bytes);
+        if retained.len() == 4 {
+            b.assert_no_frame().await;
+            retained.clear();
+        }
+    }
+    assert_eq!(a.counters().dialed, 1);
+}
+
+#[tokio::test]
+async fn paused_driver_keeps_connections() {
+    let limits = Limits {
+        inbox_events_max: 1,
+        keepalive_interval: Duration::from_millis(50),
+        idle_timeout: Duration::from_millis(300),
+        ..Limits::default()
+    };
+    let (mut a, mut b) = (start_node_with(1, limits.clone()).await, start_node_with(2, limits).await);
+    let (_full_a, _full_b) = (RawPeer::connect_as(&a, 8, 800).await, RawPeer::connect_as(&b, 8, 800).await);
+    a.wait_for_counters(|counters| counters.accepted == 1).await;
+    b.wait_for_counters(|counters| counters.accepted == 1).await;
+    a.add_peer(2, &b);
+    for n in 0..5_u8 {
+        a.send(2, vec![n]);
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let draining = tokio::spawn(async move { while a.inbox.recv().await.is_some() {} });
+    for n in 0..5_u8 {
+        assert_eq!(b.next_frame().await.2.as_ref(), [n]);
+    }
+    assert_eq!(b.counters().accepted, 2);
+    draining.abort();
+}
+
+#[tokio::test]
+async fn stalled_receiver_causes_write_timeout() {
+    let limits = Limits { write_timeout: Duration::from_millis(300), ..Limits::default() };
+    let receiver_limits = Limits { inbox_bytes_max: 1, ..Limits::default() };
+    let (mut a, b) = (start_node_with(1, limits).await, start_node_with(2, receiver_limits).await);
+    a.add_peer(2, &b);
+    for _ in 0..10 {
+        a.send(2, vec![0; 4 << 20]);
+    }
+    assert_eq!(
+        a.next_disconnect().await,
+        (2, Some(200), Direction::Outbound, DisconnectReason::WriteTimeout)
+    );
+    assert!(a.counters().frames_dropped > 0);
+}
+
+#[tokio::test]
+async fn frames_of_closed_connection_are_not_resent() {
+    let (durable, mut a) = start_gated_node(1, Limits::default()).await;
+    let mut b = start_node(2).await;
+    a.add_peer(2, &b);
+    a.transport.try_send(NodeId(2), frame_after("arrives", 0)).unwrap();
+    assert_eq!(b.next_frame().await.2, "arrives");
+    for _ in 0..20 {
+        a.transport.try_send(NodeId(2), frame_after("too late", 1)).unwrap();
+    }
+    b.transport.close(NodeId(1));
+    assert_eq!(
+        a.next_disconnect().await,
+        (2, Some(200), Direction::Outbound, DisconnectReason::ClosedByPeer)
+    );
+    durable.send_replace(1);
+    a.transport.try_send(NodeId(2), frame_after("new", 1)).unwrap();
+    assert_eq!(b.next_frame().await.2, "new");
+    b.assert_no_frame().await;
+    assert_eq!(a.counters().frames_dropped, 20);
+}
+
+#[tokio::test]
+async fn frames_for_unreachable_peer_time_out() {
+    let limits = Limits { queue_timeout: Duration::from_millis(300), ..Limits::default() };
+    let mut a = start_node_with(1, limits).await;
+    let b = start_node(2).await;
+    b.transport.shutdown(TEST_TIMEOUT).await;
+    a.add_peer(2, &b);
+    a.send(2, "into the void");
+    assert_eq!(a.next_disconnect().await, (2, None, Direction::Outbound, DisconnectReason::Unreachable));
+    let failures_before = a.counters().dial_failures;
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    assert!(a.counters().dial_failures <= failures_before + 1, "nothing waits, so nothing is dialed");
+}
+
+#[tokio::test]
+async fn datagrams_have_priority_without_starving_events() {
+    let (event_sender, mut inbox) = EventSender::new(&Limits::default());
+    let event_sender = Arc::new(event_sender);
+    for _ in 0..100 {
+        event_sender.send_datagram(Bytes::from_static(b"d"), any_port()).await.unwrap();
+    }
+    for _ in 0..3 {
+        event_sender.send_frame(NodeId(1), WriterId(1), Bytes::from_static(b"f")).await.unwrap();
+    }
+    let mut order = Vec::new();
+    for _ in 0..103 {
+        order.push(matches!(inbox.recv().await.unwrap(), TransportEvent::Frame { .. }));
+    }
+    let frame_positions: Vec<usize> =
+        order.iter().enumerate().filter(|(_, f)| **f).map(|(index, _)| index).collect();
+    assert_eq!(frame_positions, [32, 65, 98]);
+    drop(event_sender);
+    assert!(inbox.recv().await.is_none());
+}

@@ -1,0 +1,112 @@
+//! Asking to join.
+
+use super::*;
+
+impl TestNode {
+    async fn next_join_request(&mut self) -> (Bytes, JoinReply) {
+        loop {
+            if let TransportEvent::JoinRequest { request, reply, .. } = self.next_event().await {
+                return (request, reply);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn join_works_before_identity_is_set() {
+    let seed = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let joiner = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
+    let address = format!("localhost:{}", seed.transport.local_address().port());
+    let mut seed_node = seed;
+    let responding = async {
+        let (request, reply) = seed_node.next_join_request().await;
+        assert_eq!(request, "may I?");
+        reply.send(vec![5; 1 << 20].into());
+    };
+    let (result, ()) = tokio::join!(joiner.transport.join(&address, "may I?".into()), responding);
+    assert_eq!(result.unwrap().len(), 1 << 20);
+    assert_eq!(seed_node.counters().joins, 1);
+}
+
+#[tokio::test]
+async fn dropped_or_unanswered_join_request_is_refused() {
+    let limits = Limits { join_timeout: Duration::from_millis(400), ..Limits::default() };
+    let mut seed = start_node_with(1, limits).await;
+    let joiner = start_node(2).await;
+    let address = seed.address();
+    let dropping = async { drop(seed.next_join_request().await) };
+    let (result, ()) = tokio::join!(joiner.transport.join(&address, "x".into()), dropping);
+    assert!(
+        matches!(&result, Err(JoinError::Refused { refusal, .. }) if refusal.code == RefusalCode::NotReady)
+    );
+    let never_replying = async { seed.next_join_request().await };
+    let (result, (_, reply)) = tokio::join!(joiner.transport.join(&address, "x".into()), never_replying);
+    assert!(reply.is_abandoned());
+    assert!(matches!(&result, Err(JoinError::Refused { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn reply_is_abandoned_when_joiner_disconnects() {
+    let (mut seed, joiner) = (start_node(1).await, start_node(2).await);
+    let address = seed.address();
+    let join_task = tokio::spawn(async move { joiner.transport.join(&address, "x".into()).await });
+    let (_, reply) = seed.next_join_request().await;
+    assert!(!reply.is_abandoned());
+    join_task.abort();
+    timeout(TEST_TIMEOUT, async {
+        while !reply.is_abandoned() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await
+    .unwrap();
+}
+
+#[tokio::test]
+async fn join_errors_identify_the_cause() {
+    let a = start_node(1).await;
+    let stopped = start_node(2).await;
+    let address = stopped.address();
+    stopped.transport.shutdown(TEST_TIMEOUT).await;
+    drop(stopped);
+    let result = a.transport.join(&address, "x".into()).await;
+    assert!(matches!(result, Err(JoinError::Unreachable { .. })), "{result:?}");
+    let result = a.transport.join("no-such-host.invalid:7711", "x".into()).await;
+    assert!(matches!(result, Err(JoinError::Resolve { .. })), "{result:?}");
+    let result = a.transport.join("no port", "x".into()).await;
+    assert!(matches!(result, Err(JoinError::Resolve { .. })), "{result:?}");
+    let too_long = vec![0; Limits::default().join_request_bytes_max + 1];
+    let result = a.transport.join(&address, too_long.into()).await;
+    assert!(matches!(result, Err(JoinError::TooLong { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn non_mangrove_server_yields_bad_response() {
+    let a = start_node(1).await;
+    let listener = tokio::net::TcpListener::bind(any_port()).await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let serving = async {
+        let (stream, _) = listener.accept().await.unwrap();
+        let mut raw = RawPeer(stream);
+        raw.send_frame(b"hello there").await;
+        raw
+    };
+    let (result, _raw) = tokio::join!(a.transport.join(&address, "x".into()), serving);
+    assert!(matches!(result, Err(JoinError::BadResponse { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn maximum_size_request_and_response_fit() {
+    let mut seed = start_node(1).await;
+    let joiner = start_node(2).await;
+    let limits = Limits::default();
+    let address = seed.address();
+    let request = vec![1; limits.join_request_bytes_max];
+    let responding = async {
+        let (request, reply) = seed.next_join_request().await;
+        assert_eq!(request.len(), limits.join_request_bytes_max);
+        reply.send(vec![2; limits.frame_bytes_max].into());
+    };
+    let (result, ()) = tokio::join!(joiner.transport.join(&address, request.into()), responding);
+    assert_eq!(result.unwrap().len(), limits.frame_bytes_max);
+}

@@ -1,0 +1,157 @@
+//! Questions, each answered on the connection on which it came.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use super::*;
+
+/// Says what it is asked, and who asks; nothing to node 9, which is no member, and nothing to an end.
+pub(super) fn echo(from: NodeId, request: &[u8]) -> Option<(Bytes, Seq)> {
+    let response = format!("{} {}", from.0, String::from_utf8_lossy(request));
+    (from != NodeId(9) && request != b"end").then(|| (response.into(), Seq(0)))
+}
+
+/// Asks a node, once there is a connection for it.
+pub(super) async fn send_when_connected(
+    a: &TestNode,
+    peer: u64,
+    request: &'static str,
+) -> oneshot::Receiver<RpcReply> {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    loop {
+        if let Some(receiver) = a.transport.send_rpc(NodeId(peer), request.into()) {
+            return receiver;
+        }
+        assert!(Instant::now() < deadline, "it cannot be asked");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Whether the connection by which that node is asked ends.
+pub(super) async fn wait_for_rpc_disconnect(a: &TestNode, peer: u64) -> bool {
+    let disconnected = async {
+        while a.transport.send_rpc(NodeId(peer), "?".into()).is_some() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, disconnected).await.is_ok()
+}
+
+pub(super) async fn await_response(receiver: oneshot::Receiver<RpcReply>) -> Option<Bytes> {
+    match timeout(TEST_TIMEOUT, receiver).await.expect("neither an answer nor its end") {
+        Ok(RpcReply::Response(response)) => Some(response),
+        Ok(RpcReply::Pending(pending)) => {
+            timeout(TEST_TIMEOUT, pending).await.expect("neither an answer nor its end").ok()
+        }
+        Err(_) => None,
+    }
+}
+
+async fn call(a: &TestNode, request: &'static str) -> Option<Bytes> {
+    await_response(send_when_connected(a, 2, request).await).await
+}
+
+/// Two nodes, the second of which answers.
+async fn start_pair() -> (TestNode, TestNode) {
+    let (a, b) = (start_node(1).await, start_node(2).await);
+    b.transport.set_rpc_handler(RpcHandler::new(echo));
+    a.add_peer(2, &b);
+    (a, b)
+}
+
+#[tokio::test]
+async fn responses_arrive_in_order_on_one_connection() {
+    let (a, b) = start_pair().await;
+    assert!(a.transport.send_rpc(NodeId(3), "who?".into()).is_none(), "nobody knows where that is");
+    assert_eq!(call(&a, "first").await.unwrap(), "1 first");
+    let receivers: Vec<_> =
+        (0..400).map(|n| a.transport.send_rpc(NodeId(2), n.to_string().into()).unwrap()).collect();
+    for (n, receiver) in receivers.into_iter().enumerate() {
+        assert_eq!(await_response(receiver).await.unwrap(), format!("1 {n}"));
+    }
+    // Whoever does not wait for its answer does not shift those of others.
+    drop(send_when_connected(&a, 2, "dropped").await);
+    assert_eq!(call(&a, "last").await.unwrap(), "1 last");
+    assert_eq!((a.counters().dialed, b.counters().accepted), (1, 1));
+}
+
+#[tokio::test]
+async fn response_waits_until_durable() {
+    let (durable, durable_watch) = watch::channel(0);
+    let gate = DurabilityGate::new(move |seq| {
+        let mut durable_watch = durable_watch.clone();
+        async move {
+            durable_watch
+                .wait_for(|durable| Seq(*durable) >= seq)
+                .await
+                .map(drop)
+                .map_err(|error| error.to_string())
+        }
+    });
+    let (a, b) = (start_node(1).await, start_at(any_port(), Limits::default(), gate).await);
+    b.transport.set_identity(identity(2, 200)).unwrap();
+    let next_seq = AtomicU64::new(0);
+    b.transport.set_rpc_handler(RpcHandler::new(move |_, _| {
+        let seq = next_seq.fetch_add(1, Ordering::SeqCst);
+        Some((seq.to_string().into(), Seq(seq)))
+    }));
+    a.add_peer(2, &b);
+    assert_eq!(call(&a, "?").await.unwrap(), "0");
+    let (first, second) = (send_when_connected(&a, 2, "?").await, send_when_connected(&a, 2, "?").await);
+    durable.send_replace(1);
+    assert_eq!(await_response(first).await.unwrap(), "1");
+    let Ok(RpcReply::Pending(mut pending)) = timeout(TEST_TIMEOUT, second).await.unwrap() else {
+        panic!("not durable yet")
+    };
+    assert!(timeout(QUIET_PERIOD, &mut pending).await.is_err());
+    durable.send_replace(2);
+    assert_eq!(timeout(TEST_TIMEOUT, pending).await.unwrap().unwrap(), "2");
+}
+
+#[tokio::test]
+async fn disconnect_fails_pending_requests_and_client_reconnects() {
+    let (a, b) = start_pair().await;
+    assert_eq!(call(&a, "end").await, None);
+    assert_eq!(call(&a, "again").await.unwrap(), "1 again");
+    a.transport.close(NodeId(2));
+    assert_eq!(call(&a, "and again").await.unwrap(), "1 and again");
+    assert_eq!(a.counters().dialed, 3);
+    b.transport.set_identity(identity(2, 201)).unwrap();
+    // What is asked before the end was noticed is lost with the incarnation before.
+    let _ = call(&a, "lost").await;
+    assert_eq!(call(&a, "another life").await.unwrap(), "1 another life");
+    b.add_peer(1, &a);
+    b.transport.isolate(Some(TEST_TIMEOUT));
+    assert!(b.transport.send_rpc(NodeId(1), "?".into()).is_none());
+    assert!(wait_for_rpc_disconnect(&a, 2).await);
+}
+
+#[tokio::test]
+async fn backs_off_from_peer_without_handler() {
+    let (a, b) = (start_node(1).await, start_node(2).await);
+    a.add_peer(2, &b);
+    for _ in 0..50 {
+        assert!(a.transport.send_rpc(NodeId(2), "?".into()).is_none());
+        tokio::task::yield_now().await;
+    }
+    a.wait_for_counters(|counters| counters.dial_failures == 1).await;
+    assert!(a.transport.send_rpc(NodeId(2), "?".into()).is_none());
+    tokio::time::sleep(QUIET_PERIOD).await;
+    assert_eq!(a.counters().dial_failures, 1);
+}
+
+#[tokio::test]
+async fn non_member_or_oversized_request_closes_connection() {
+    let (_a, b) = start_pair().await;
+    let non_member = start_node(9).await;
+    non_member.add_peer(2, &b);
+    assert_eq!(call(&non_member, "?").await, None);
+    assert_eq!(b.counters().bad_frame, 1);
+    let mut raw = RawPeer::connect(&b).await;
+    raw.send_frame(&hello(1, 100).encode(ConnectionPurpose::Rpc, (1, 1)).unwrap()).await;
+    assert!(matches!(raw.read_response().await, Some(HandshakeResponse::Welcome { .. })));
+    raw.send_frame(&[1; 3 << 10]).await;
+    raw.assert_closed().await;
+}

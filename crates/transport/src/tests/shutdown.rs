@@ -1,0 +1,78 @@
+//! Binding and stopping.
+
+use super::*;
+
+#[tokio::test]
+async fn bind_error_names_address_and_protocol() {
+    let a = start_node(1).await;
+    let address = a.transport.local_address();
+    let result = Transport::start(address, Limits::default(), DurabilityGate::always_open(), None).await;
+    let error = result.unwrap_err();
+    assert!(matches!(error, BindError::InUse { protocol: "TCP", .. }), "{error:?}");
+    assert!(error.to_string().contains(&format!("{address} (TCP) is in use")), "{error}");
+    // A port that is free for TCP, too, which another test may take at any moment.
+    let mut protocols = Vec::new();
+    while !protocols.contains(&"UDP") && protocols.len() < 50 {
+        let udp = tokio::net::UdpSocket::bind(any_port()).await.unwrap();
+        let address = udp.local_addr().unwrap();
+        let error = Transport::start(address, Limits::default(), DurabilityGate::always_open(), None)
+            .await
+            .unwrap_err();
+        let BindError::InUse { protocol, .. } = error else { panic!("{error:?}") };
+        protocols.push(protocol);
+    }
+    assert!(protocols.contains(&"UDP"), "{protocols:?}");
+    let non_local_address = "192.0.2.1:7711".parse().unwrap();
+    let error = Transport::start(non_local_address, Limits::default(), DurabilityGate::always_open(), None)
+        .await
+        .unwrap_err();
+    assert!(matches!(error, BindError::Io { .. }), "{error:?}");
+    assert!(error.to_string().contains("192.0.2.1:7711 (TCP)"), "{error}");
+}
+
+#[tokio::test]
+async fn shutdown_flushes_queued_frames() {
+    let (a, mut b) = (start_node(1).await, start_node(2).await);
+    a.add_peer(2, &b);
+    for n in 0..500_u32 {
+        a.send(2, n.to_be_bytes().repeat(2_000));
+    }
+    a.transport.send_datagram(NodeId(2), &b.address(), "goodbye".into());
+    let stopping = a.transport.shutdown(TEST_TIMEOUT);
+    let receiving = async {
+        for n in 0..500_u32 {
+            assert_eq!(b.next_frame().await.2, n.to_be_bytes().repeat(2_000));
+        }
+    };
+    tokio::join!(stopping, receiving);
+    assert_eq!(a.counters().frames_out, 500);
+    assert_eq!(a.transport.try_send(NodeId(2), frame("x")), Err(SendError::ShuttingDown));
+}
+
+#[tokio::test]
+async fn shutdown_respects_timeout() {
+    let (mut a, mut b) = (start_node(1).await, start_node(2).await);
+    assert_ping_pong(&mut a, 1, &mut b, 2).await;
+    let stopped = start_node(3).await;
+    stopped.transport.shutdown(TEST_TIMEOUT).await;
+    a.add_peer(3, &stopped);
+    a.send(3, "never arrives");
+    let start = std::time::Instant::now();
+    a.transport.shutdown(Duration::from_millis(300)).await;
+    assert!(start.elapsed() < TEST_TIMEOUT);
+    a.transport.shutdown(Duration::from_millis(300)).await;
+}
+
+#[tokio::test]
+async fn idle_node_shuts_down_promptly_and_frees_port() {
+    let (mut a, mut b) = (start_node(1).await, start_node(2).await);
+    assert_ping_pong(&mut a, 1, &mut b, 2).await;
+    a.transport.set_keep_connected(NodeId(2), true);
+    a.transport.set_contact(NodeId(3), "192.0.2.1:7711");
+    a.transport.set_keep_connected(NodeId(3), true);
+    let address = a.transport.local_address();
+    let start = std::time::Instant::now();
+    a.transport.shutdown(TEST_TIMEOUT).await;
+    assert!(start.elapsed() < TEST_TIMEOUT, "{:?}", start.elapsed());
+    start_at(address, Limits::default(), DurabilityGate::always_open()).await;
+}
