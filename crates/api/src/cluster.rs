@@ -349,8 +349,8 @@ pub struct Forgetting<Time = String> {
 impl<Time> Forgetting<Time> {
     /// Whether the watermark lags only because nothing waits for it. An idle cluster moves it every few minutes.
     pub fn is_idle(&self) -> bool {
-        let why = self.waits_for.as_ref().and_then(|waits| waits.why);
-        self.waiting.tombstones == 0 && matches!(why, Some(WaitsWhy::Apart | WaitsWhy::Slow))
+        let reason = self.waits_for.as_ref().and_then(|blocker| blocker.why);
+        self.waiting.tombstones == 0 && matches!(reason, Some(WaitsWhy::Apart | WaitsWhy::Slow))
     }
 }
 

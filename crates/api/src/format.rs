@@ -1,11 +1,11 @@
 //! Numbers as people read them, alike in the dashboard and on the command line.
 
 /// `1,234,567`.
-pub fn grouped(number: u64) -> String {
+pub fn format_count(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (place, digit) in digits.chars().enumerate() {
-        if place > 0 && (digits.len() - place).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             text.push(',');
         }
         text.push(digit);
@@ -14,19 +14,19 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// A number of bytes for people: `1.5 MiB`.
-pub fn bytes_shown(bytes: u64) -> String {
+pub fn format_bytes(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {
         return format!("{bytes} B");
     }
-    let (mut amount, mut shown) = (bytes as f64, "B");
+    let (mut amount, mut suffix) = (bytes as f64, "B");
     for unit in UNITS {
         if amount < 1024.0 {
             break;
         }
-        (amount, shown) = (amount / 1024.0, unit);
+        (amount, suffix) = (amount / 1024.0, unit);
     }
-    format!("{amount:.1} {shown}")
+    format!("{amount:.1} {suffix}")
 }
 
 #[cfg(test)]
@@ -34,15 +34,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thousands_stand_apart() {
-        assert_eq!([0, 999, 1_000, 1_234_567].map(grouped), ["0", "999", "1,000", "1,234,567"]);
+    fn format_count_separates_thousands() {
+        assert_eq!([0, 999, 1_000, 1_234_567].map(format_count), ["0", "999", "1,000", "1,234,567"]);
     }
 
     #[test]
-    fn bytes_are_shown_in_the_unit_that_fits() {
-        assert_eq!(bytes_shown(0), "0 B");
-        assert_eq!(bytes_shown(1023), "1023 B");
-        assert_eq!(bytes_shown(1536), "1.5 KiB");
-        assert_eq!(bytes_shown(5 << 40), "5.0 TiB");
+    fn format_bytes_uses_largest_fitting_unit() {
+        assert_eq!(format_bytes(0), "0 B");
+        assert_eq!(format_bytes(1023), "1023 B");
+        assert_eq!(format_bytes(1536), "1.5 KiB");
+        assert_eq!(format_bytes(5 << 40), "5.0 TiB");
     }
 }

@@ -41,7 +41,7 @@ pub struct Sibling {
 /// A key alone: the event `delete`, and a row of a listing of keys as a client reads it. Unlike [`crate::NameView`] it
 /// lets unknown fields pass, which a later node may send.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct KeyForm {
+pub struct KeyRepr {
     /// The key, percent-encoded in JSON.
     #[serde(with = "text::key")]
     pub key: Key,
@@ -49,7 +49,7 @@ pub struct KeyForm {
 
 /// The events `reset` and `cut`. A node has its own type for `Reason`; a client reads any word.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Interruption<Reason = String> {
+pub struct WatchInterruption<Reason = String> {
     /// Why, for programs.
     pub reason: Reason,
     /// Why, for people.

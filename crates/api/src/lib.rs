@@ -23,7 +23,7 @@ pub use cluster::{
     MemberView, NodeView, PairView, Ready, RemovedView, ScrubView, WaitingTombstones, WaitsFor, WaitsWhy,
     Warning, WarningType,
 };
-pub use kv::{Interruption, KeyForm, Sibling, SiblingsView};
+pub use kv::{KeyRepr, Sibling, SiblingsView, WatchInterruption};
 pub use list::{
     CountView, DeletedView, FolderView, ItemView, KeyRange, LastLine, ListView, Listed, NameView, PageView,
     RangeDeleted, RowView, Show,
@@ -35,5 +35,5 @@ pub use repairs::{
     RepairTotals, Repairs,
 };
 pub use tokens::{AccessToken, NewAccessToken, TokensView};
-pub use transfer::{CHANGES_MAX, Changed, Imported, Refused};
+pub use transfer::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 pub use tree::{TreeEntry, TreePart, TreeRange};

@@ -17,27 +17,27 @@ use crate::{Problem, text};
 /// Greatest number of operations in a batch.
 pub const BATCH_OPERATIONS_MAX: usize = 10_000;
 /// Entity tags in one condition: as many as a key has siblings at most.
-pub const TAGS_MAX: usize = 64;
+pub const CONDITION_ETAGS_MAX: usize = 64;
 /// How serde's error begins if a batch has more operations than that.
-pub const TOO_MANY: &str = "too many operations";
-/// How serde's error ends if an [`Object`] is none.
-pub const AN_OBJECT: &str = "a JSON object";
+pub const TOO_MANY_OPERATIONS_MESSAGE: &str = "too many operations";
+/// How serde's error ends if an [`JsonObject`] is none.
+pub const EXPECTED_OBJECT_MESSAGE: &str = "a JSON object";
 
 /// A batch in one object.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct BatchForm {
+pub struct BatchRepr {
     /// In the order in which they are done.
-    #[serde(deserialize_with = "operations")]
-    pub operations: Vec<OperationForm>,
+    #[serde(deserialize_with = "deserialize_operations")]
+    pub operations: Vec<OperationRepr>,
 }
 
 /// One operation. Which fields go together is checked by the node.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct OperationForm {
+pub struct OperationRepr {
     /// What is to be done.
-    pub op: Op,
+    pub op: OperationKind,
     /// The key, percent-encoded.
     pub key: String,
     /// The value of a put, in base64.
@@ -45,7 +45,7 @@ pub struct OperationForm {
     pub value: Option<String>,
     /// For a put the value; for a get whether it is wanted as text.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub text: Option<Text>,
+    pub text: Option<TextField>,
     /// Of the value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
@@ -60,16 +60,16 @@ pub struct OperationForm {
     pub add: Option<bool>,
     /// As the header `If-Match`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub if_match: Option<TagsForm>,
+    pub if_match: Option<TagsRepr>,
     /// As the header `If-None-Match`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub if_none_match: Option<TagsForm>,
+    pub if_none_match: Option<TagsRepr>,
 }
 
-impl OperationForm {
+impl OperationRepr {
     /// With nothing but its key, which is percent-encoded.
-    pub fn new(op: Op, key: String) -> Self {
-        OperationForm {
+    pub fn new(op: OperationKind, key: String) -> Self {
+        OperationRepr {
             op,
             key,
             value: None,
@@ -87,7 +87,7 @@ impl OperationForm {
 /// The kinds of operations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Op {
+pub enum OperationKind {
     /// Writes a value.
     Put,
     /// Reads one.
@@ -99,136 +99,139 @@ pub enum Op {
 /// Entity tags, as `etag` has them in answers; `*` is any.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum TagsForm {
+pub enum TagsRepr {
     /// A string.
-    One(String),
+    Single(String),
     /// An array.
-    Several(Vec<String>),
+    List(Vec<String>),
 }
 
-impl From<&Tags> for TagsForm {
+impl From<&Tags> for TagsRepr {
     fn from(tags: &Tags) -> Self {
         match tags {
-            Tags::Any => Self::One("*".to_owned()),
-            Tags::These(tags) => Self::Several(tags.clone()),
+            Tags::Any => Self::Single("*".to_owned()),
+            Tags::These(tags) => Self::List(tags.clone()),
         }
     }
 }
 
-impl TagsForm {
+impl TagsRepr {
     /// None if one of them is no tag, or there is none.
-    pub fn tags(self) -> Option<Tags> {
+    pub fn into_tags(self) -> Option<Tags> {
         let tags = match self {
-            Self::One(any) if any == "*" => return Some(Tags::Any),
-            Self::One(tag) => vec![tag],
-            Self::Several(tags) => tags,
+            Self::Single(wildcard) if wildcard == "*" => return Some(Tags::Any),
+            Self::Single(tag) => vec![tag],
+            Self::List(tags) => tags,
         };
-        let is_tag = |tag: &String| {
+        let is_valid_etag = |tag: &String| {
             !tag.is_empty() && tag.bytes().all(|byte| byte > b' ' && !b"\"*\x7f".contains(&byte))
         };
-        (!tags.is_empty() && tags.iter().all(is_tag)).then_some(Tags::These(tags))
+        (!tags.is_empty() && tags.iter().all(is_valid_etag)).then_some(Tags::These(tags))
     }
 }
 
 /// The field `text`.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
-pub enum Text {
+pub enum TextField {
     /// Of a put: the value.
     Value(String),
     /// Of a get: whether the value is wanted as text.
-    Wanted(bool),
+    Requested(bool),
 }
 
 /// A JSON object, and not the array of values that serde would take for one.
-pub struct Object<T>(pub T);
+pub struct JsonObject<T>(pub T);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Map<T>(PhantomData<T>);
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Map<T> {
-            type Value = Object<T>;
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for JsonObject<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ObjectVisitor<T>(PhantomData<T>);
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
+            type Value = JsonObject<T>;
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-                formatter.write_str(AN_OBJECT)
+                formatter.write_str(EXPECTED_OBJECT_MESSAGE)
             }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Object<T>, A::Error> {
-                T::deserialize(MapAccessDeserializer::new(map)).map(Object)
+            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<JsonObject<T>, A::Error> {
+                T::deserialize(MapAccessDeserializer::new(map)).map(JsonObject)
             }
         }
-        from.deserialize_map(Map(PhantomData))
+        deserializer.deserialize_map(ObjectVisitor(PhantomData))
     }
 }
 
-fn operations<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<OperationForm>, D::Error> {
-    struct Array;
-    impl<'de> Visitor<'de> for Array {
-        type Value = Vec<OperationForm>;
+fn deserialize_operations<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<OperationRepr>, D::Error> {
+    struct OperationsVisitor;
+    impl<'de> Visitor<'de> for OperationsVisitor {
+        type Value = Vec<OperationRepr>;
         fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
             formatter.write_str("an array of operations")
         }
-        fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<Self::Value, A::Error> {
-            let operations = at_most(BATCH_OPERATIONS_MAX, array, TOO_MANY)?;
-            Ok(operations.into_iter().map(|Object(operation)| operation).collect())
+        fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<Self::Value, A::Error> {
+            let operations = collect_at_most(BATCH_OPERATIONS_MAX, seq, TOO_MANY_OPERATIONS_MESSAGE)?;
+            Ok(operations.into_iter().map(|JsonObject(operation)| operation).collect())
         }
     }
-    from.deserialize_seq(Array)
+    deserializer.deserialize_seq(OperationsVisitor)
 }
 
 /// What an array has; an error once that is more than `max`.
-fn at_most<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(
+fn collect_at_most<'de, T: Deserialize<'de>, A: SeqAccess<'de>>(
     max: usize,
-    mut array: A,
-    too_many: impl fmt::Display,
+    mut seq: A,
+    overflow_message: impl fmt::Display,
 ) -> Result<Vec<T>, A::Error> {
-    let mut all = Vec::new();
-    while let Some(one) = array.next_element()? {
-        if all.len() == max {
-            return Err(A::Error::custom(too_many));
+    let mut elements = Vec::new();
+    while let Some(element) = seq.next_element()? {
+        if elements.len() == max {
+            return Err(A::Error::custom(overflow_message));
         }
-        all.push(one);
+        elements.push(element);
     }
-    Ok(all)
+    Ok(elements)
 }
 
-impl<'de> Deserialize<'de> for TagsForm {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct OneOrSeveral;
-        impl<'de> Visitor<'de> for OneOrSeveral {
-            type Value = TagsForm;
+impl<'de> Deserialize<'de> for TagsRepr {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct TagsVisitor;
+        impl<'de> Visitor<'de> for TagsVisitor {
+            type Value = TagsRepr;
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("a condition: \"*\", an entity tag, or an array of them")
             }
-            fn visit_str<E: Error>(self, tag: &str) -> Result<TagsForm, E> {
-                Ok(TagsForm::One(tag.to_owned()))
+            fn visit_str<E: Error>(self, tag: &str) -> Result<TagsRepr, E> {
+                Ok(TagsRepr::Single(tag.to_owned()))
             }
-            fn visit_seq<A: SeqAccess<'de>>(self, array: A) -> Result<TagsForm, A::Error> {
-                let too_many = format_args!("a condition has at most {TAGS_MAX} entity tags");
-                at_most(TAGS_MAX, array, too_many).map(TagsForm::Several)
+            fn visit_seq<A: SeqAccess<'de>>(self, seq: A) -> Result<TagsRepr, A::Error> {
+                let overflow_message =
+                    format_args!("a condition has at most {CONDITION_ETAGS_MAX} entity tags");
+                collect_at_most(CONDITION_ETAGS_MAX, seq, overflow_message).map(TagsRepr::List)
             }
         }
-        from.deserialize_any(OneOrSeveral)
+        deserializer.deserialize_any(TagsVisitor)
     }
 }
 
-impl<'de> Deserialize<'de> for Text {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct ValueOrWanted;
-        impl Visitor<'_> for ValueOrWanted {
-            type Value = Text;
+impl<'de> Deserialize<'de> for TextField {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct TextFieldVisitor;
+        impl Visitor<'_> for TextFieldVisitor {
+            type Value = TextField;
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("a string, or true or false")
             }
-            fn visit_str<E: Error>(self, value: &str) -> Result<Text, E> {
-                Ok(Text::Value(value.to_owned()))
+            fn visit_str<E: Error>(self, value: &str) -> Result<TextField, E> {
+                Ok(TextField::Value(value.to_owned()))
             }
-            fn visit_string<E: Error>(self, value: String) -> Result<Text, E> {
-                Ok(Text::Value(value))
+            fn visit_string<E: Error>(self, value: String) -> Result<TextField, E> {
+                Ok(TextField::Value(value))
             }
-            fn visit_bool<E: Error>(self, wanted: bool) -> Result<Text, E> {
-                Ok(Text::Wanted(wanted))
+            fn visit_bool<E: Error>(self, requested: bool) -> Result<TextField, E> {
+                Ok(TextField::Requested(requested))
             }
         }
-        from.deserialize_any(ValueOrWanted)
+        deserializer.deserialize_any(TextFieldVisitor)
     }
 }
 

@@ -38,8 +38,8 @@ impl Problem {
 
     /// True when the request certainly changed nothing.
     pub fn stored_nothing(&self) -> bool {
-        let refused = (400..500).contains(&self.status) || self.status == 501;
-        refused || self.is_for_others()
+        let is_rejection = (400..500).contains(&self.status) || self.status == 501;
+        is_rejection || self.is_for_others()
     }
 
     /// True when the node did nothing, and another one may take the very request.

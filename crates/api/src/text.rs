@@ -7,13 +7,15 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// As it is displayed.
-pub fn serialize<T: Display, S: Serializer>(value: &T, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(value)
+pub fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
 }
 
 /// By its parser.
-pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
-    String::deserialize(from)?.parse().map_err(D::Error::custom)
+pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
 }
 
 /// The same, or null.
@@ -21,18 +23,20 @@ pub mod optional {
     use super::*;
 
     /// As it is displayed.
-    pub fn serialize<T: Display, S: Serializer>(value: &Option<T>, to: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
         match value {
-            Some(value) => to.collect_str(value),
-            None => to.serialize_none(),
+            Some(value) => serializer.collect_str(value),
+            None => serializer.serialize_none(),
         }
     }
 
     /// By its parser.
     pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Option<T>, D::Error> {
-        Option::<String>::deserialize(from)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
+        Option::<String>::deserialize(deserializer)?
+            .map(|text| text.parse().map_err(D::Error::custom))
+            .transpose()
     }
 }
 
@@ -45,13 +49,13 @@ pub mod hash {
     // A cluster's id has the same form.
 
     /// As 32 digits.
-    pub fn serialize<S: Serializer>(hash: &ShownHash, to: S) -> Result<S::Ok, S::Error> {
-        super::serialize(&ClusterId(*hash), to)
+    pub fn serialize<S: Serializer>(hash: &ShownHash, serializer: S) -> Result<S::Ok, S::Error> {
+        super::serialize(&ClusterId(*hash), serializer)
     }
 
     /// From 32 digits.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ShownHash, D::Error> {
-        super::deserialize(from).map(|ClusterId(hash)| hash)
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ShownHash, D::Error> {
+        super::deserialize(deserializer).map(|ClusterId(hash)| hash)
     }
 }
 
@@ -62,13 +66,13 @@ pub mod key {
     use super::*;
 
     /// Encodes it.
-    pub fn serialize<S: Serializer>(key: &Key, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&key.to_percent())
+    pub fn serialize<S: Serializer>(key: &Key, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&key.to_percent())
     }
 
     /// Decodes it.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Key, D::Error> {
-        let key = Key::from_percent(&String::deserialize(from)?);
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Key, D::Error> {
+        let key = Key::from_percent(&String::deserialize(deserializer)?);
         key.map_err(|error| D::Error::custom(format!("a key: {error}")))
     }
 }
@@ -80,16 +84,16 @@ pub mod next {
     use super::*;
 
     #[derive(Deserialize)]
-    pub(super) struct Encoded(#[serde(with = "key")] pub Key);
+    pub(super) struct PercentEncodedKey(#[serde(with = "key")] pub Key);
 
     /// Encodes it.
-    pub fn serialize<S: Serializer>(key: &Option<Key>, to: S) -> Result<S::Ok, S::Error> {
-        key.as_ref().map(Key::to_percent).serialize(to)
+    pub fn serialize<S: Serializer>(key: &Option<Key>, serializer: S) -> Result<S::Ok, S::Error> {
+        key.as_ref().map(Key::to_percent).serialize(serializer)
     }
 
     /// Decodes it.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Key>, D::Error> {
-        Ok(Option::deserialize(from)?.map(|Encoded(key)| key))
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Key>, D::Error> {
+        Ok(Option::deserialize(deserializer)?.map(|PercentEncodedKey(key)| key))
     }
 }
 
@@ -97,15 +101,15 @@ pub mod next {
 pub(crate) mod keys {
     use model::Key;
 
-    use super::next::Encoded;
+    use super::next::PercentEncodedKey;
     use super::*;
 
-    pub fn serialize<S: Serializer>(keys: &Option<Vec<Key>>, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(keys.iter().flatten().map(Key::to_percent))
+    pub fn serialize<S: Serializer>(keys: &Option<Vec<Key>>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(keys.iter().flatten().map(Key::to_percent))
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Key>>, D::Error> {
-        Ok(Some(Vec::deserialize(from)?.into_iter().map(|Encoded(key)| key).collect()))
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Key>>, D::Error> {
+        Ok(Some(Vec::deserialize(deserializer)?.into_iter().map(|PercentEncodedKey(key)| key).collect()))
     }
 }
 
@@ -118,13 +122,13 @@ pub mod value {
     use super::*;
 
     /// Encodes it.
-    pub fn serialize<S: Serializer>(value: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(value))
+    pub fn serialize<S: Serializer>(value: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(value))
     }
 
     /// Decodes it.
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        let value = STANDARD.decode(String::deserialize(from)?);
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+        let value = STANDARD.decode(String::deserialize(deserializer)?);
         value.map(Bytes::from).map_err(|error| D::Error::custom(format!("a value's base64: {error}")))
     }
 
@@ -132,12 +136,12 @@ pub mod value {
     pub(crate) mod optional {
         use super::*;
 
-        pub fn serialize<S: Serializer>(value: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
-            value.as_ref().map(|value| STANDARD.encode(value)).serialize(to)
+        pub fn serialize<S: Serializer>(value: &Option<Bytes>, serializer: S) -> Result<S::Ok, S::Error> {
+            value.as_ref().map(|value| STANDARD.encode(value)).serialize(serializer)
         }
 
-        pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Bytes>, D::Error> {
-            super::deserialize(from).map(Some)
+        pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bytes>, D::Error> {
+            super::deserialize(deserializer).map(Some)
         }
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// The most keys that the answer to a dry run names.
-pub const CHANGES_MAX: usize = 1_000;
+pub const DRY_RUN_CHANGES_MAX: usize = 1_000;
 
 /// What became of the values of an import, or would.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +27,7 @@ pub struct Imported {
     pub expired: u64,
     /// Entries that were not taken, whole.
     pub refused: Vec<Refused>,
-    /// In a dry run: the keys that would be written, the first [`CHANGES_MAX`] of them. Left out if there are none.
+    /// In a dry run: the keys that would be written, the first [`DRY_RUN_CHANGES_MAX`] of them. Left out if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Changed>,
 }

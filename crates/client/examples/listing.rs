@@ -11,8 +11,8 @@ const PREFIX: &str = "listing/";
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::from_env()?;
     for number in 0..24 {
-        let folder = if number % 2 == 0 { "even" } else { "odd" };
-        let key = Key::new(format!("{PREFIX}{folder}/{number:02}"))?;
+        let parity = if number % 2 == 0 { "even" } else { "odd" };
+        let key = Key::new(format!("{PREFIX}{parity}/{number:02}"))?;
         client.put(&key, number.to_string()).await?;
     }
     let all = Listing { range: KeyRange::prefix(PREFIX), ..Listing::default() };
@@ -28,14 +28,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("their values add up to {}", sum.await?);
 
     // Folders in place of what is in them.
-    let folded = Listing { delimiter: b"/".to_vec(), show: Show::Keys, ..all.clone() };
-    let folders: Vec<Row> = client.list_stream(&folded).try_collect().await?;
-    folders.iter().for_each(|folder| println!("{}", folder.name()));
+    let delimited = Listing { delimiter: b"/".to_vec(), show: Show::Keys, ..all.clone() };
+    let common_prefixes: Vec<Row> = client.list_stream(&delimited).try_collect().await?;
+    common_prefixes.iter().for_each(|prefix| println!("{}", prefix.name()));
 
     // A stream is read as far as somebody wants it.
-    let last = client.list_stream(&Listing { reverse: true, show: Show::Keys, ..all });
-    let last: Vec<Row> = last.take(2).try_collect().await?;
-    last.iter().for_each(|row| println!("{}", row.name()));
+    let reversed = client.list_stream(&Listing { reverse: true, show: Show::Keys, ..all });
+    let last_two: Vec<Row> = reversed.take(2).try_collect().await?;
+    last_two.iter().for_each(|row| println!("{}", row.name()));
 
     println!("{} keys deleted", client.delete_prefix(PREFIX.as_bytes()).await?);
     Ok(())

@@ -16,18 +16,18 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // A write with the context of a read replaces exactly what that read showed. Two that did not see each other both
     // stay, until one that saw both replaces them.
-    let seen = PutOptions { context: read.context, ..PutOptions::default() };
-    client.put_with(&key, "one", &seen).await?;
-    client.put_with(&key, "two", &seen).await?;
-    let both = client.get_siblings(&key).await?;
-    let mut values: Vec<&[u8]> = both.siblings.iter().map(|sibling| &sibling.value[..]).collect();
+    let with_context = PutOptions { context: read.context, ..PutOptions::default() };
+    client.put_with(&key, "one", &with_context).await?;
+    client.put_with(&key, "two", &with_context).await?;
+    let conflict = client.get_siblings(&key).await?;
+    let mut values: Vec<&[u8]> = conflict.siblings.iter().map(|sibling| &sibling.value[..]).collect();
     values.sort_unstable();
     let merged = values.join(&b" and "[..]);
-    client.put_with(&key, merged, &PutOptions { context: both.context, ..PutOptions::default() }).await?;
+    client.put_with(&key, merged, &PutOptions { context: conflict.context, ..PutOptions::default() }).await?;
 
     let mut keys = std::pin::pin!(client.keys(b"tour/"));
-    while let Some(listed) = keys.try_next().await? {
-        println!("{}: {} bytes", listed.key, listed.size);
+    while let Some(item) = keys.try_next().await? {
+        println!("{}: {} bytes", item.key, item.size);
     }
 
     match client.put(&key, vec![0; 32 << 20]).await {

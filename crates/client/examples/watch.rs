@@ -15,21 +15,21 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     // First the watch, then the list: what is written in between is told by the one or shown by the other.
     let mut events = client.watch(prefix.as_bytes(), WatchOptions::default()).await?;
-    let mut copy = listed(&client, &prefix).await?;
-    println!("{} keys begin with {prefix}", copy.len());
+    let mut cache = list_etags(&client, &prefix).await?;
+    println!("{} keys begin with {prefix}", cache.len());
 
     while let Some(event) = events.try_next().await? {
         match event.change {
             Change::Put { listed, .. } => {
                 println!("{} has {} bytes", listed.key, listed.size);
-                copy.insert(listed.key, listed.etag);
+                cache.insert(listed.key, listed.etag);
             }
             Change::Delete { key } => {
-                copy.remove(&key);
-                println!("{key} is gone, {} are left", copy.len());
+                cache.remove(&key);
+                println!("{key} is gone, {} are left", cache.len());
             }
             // The node does not remember how far this watch had come.
-            Change::Reset { .. } => copy = listed(&client, &prefix).await?,
+            Change::Reset { .. } => cache = list_etags(&client, &prefix).await?,
             // It is connecting again by itself, to another node if need be.
             Change::Disconnected { reason } => println!("{reason}"),
         }
@@ -38,10 +38,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// All keys under the prefix, and the versions of their values.
-async fn listed(client: &Client, prefix: &str) -> Result<BTreeMap<Key, String>, Error> {
+async fn list_etags(client: &Client, prefix: &str) -> Result<BTreeMap<Key, String>, Error> {
     let listing = Listing { range: KeyRange::prefix(prefix), ..Listing::default() };
     let rows = client.list_stream(&listing).try_filter_map(|row| async {
-        Ok(if let Row::Item(listed) = row { Some((listed.key, listed.etag)) } else { None })
+        Ok(if let Row::Item(item) = row { Some((item.key, item.etag)) } else { None })
     });
     rows.try_collect().await
 }

@@ -1,6 +1,6 @@
 //! Many operations in one request.
 
-use api::operations::{BatchForm, Op, OperationForm, TagsForm};
+use api::operations::{BatchRepr, OperationKind, OperationRepr, TagsRepr};
 use api::{ResultView, ResultsView};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use hyper::Method;
 use model::Key;
 
-use crate::send::{Answer, Call};
+use crate::send::{BufferedResponse, Call};
 use crate::{BatchOptions, Client, DeleteOptions, Deleted, Error, Problem, PutOptions, Read, Value, Written};
 
 /// One operation of a batch.
@@ -68,15 +68,16 @@ impl Client {
         operations: &[Operation],
         options: BatchOptions,
     ) -> Result<Vec<Result<Outcome, Problem>>, Error> {
-        let form = BatchForm { operations: operations.iter().map(form).collect::<Result<_, _>>()? };
+        let batch =
+            BatchRepr { operations: operations.iter().map(encode_operation).collect::<Result<_, _>>()? };
         let body =
-            serde_json::to_vec(&form).map_err(|error| Error::BadRequest { reason: error.to_string() })?;
-        let mut call = call_of("application/json", options)?;
+            serde_json::to_vec(&batch).map_err(|error| Error::BadRequest { reason: error.to_string() })?;
+        let mut call = batch_call("application/json", options)?;
         call.body = body.into();
-        let answer = self.send(call).await?;
-        let ResultsView { results } = answer.json()?;
+        let response = self.send(call).await?;
+        let ResultsView { results } = response.json()?;
         if results.len() != operations.len() {
-            return Err(answer.strange(format!(
+            return Err(response.decode_error(format!(
                 "{} results of {} operations",
                 results.len(),
                 operations.len()
@@ -85,7 +86,7 @@ impl Client {
         operations
             .iter()
             .zip(results)
-            .map(|(operation, result)| outcome(&answer, operation, result))
+            .map(|(operation, result)| decode_outcome(&response, operation, result))
             .collect()
     }
 
@@ -94,72 +95,74 @@ impl Client {
     /// # Errors
     /// As [`Client::batch`].
     pub async fn batch_lines(&self, lines: impl Into<Bytes>, options: BatchOptions) -> Result<Bytes, Error> {
-        let mut call = call_of("application/x-ndjson", options)?;
+        let mut call = batch_call("application/x-ndjson", options)?;
         call.body = lines.into();
         Ok(self.send(call).await?.body)
     }
 }
 
-fn call_of(content_type: &str, options: BatchOptions) -> Result<Call, Error> {
+fn batch_call(content_type: &str, options: BatchOptions) -> Result<Call, Error> {
     options.apply(Call::new(Method::POST, "/v1/batch").header("content-type", content_type)?)
 }
 
-fn form(operation: &Operation) -> Result<OperationForm, Error> {
-    let (form, options) = match operation {
+fn encode_operation(operation: &Operation) -> Result<OperationRepr, Error> {
+    let (repr, options) = match operation {
         Operation::Put { key, value, options } => {
-            let form = OperationForm {
+            let repr = OperationRepr {
                 value: Some(STANDARD.encode(value)),
                 content_type: options.content_type.clone(),
                 ttl: options.ttl.map(|ttl| format!("{}ms", ttl.as_millis())),
                 context: options.context.clone(),
                 add: options.add.then_some(true),
-                if_match: options.if_match.as_ref().map(TagsForm::from),
-                if_none_match: options.if_none_match.as_ref().map(TagsForm::from),
-                ..OperationForm::new(Op::Put, key.to_percent())
+                if_match: options.if_match.as_ref().map(TagsRepr::from),
+                if_none_match: options.if_none_match.as_ref().map(TagsRepr::from),
+                ..OperationRepr::new(OperationKind::Put, key.to_percent())
             };
-            (form, BatchOptions { w: options.w, timeout: options.timeout })
+            (repr, BatchOptions { w: options.w, timeout: options.timeout })
         }
-        Operation::Get { key } => (OperationForm::new(Op::Get, key.to_percent()), BatchOptions::default()),
+        Operation::Get { key } => {
+            (OperationRepr::new(OperationKind::Get, key.to_percent()), BatchOptions::default())
+        }
         Operation::Delete { key, options } => {
-            let form = OperationForm {
+            let repr = OperationRepr {
                 context: options.context.clone(),
-                if_match: options.if_match.as_ref().map(TagsForm::from),
-                if_none_match: options.if_none_match.as_ref().map(TagsForm::from),
-                ..OperationForm::new(Op::Delete, key.to_percent())
+                if_match: options.if_match.as_ref().map(TagsRepr::from),
+                if_none_match: options.if_none_match.as_ref().map(TagsRepr::from),
+                ..OperationRepr::new(OperationKind::Delete, key.to_percent())
             };
-            (form, BatchOptions { w: options.w, timeout: options.timeout })
+            (repr, BatchOptions { w: options.w, timeout: options.timeout })
         }
     };
     if options == BatchOptions::default() {
-        return Ok(form);
+        return Ok(repr);
     }
     let reason = "how many members take part is said for a whole batch, not for one operation".to_owned();
     Err(Error::BadRequest { reason })
 }
 
-fn outcome(
-    answer: &Answer,
+fn decode_outcome(
+    response: &BufferedResponse,
     operation: &Operation,
     result: ResultView,
 ) -> Result<Result<Outcome, Problem>, Error> {
     let ResultView { status, content, content_type, etag, siblings, context, expires, problem, .. } = result;
     let siblings = siblings.unwrap_or_default();
     if let Some(problem) = problem {
-        let is_absent = matches!(operation, Operation::Get { .. }) && problem.slug() == "key-not-found";
-        return Ok(if is_absent {
+        let is_not_found = matches!(operation, Operation::Get { .. }) && problem.slug() == "key-not-found";
+        return Ok(if is_not_found {
             Ok(Outcome::Get(Read { value: None, siblings, context }))
         } else {
             Err(Problem { context, ..problem })
         });
     }
-    let etag = || etag.ok_or_else(|| answer.strange("a result has no etag"));
+    let etag = || etag.ok_or_else(|| response.decode_error("a result has no etag"));
     Ok(Ok(match operation {
         Operation::Put { .. } => {
             Outcome::Put(Written { created: status == 201, siblings, etag: etag()?, context, expires })
         }
         Operation::Delete { .. } => Outcome::Delete(Deleted { siblings, context }),
         Operation::Get { .. } => {
-            let bytes = content.value.ok_or_else(|| answer.strange("a result has no value"))?;
+            let bytes = content.value.ok_or_else(|| response.decode_error("a result has no value"))?;
             let content_type = content_type.unwrap_or_else(|| "application/octet-stream".to_owned());
             let value = Value { bytes, content_type, etag: etag()?, expires };
             Outcome::Get(Read { value: Some(value), siblings, context })

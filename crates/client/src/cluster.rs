@@ -68,8 +68,8 @@ impl Client {
     /// Any [`Error`]; that a node is not ready is none.
     pub async fn ready(&self) -> Result<Readiness, Error> {
         match self.send_once(&Call::new(Method::GET, "/readyz")).await {
-            Ok(answer) => {
-                let Ready::<IgnoredAny> { ready, .. } = answer.json()?;
+            Ok(response) => {
+                let Ready::<IgnoredAny> { ready, .. } = response.json()?;
                 Ok(Readiness { ready, reason: None })
             }
             Err(Error::Problem(problem)) if problem.status == 503 => {
@@ -108,7 +108,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`]; a [`super::Problem`] where the node does not begin to leave, and has changed nothing.
     pub async fn leave(&self, force: bool) -> Result<Leave, Error> {
-        self.post("/v1/cluster/leave", &serde_json::json!({ "force": force })).await
+        self.post_json("/v1/cluster/leave", &serde_json::json!({ "force": force })).await
     }
 
     /// Has a member of this name or id removed for ever; by `force` without asking the others. Takes some seconds.
@@ -116,7 +116,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`]; a [`super::Problem`] where it was not removed.
     pub async fn evict(&self, member: &str, force: bool) -> Result<Evicted, Error> {
-        self.post("/v1/cluster/evict", &serde_json::json!({ "member": member, "force": force })).await
+        self.post_json("/v1/cluster/evict", &serde_json::json!({ "member": member, "force": force })).await
     }
 }
 
@@ -138,7 +138,7 @@ impl Client {
     /// Any [`Error`]; a problem `no-such-member`, `member-down` or `not-a-peer` says that nothing
     /// was begun.
     pub async fn repair(&self, peer: &str) -> Result<RepairBegun, Error> {
-        self.post("/v1/repairs", &serde_json::json!({ "peer": peer })).await
+        self.post_json("/v1/repairs", &serde_json::json!({ "peer": peer })).await
     }
 
     /// The drills of the node that answers.
@@ -154,11 +154,12 @@ impl Client {
     ///
     /// # Errors
     /// Any [`Error`]; a problem `drills-not-allowed` says that the node takes no drills.
-    pub async fn drill_isolate(&self, time: Duration) -> Result<Drills, Error> {
-        self.post("/v1/drills", &serde_json::json!({ "isolate": format!("{}ms", time.as_millis()) })).await
+    pub async fn drill_isolate(&self, duration: Duration) -> Result<Drills, Error> {
+        self.post_json("/v1/drills", &serde_json::json!({ "isolate": format!("{}ms", duration.as_millis()) }))
+            .await
     }
 
-    pub(crate) async fn post<T: for<'de> Deserialize<'de>>(
+    pub(crate) async fn post_json<T: for<'de> Deserialize<'de>>(
         &self,
         target: &str,
         body: &serde_json::Value,

@@ -57,15 +57,15 @@ pub enum Error {
 }
 
 /// How the reason of [`Error::Unreachable`] begins if the endpoint had already answered.
-pub(crate) const INTERRUPTED: &str = "the transfer was interrupted";
+pub(crate) const INTERRUPTED_PREFIX: &str = "the transfer was interrupted";
 /// The same if the request could not be sent.
-pub(crate) const STOPPED_ANSWERING: &str = "it answered earlier";
+pub(crate) const STOPPED_RESPONDING_PREFIX: &str = "it answered earlier";
 
 impl Error {
     /// Whether the connection failed after the endpoint had begun this response or had answered an earlier request. Its address,
     /// port and protocol are then known to be right.
     pub fn is_interruption(&self) -> bool {
-        matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED) || reason.starts_with(STOPPED_ANSWERING))
+        matches!(self, Self::Unreachable { reason, .. } if reason.starts_with(INTERRUPTED_PREFIX) || reason.starts_with(STOPPED_RESPONDING_PREFIX))
     }
 }
 
@@ -74,11 +74,11 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
+        let cause_text = error.to_string();
         // Some libraries repeat the cause in the text.
-        if !text.contains(&more) {
+        if !text.contains(&cause_text) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&cause_text);
         }
         cause = error.source();
     }

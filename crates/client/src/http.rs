@@ -26,20 +26,20 @@ use crate::Error;
 
 /// How long a connection is kept for the next request: less than any node keeps one, so that no request is sent into one that is
 /// just being closed.
-const POOL_IDLE: Duration = Duration::from_secs(15);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A connection on which nothing comes is asked so often whether the other side is still there.
-const PROBED_AFTER: Duration = Duration::from_secs(15);
+const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Nothing takes longer.
-const TIME_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// A body that moves at least this fast never times out. It is half of 64 kbit/s, the slowest link that is supported.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
 /// The kernel closes a connection once the server has accepted nothing of a request for this long.
 #[cfg(target_os = "linux")]
-const UNACKNOWLEDGED_TIME_MAX: Duration = Duration::from_secs(60);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes connections, whatever lies between.
 type Connector = BoxCloneSyncService<Uri, MaybeHttpsStream<TokioIo<TcpStream>>, BoxError>;
@@ -56,17 +56,17 @@ pub struct Response {
     /// Its headers.
     pub headers: HeaderMap,
     body: Incoming,
-    limit: Limit,
+    body_timeout: BodyTimeout,
 }
 
 /// How long the rest of a body may take.
 #[derive(Debug)]
-enum Limit {
+enum BodyTimeout {
     Deadline(Instant),
-    /// Waiting uses up `time_left`, and received bytes restore it up to `idle_max`.
+    /// Waiting uses up `remaining`, and received bytes restore it up to `idle_max`.
     Progress {
-        idle_max: Duration,
-        time_left: Duration,
+        idle_timeout: Duration,
+        remaining: Duration,
     },
 }
 
@@ -93,8 +93,8 @@ impl HttpError {
 
 impl Http {
     /// Knows servers with HTTPS by this configuration, and connects to each within this time.
-    pub(crate) fn new(tls: ClientConfig, connect_time_max: Duration) -> Self {
-        Self::over(tcp(connect_time_max), tls, connect_time_max)
+    pub(crate) fn new(tls: ClientConfig, connect_timeout: Duration) -> Self {
+        Self::with_transport(tcp_connector(connect_timeout), tls, connect_timeout)
     }
 
     /// For a server that is no node of the cluster. With HTTPS it is known by the authorities of this machine, and reached through
@@ -102,31 +102,31 @@ impl Http {
     ///
     /// # Errors
     /// [`Error::BadRequest`]: this machine has no authorities, or the proxy is not an `http://` one.
-    pub fn outside(server: &Uri, connect_time_max: Duration) -> Result<Self, Error> {
-        let is_secure = server.scheme_str() == Some("https");
-        let tls = endpoint::config(None, is_secure)?;
-        let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_secure) else {
-            return Ok(Self::new(tls, connect_time_max));
+    pub fn outside(server: &Uri, connect_timeout: Duration) -> Result<Self, Error> {
+        let is_https = server.scheme_str() == Some("https");
+        let tls = endpoint::tls_config(None, is_https)?;
+        let Some(proxy) = Matcher::from_env().intercept(server).filter(|_| is_https) else {
+            return Ok(Self::new(tls, connect_timeout));
         };
-        check_proxy(proxy.uri())?;
-        let tunnel = Tunnel::new(proxy.uri().clone(), tcp(connect_time_max));
+        check_proxy_scheme(proxy.uri())?;
+        let tunnel = Tunnel::new(proxy.uri().clone(), tcp_connector(connect_timeout));
         let tunnel = match proxy.basic_auth() {
-            Some(proof) => tunnel.with_auth(proof.clone()),
+            Some(credentials) => tunnel.with_auth(credentials.clone()),
             None => tunnel,
         };
-        Ok(Self::over(tunnel, tls, connect_time_max))
+        Ok(Self::with_transport(tunnel, tls, connect_timeout))
     }
 
-    fn over<C>(transport: C, tls: ClientConfig, connect_time_max: Duration) -> Self
+    fn with_transport<C>(transport: C, tls: ClientConfig, connect_timeout: Duration) -> Self
     where
         C: Service<Uri, Response = TokioIo<TcpStream>, Error: Into<BoxError>, Future: Send + 'static>,
         C: Clone + Send + Sync + 'static,
     {
         let builder = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1();
-        let connector = Timeout::new(builder.wrap_connector(transport), connect_time_max);
+        let connector = Timeout::new(builder.wrap_connector(transport), connect_timeout);
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOL_IDLE)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build(BoxCloneSyncService::new(connector));
         Self(client)
     }
@@ -135,9 +135,13 @@ impl Http {
     ///
     /// # Errors
     /// There is no answer.
-    pub async fn send(&self, request: Request<Bytes>, time: Duration) -> Result<Response, HttpError> {
-        let time = time.min(TIME_MAX);
-        self.request(request, time, Limit::Deadline(Instant::now() + time)).await
+    pub async fn send(
+        &self,
+        request: Request<Bytes>,
+        request_timeout: Duration,
+    ) -> Result<Response, HttpError> {
+        let request_timeout = request_timeout.min(TIMEOUT_MAX);
+        self.execute(request, request_timeout, BodyTimeout::Deadline(Instant::now() + request_timeout)).await
     }
 
     /// Like [`Http::send`], but `time` bounds the wait for the response, and then each pause within its body.
@@ -147,25 +151,30 @@ impl Http {
     ///
     /// # Errors
     /// There is no answer.
-    pub(crate) async fn send_while_progressing(
+    pub(crate) async fn send_with_idle_timeout(
         &self,
         request: Request<Bytes>,
-        time: Duration,
+        request_timeout: Duration,
     ) -> Result<Response, HttpError> {
-        let time = time.min(TIME_MAX);
-        let wait = time + transfer_time(request.body().len());
-        self.request(request, wait, Limit::Progress { idle_max: time, time_left: time }).await
+        let request_timeout = request_timeout.min(TIMEOUT_MAX);
+        let response_timeout = request_timeout + max_transfer_time(request.body().len());
+        self.execute(
+            request,
+            response_timeout,
+            BodyTimeout::Progress { idle_timeout: request_timeout, remaining: request_timeout },
+        )
+        .await
     }
 
-    async fn request(
+    async fn execute(
         &self,
         request: Request<Bytes>,
-        wait: Duration,
-        limit: Limit,
+        response_timeout: Duration,
+        body_timeout: BodyTimeout,
     ) -> Result<Response, HttpError> {
-        let answered = timeout(wait, self.0.request(request.map(Full::new)));
-        let (head, body) = answered.await.map_err(|_| HttpError::Late)??.into_parts();
-        Ok(Response { status: head.status, headers: head.headers, body, limit })
+        let response = timeout(response_timeout, self.0.request(request.map(Full::new)));
+        let (head, body) = response.await.map_err(|_| HttpError::Late)??.into_parts();
+        Ok(Response { status: head.status, headers: head.headers, body, body_timeout })
     }
 }
 
@@ -176,20 +185,20 @@ impl Response {
     /// The rest will not come.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
         loop {
-            let deadline = match self.limit {
-                Limit::Deadline(deadline) => deadline,
+            let deadline = match self.body_timeout {
+                BodyTimeout::Deadline(deadline) => deadline,
                 // Time that the caller spends between two calls does not count.
-                Limit::Progress { time_left, .. } => Instant::now() + time_left,
+                BodyTimeout::Progress { remaining, .. } => Instant::now() + remaining,
             };
             let frame = timeout_at(deadline, self.body.frame()).await.map_err(|_| HttpError::Late)?;
             // What is no data are trailers.
             match frame.transpose()?.map(Frame::into_data) {
-                Some(Ok(piece)) => {
-                    if let Limit::Progress { idle_max, time_left } = &mut self.limit {
+                Some(Ok(data)) => {
+                    if let BodyTimeout::Progress { idle_timeout, remaining } = &mut self.body_timeout {
                         let unused = deadline.saturating_duration_since(Instant::now());
-                        *time_left = (unused + transfer_time(piece.len())).min(*idle_max);
+                        *remaining = (unused + max_transfer_time(data.len())).min(*idle_timeout);
                     }
-                    return Ok(Some(piece));
+                    return Ok(Some(data));
                 }
                 Some(Err(_)) => {}
                 None => return Ok(None),
@@ -198,12 +207,12 @@ impl Response {
     }
 }
 
-fn transfer_time(bytes: usize) -> Duration {
+fn max_transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64) / BYTES_PER_SECOND_MIN
 }
 
 /// The tunnel speaks plain HTTP. To an `https://` proxy it would send the password unencrypted.
-fn check_proxy(proxy: &Uri) -> Result<(), Error> {
+fn check_proxy_scheme(proxy: &Uri) -> Result<(), Error> {
     match proxy.scheme_str() {
         None | Some("http") => Ok(()),
         Some(scheme) => Err(Error::BadRequest {
@@ -224,34 +233,34 @@ pub fn base_url(text: &str) -> Result<String, String> {
     let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
         return Err("it has no host".to_owned());
     };
-    let names_port = authority.as_str().len() > authority.host().len();
-    let wrong = if !matches!(scheme, "http" | "https") {
+    let has_port = authority.as_str().len() > authority.host().len();
+    let reason = if !matches!(scheme, "http" | "https") {
         "only http and https are spoken here"
     } else if authority.as_str().contains('@') {
         "it holds a user or a password"
-    } else if authority.host().is_empty() || (names_port && authority.port_u16().is_none()) {
+    } else if authority.host().is_empty() || (has_port && authority.port_u16().is_none()) {
         "it has no host, or its port is none"
     } else if text.contains(['?', '#']) {
         "it holds a query or a fragment"
     } else {
         return Ok(format!("{scheme}://{authority}{}", uri.path().trim_end_matches('/')));
     };
-    Err(wrong.to_owned())
+    Err(reason.to_owned())
 }
 
-fn tcp(connect_time_max: Duration) -> HttpConnector {
-    let mut tcp = HttpConnector::new();
+fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
+    let mut connector = HttpConnector::new();
     // HTTPS begins on it, too.
-    tcp.enforce_http(false);
+    connector.enforce_http(false);
     // Divided among the addresses of a name, so that one where nobody answers leaves time for the next.
-    tcp.set_connect_timeout(Some(connect_time_max));
-    tcp.set_nodelay(true);
-    tcp.set_keepalive(Some(PROBED_AFTER));
-    tcp.set_keepalive_interval(Some(PROBED_AFTER));
-    tcp.set_keepalive_retries(Some(3));
+    connector.set_connect_timeout(Some(connect_timeout));
+    connector.set_nodelay(true);
+    connector.set_keepalive(Some(TCP_KEEPALIVE_INTERVAL));
+    connector.set_keepalive_interval(Some(TCP_KEEPALIVE_INTERVAL));
+    connector.set_keepalive_retries(Some(3));
     #[cfg(target_os = "linux")]
-    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIME_MAX));
-    tcp
+    connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
+    connector
 }
 
 #[cfg(test)]
@@ -259,13 +268,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_base_url_has_a_host_and_nothing_behind_its_path() {
+    fn base_url_requires_host_and_rejects_query_and_credentials() {
         assert_eq!(base_url("http://127.0.0.1:4318/").as_deref(), Ok("http://127.0.0.1:4318"));
         assert_eq!(base_url("https://a.example/otlp").as_deref(), Ok("https://a.example/otlp"));
-        for bad in
+        for invalid in
             ["", "127.0.0.1:4318", "localhost:4318", "ftp://a", "http://", "http://a?b", "http://u:p@a"]
         {
-            assert!(base_url(bad).is_err(), "{bad}");
+            assert!(base_url(invalid).is_err(), "{invalid}");
         }
     }
 }

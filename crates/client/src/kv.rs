@@ -9,13 +9,13 @@ use hyper::{Method, StatusCode};
 use model::{HowMany, Key, Tags};
 use serde::Deserialize;
 
-use crate::endpoint::{target, with_parameter};
-use crate::send::{Answer, Call};
+use crate::endpoint::{key_target, with_parameter};
+use crate::send::{BufferedResponse, Call};
 use crate::{Client, Error};
 
-const CONTEXT: &str = "mangrove-context";
-const SIBLINGS: &str = "mangrove-siblings";
-const EXPIRES: &str = "mangrove-expires";
+const CONTEXT_HEADER: &str = "mangrove-context";
+const SIBLINGS_HEADER: &str = "mangrove-siblings";
+const EXPIRES_HEADER: &str = "mangrove-expires";
 
 /// What a PUT did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,15 +119,15 @@ impl Client {
         value: impl Into<Bytes>,
         options: &PutOptions,
     ) -> Result<Written, Error> {
-        let mut call = options.apply(Call::new(Method::PUT, target(key)))?;
+        let mut call = options.apply(Call::new(Method::PUT, key_target(key)))?;
         call.body = value.into();
-        let answer = self.send(call).await?;
+        let response = self.send(call).await?;
         Ok(Written {
-            created: answer.status == StatusCode::CREATED,
-            siblings: answer.siblings()?,
-            etag: answer.etag()?,
-            context: answer.context(),
-            expires: answer.expires(),
+            created: response.status == StatusCode::CREATED,
+            siblings: response.siblings()?,
+            etag: response.etag()?,
+            context: response.context(),
+            expires: response.expires(),
         })
     }
 
@@ -144,9 +144,9 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn get_with(&self, key: &Key, options: &ReadOptions) -> Result<Read, Error> {
-        match self.send(options.apply(Call::new(Method::GET, target(key)))?).await {
-            Ok(answer) => shown(&answer),
-            Err(error) => Ok(Read { value: None, siblings: 0, context: absent(error)? }),
+        match self.send(options.apply(Call::new(Method::GET, key_target(key)))?).await {
+            Ok(response) => parse_read(&response),
+            Err(error) => Ok(Read { value: None, siblings: 0, context: context_if_not_found(error)? }),
         }
     }
 
@@ -159,18 +159,18 @@ impl Client {
         &self,
         key: &Key,
         etag: Option<&str>,
-        time: Duration,
+        wait_timeout: Duration,
     ) -> Result<Option<Read>, Error> {
-        let target = with_parameter(&target(key), &format!("wait={}ms", time.as_millis()));
-        let mut call = Call { waits: time, ..Call::new(Method::GET, target) };
+        let target = with_parameter(&key_target(key), &format!("wait={}ms", wait_timeout.as_millis()));
+        let mut call = Call { long_poll_timeout: wait_timeout, ..Call::new(Method::GET, target) };
         if let Some(etag) = etag {
             call = call.header("if-none-match", &format!("\"{etag}\""))?;
         }
         match self.send(call).await {
-            Ok(answer) if answer.status == StatusCode::NOT_MODIFIED => Ok(None),
-            Ok(answer) => shown(&answer).map(Some),
+            Ok(response) if response.status == StatusCode::NOT_MODIFIED => Ok(None),
+            Ok(response) => parse_read(&response).map(Some),
             Err(error) => {
-                let context = absent(error)?;
+                let context = context_if_not_found(error)?;
                 Ok(etag.map(|_| Read { value: None, siblings: 0, context }))
             }
         }
@@ -189,13 +189,13 @@ impl Client {
     /// # Errors
     /// As [`Client::get`].
     pub async fn get_siblings_with(&self, key: &Key, options: &ReadOptions) -> Result<Siblings, Error> {
-        let call = Call::new(Method::GET, with_parameter(&target(key), "siblings=true"));
+        let call = Call::new(Method::GET, with_parameter(&key_target(key), "siblings=true"));
         match self.send(options.apply(call)?).await {
-            Ok(answer) => {
-                let SiblingsView { siblings, .. } = answer.json()?;
-                Ok(Siblings { siblings, context: answer.context() })
+            Ok(response) => {
+                let SiblingsView { siblings, .. } = response.json()?;
+                Ok(Siblings { siblings, context: response.context() })
             }
-            Err(error) => Ok(Siblings { siblings: Vec::new(), context: absent(error)? }),
+            Err(error) => Ok(Siblings { siblings: Vec::new(), context: context_if_not_found(error)? }),
         }
     }
 
@@ -205,18 +205,18 @@ impl Client {
     /// As [`Client::get`]; a failure comes without its reason, since an answer to HEAD has no
     /// body.
     pub async fn head(&self, key: &Key) -> Result<Headed, Error> {
-        match self.send(Call::new(Method::HEAD, target(key))).await {
-            Ok(answer) => {
-                let size = answer.text(CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
+        match self.send(Call::new(Method::HEAD, key_target(key))).await {
+            Ok(response) => {
+                let size = response.header_str(CONTENT_LENGTH.as_str()).and_then(|size| size.parse().ok());
                 let head = Head {
-                    size: size.ok_or_else(|| answer.strange("it has no Content-Length"))?,
-                    content_type: answer.content_type(),
-                    etag: answer.etag()?,
-                    expires: answer.expires(),
+                    size: size.ok_or_else(|| response.decode_error("it has no Content-Length"))?,
+                    content_type: response.content_type(),
+                    etag: response.etag()?,
+                    expires: response.expires(),
                 };
-                Ok(Headed { head: Some(head), siblings: answer.siblings()?, context: answer.context() })
+                Ok(Headed { head: Some(head), siblings: response.siblings()?, context: response.context() })
             }
-            Err(error) => Ok(Headed { head: None, siblings: 0, context: absent(error)? }),
+            Err(error) => Ok(Headed { head: None, siblings: 0, context: context_if_not_found(error)? }),
         }
     }
 
@@ -235,24 +235,24 @@ impl Client {
     /// # Errors
     /// As [`Client::put_with`].
     pub async fn delete_with(&self, key: &Key, options: &DeleteOptions) -> Result<Deleted, Error> {
-        let answer = self.send(options.apply(Call::new(Method::DELETE, target(key)))?).await?;
-        Ok(Deleted { siblings: answer.siblings()?, context: answer.context() })
+        let response = self.send(options.apply(Call::new(Method::DELETE, key_target(key)))?).await?;
+        Ok(Deleted { siblings: response.siblings()?, context: response.context() })
     }
 }
 
 /// The value that an answer brings.
-fn shown(answer: &Answer) -> Result<Read, Error> {
+fn parse_read(response: &BufferedResponse) -> Result<Read, Error> {
     let value = Value {
-        content_type: answer.content_type(),
-        etag: answer.etag()?,
-        expires: answer.expires(),
-        bytes: answer.body.clone(),
+        content_type: response.content_type(),
+        etag: response.etag()?,
+        expires: response.expires(),
+        bytes: response.body.clone(),
     };
-    Ok(Read { value: Some(value), siblings: answer.siblings()?, context: answer.context() })
+    Ok(Read { value: Some(value), siblings: response.siblings()?, context: response.context() })
 }
 
 /// A 404 of a node is an answer: nothing is there. Returns the tombstone's token.
-fn absent(error: Error) -> Result<Option<String>, Error> {
+fn context_if_not_found(error: Error) -> Result<Option<String>, Error> {
     match error {
         // An answer to HEAD has no type.
         Error::Problem(problem)
@@ -264,39 +264,39 @@ fn absent(error: Error) -> Result<Option<String>, Error> {
     }
 }
 
-impl Answer {
-    pub(crate) fn strange(&self, reason: impl Into<String>) -> Error {
+impl BufferedResponse {
+    pub(crate) fn decode_error(&self, reason: impl Into<String>) -> Error {
         Error::Decode { endpoint: self.endpoint.clone(), reason: reason.into() }
     }
 
     pub(crate) fn json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body).map_err(|error| self.strange(error.to_string()))
+        serde_json::from_slice(&self.body).map_err(|error| self.decode_error(error.to_string()))
     }
 
-    fn text(&self, name: &str) -> Option<&str> {
+    fn header_str(&self, name: &str) -> Option<&str> {
         self.headers.get(name).and_then(|value| value.to_str().ok())
     }
 
     fn context(&self) -> Option<String> {
-        self.text(CONTEXT).map(str::to_owned)
+        self.header_str(CONTEXT_HEADER).map(str::to_owned)
     }
 
     fn expires(&self) -> Option<String> {
-        self.text(EXPIRES).map(str::to_owned)
+        self.header_str(EXPIRES_HEADER).map(str::to_owned)
     }
 
     fn siblings(&self) -> Result<usize, Error> {
-        let count = self.text(SIBLINGS).and_then(|count| count.parse().ok());
-        count.ok_or_else(|| self.strange("it has no Mangrove-Siblings"))
+        let count = self.header_str(SIBLINGS_HEADER).and_then(|count| count.parse().ok());
+        count.ok_or_else(|| self.decode_error("it has no Mangrove-Siblings"))
     }
 
     fn etag(&self) -> Result<String, Error> {
-        let tag = self.text(ETAG.as_str()).and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
-        tag.map(str::to_owned).ok_or_else(|| self.strange("it has no ETag"))
+        let tag = self.header_str(ETAG.as_str()).and_then(|tag| tag.strip_prefix('"')?.strip_suffix('"'));
+        tag.map(str::to_owned).ok_or_else(|| self.decode_error("it has no ETag"))
     }
 
     fn content_type(&self) -> String {
-        self.text(CONTENT_TYPE.as_str()).unwrap_or("application/octet-stream").to_owned()
+        self.header_str(CONTENT_TYPE.as_str()).unwrap_or("application/octet-stream").to_owned()
     }
 }
 
@@ -364,63 +364,63 @@ pub struct ReadOptions {
 impl PutOptions {
     pub(crate) fn apply(&self, mut call: Call) -> Result<Call, Error> {
         if let Some(ttl) = self.ttl {
-            call = parameter(call, &format!("ttl={}ms", ttl.as_millis()));
+            call = add_parameter(call, &format!("ttl={}ms", ttl.as_millis()));
         }
         if self.add {
-            call = parameter(call, "add=true");
+            call = add_parameter(call, "add=true");
         }
         if let Some(content_type) = &self.content_type {
             call = call.header("content-type", content_type)?;
         }
         let conditions = (self.if_match.as_ref(), self.if_none_match.as_ref());
-        write(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
+        apply_common_options(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
     }
 }
 
 impl DeleteOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
         let conditions = (self.if_match.as_ref(), self.if_none_match.as_ref());
-        write(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
+        apply_common_options(call, ("w", self.w), self.timeout, self.context.as_deref(), conditions)
     }
 }
 
 impl BatchOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        write(call, ("w", self.w), self.timeout, None, (None, None))
+        apply_common_options(call, ("w", self.w), self.timeout, None, (None, None))
     }
 }
 
 impl ReadOptions {
     pub(crate) fn apply(&self, call: Call) -> Result<Call, Error> {
-        write(call, ("r", self.r), self.timeout, self.context.as_deref(), (None, None))
+        apply_common_options(call, ("r", self.r), self.timeout, self.context.as_deref(), (None, None))
     }
 }
 
-fn write(
+fn apply_common_options(
     mut call: Call,
-    (name, how_many): (&str, HowMany),
+    (count_param, replica_count): (&str, HowMany),
     timeout: Option<Duration>,
     context: Option<&str>,
     (if_match, if_none_match): (Option<&Tags>, Option<&Tags>),
 ) -> Result<Call, Error> {
-    if how_many != HowMany::default() {
-        call = parameter(call, &format!("{name}={how_many}"));
+    if replica_count != HowMany::default() {
+        call = add_parameter(call, &format!("{count_param}={replica_count}"));
     }
     if let Some(timeout) = timeout {
-        call = parameter(call, &format!("timeout={}ms", timeout.as_millis()));
+        call = add_parameter(call, &format!("timeout={}ms", timeout.as_millis()));
     }
     if let Some(context) = context {
-        call = call.header(CONTEXT, context)?;
+        call = call.header(CONTEXT_HEADER, context)?;
     }
-    for (name, tags) in [("if-match", if_match), ("if-none-match", if_none_match)] {
+    for (header_name, tags) in [("if-match", if_match), ("if-none-match", if_none_match)] {
         if let Some(tags) = tags {
-            call = call.header(name, &tags.to_string())?;
+            call = call.header(header_name, &tags.to_string())?;
         }
     }
     Ok(call)
 }
 
-fn parameter(mut call: Call, parameter: &str) -> Call {
+fn add_parameter(mut call: Call, parameter: &str) -> Call {
     call.target = with_parameter(&call.target, parameter);
     call
 }

@@ -2,18 +2,18 @@
 
 use std::cmp::Ordering;
 
-use api::{CountView, KeyForm, KeyRange, Listed, PageView, RangeDeleted, Show};
+use api::{CountView, KeyRange, KeyRepr, Listed, PageView, RangeDeleted, Show};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use hyper::Method;
 use model::Key;
 use serde::Deserialize;
 
-use crate::endpoint::encoded;
+use crate::endpoint::url_encode;
 use crate::send::Call;
 use crate::{Client, Error};
 
 /// How many keys a page of [`Client::keys`] has.
-const PAGE: usize = 1_000;
+const KEYS_PER_PAGE: usize = 1_000;
 
 /// One page of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -31,9 +31,9 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn list(&self, prefix: &[u8], start: Option<&[u8]>, limit: usize) -> Result<Page, Error> {
-        let mut target = format!("/v1/kv?limit={limit}&prefix={}", encoded(prefix));
+        let mut target = format!("/v1/kv?limit={limit}&prefix={}", url_encode(prefix));
         if let Some(start) = start {
-            target = format!("{target}&start={}", encoded(start));
+            target = format!("{target}&start={}", url_encode(start));
         }
         self.send(Call::new(Method::GET, target)).await?.json()
     }
@@ -44,11 +44,11 @@ impl Client {
         let client = self.clone();
         let prefix = prefix.to_vec();
         // The start of the page to fetch; None once the last one was.
-        let pages = stream::try_unfold(Some(None::<Key>), move |at| {
+        let pages = stream::try_unfold(Some(None::<Key>), move |cursor| {
             let (client, prefix) = (client.clone(), prefix.clone());
             async move {
-                let Some(start) = at else { return Ok::<_, Error>(None) };
-                let page = client.list(&prefix, start.as_ref().map(Key::as_bytes), PAGE).await?;
+                let Some(start) = cursor else { return Ok::<_, Error>(None) };
+                let page = client.list(&prefix, start.as_ref().map(Key::as_bytes), KEYS_PER_PAGE).await?;
                 // A server that does not move on must not keep us for ever.
                 let next = page.next.filter(|next| start.as_ref().is_none_or(|start| next > start));
                 Ok(Some((page.items, next.map(Some))))
@@ -113,38 +113,38 @@ impl Client {
     ) -> impl Stream<Item = Result<Vec<Row>, Error>> + Send + use<> {
         let client = self.clone();
         // What is left to fetch; None once the last page was.
-        let all = (listing.limit != Some(0)).then(|| listing.clone());
-        stream::try_unfold(all, move |left| {
+        let initial = (listing.limit != Some(0)).then(|| listing.clone());
+        stream::try_unfold(initial, move |remaining| {
             let client = client.clone();
             async move {
-                let Some(listing) = left else { return Ok::<_, Error>(None) };
-                let (rows, next) = client.page(&listing).await?;
-                let left = next.and_then(|next| listing.behind(rows.len() as u64, &next));
-                Ok(Some((rows, left)))
+                let Some(listing) = remaining else { return Ok::<_, Error>(None) };
+                let (rows, next) = client.fetch_page(&listing).await?;
+                let remaining = next.and_then(|next| listing.advance(rows.len() as u64, &next));
+                Ok(Some((rows, remaining)))
             }
         })
     }
 
-    async fn page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {
+    async fn fetch_page(&self, listing: &Listing) -> Result<(Vec<Row>, Option<Key>), Error> {
         let limit = listing.limit.map_or(PAGE_ROWS_MAX, |limit| limit.clamp(1, PAGE_ROWS_MAX));
-        let mut target = format!("/v1/kv?limit={limit}&{}", query(&listing.range));
+        let mut target = format!("/v1/kv?limit={limit}&{}", range_query(&listing.range));
         if listing.reverse {
             target += "&reverse=true";
         }
         if !listing.delimiter.is_empty() {
-            target = format!("{target}&delimiter={}", encoded(&listing.delimiter));
+            target = format!("{target}&delimiter={}", url_encode(&listing.delimiter));
         }
         target += match listing.show {
             Show::Keys => "&keys=true",
             Show::Heads => "",
             Show::Values => "&values=true",
         };
-        let answer = self.send(Call::new(Method::GET, target)).await?;
+        let response = self.send(Call::new(Method::GET, target)).await?;
         let (mut rows, next) = match listing.show {
-            Show::Keys => rows(answer.json()?, |KeyForm { key }| Row::Key(key)),
-            Show::Heads | Show::Values => rows(answer.json()?, Row::Item),
+            Show::Keys => page_into_rows(response.json()?, |KeyRepr { key }| Row::Key(key)),
+            Show::Heads | Show::Values => page_into_rows(response.json()?, Row::Item),
         };
-        rows.sort_by(|a, b| in_order(a, b, listing.reverse));
+        rows.sort_by(|a, b| compare_rows(a, b, listing.reverse));
         Ok((rows, next))
     }
 
@@ -153,7 +153,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn count(&self, range: &KeyRange) -> Result<u64, Error> {
-        let target = format!("/v1/kv?count=true&{}", query(range));
+        let target = format!("/v1/kv?count=true&{}", range_query(range));
         let CountView { count } = self.send(Call::new(Method::GET, target)).await?.json()?;
         Ok(count)
     }
@@ -164,7 +164,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`]. [`Error::BadRequest`]: an empty prefix was not meant, and nothing was sent.
     pub async fn delete_range(&self, range: &KeyRange, everything: bool) -> Result<RangeDeleted, Error> {
-        let mut target = format!("/v1/kv?{}", query(range));
+        let mut target = format!("/v1/kv?{}", range_query(range));
         if range.prefix.is_empty() {
             if !everything {
                 let reason = "an empty prefix stands for all keys, and it was not said that all are meant";
@@ -181,50 +181,50 @@ impl Client {
     /// As [`Client::delete_range`]. Some of the keys may be deleted: the same call goes on.
     pub async fn delete_prefix(&self, prefix: &[u8]) -> Result<u64, Error> {
         let mut range = KeyRange::prefix(prefix);
-        let mut keys = 0;
+        let mut deleted_count = 0;
         loop {
             let deleted = self.delete_range(&range, false).await?;
-            keys += deleted.keys;
-            let Some(next) = deleted.next else { return Ok(keys) };
+            deleted_count += deleted.keys;
+            let Some(next) = deleted.next else { return Ok(deleted_count) };
             range.start = Some(next.as_bytes().to_vec());
         }
     }
 }
 
-fn query(range: &KeyRange) -> String {
-    let mut query = format!("prefix={}", encoded(&range.prefix));
+fn range_query(range: &KeyRange) -> String {
+    let mut query = format!("prefix={}", url_encode(&range.prefix));
     for (name, bytes) in [("start", &range.start), ("end", &range.end)] {
         if let Some(bytes) = bytes {
-            query = format!("{query}&{name}={}", encoded(bytes));
+            query = format!("{query}&{name}={}", url_encode(bytes));
         }
     }
     query
 }
 
 /// The rows of a page, folders behind all else, and where the next page begins.
-fn rows<Item>(page: PageView<Item>, row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
-    let folders = page.prefixes.into_iter().flatten().map(Row::Folder);
-    (page.items.into_iter().map(row).chain(folders).collect(), page.next)
+fn page_into_rows<Item>(page: PageView<Item>, to_row: impl Fn(Item) -> Row) -> (Vec<Row>, Option<Key>) {
+    let common_prefixes = page.prefixes.into_iter().flatten().map(Row::Folder);
+    (page.items.into_iter().map(to_row).chain(common_prefixes).collect(), page.next)
 }
 
 impl Listing {
     /// What is left behind a page of so many rows; none where the limit is reached, or the server does not move on.
-    fn behind(mut self, rows: u64, next: &Key) -> Option<Self> {
-        self.limit = self.limit.map(|limit| limit.saturating_sub(rows));
+    fn advance(mut self, row_count: u64, next: &Key) -> Option<Self> {
+        self.limit = self.limit.map(|limit| limit.saturating_sub(row_count));
         let next = next.as_bytes().to_vec();
-        let (at, moves_on) = if self.reverse {
-            let moves_on = self.range.end.as_ref().is_none_or(|end| next < *end);
-            (&mut self.range.end, moves_on)
+        let (bound, has_advanced) = if self.reverse {
+            let has_advanced = self.range.end.as_ref().is_none_or(|end| next < *end);
+            (&mut self.range.end, has_advanced)
         } else {
-            let moves_on = self.range.start.as_ref().is_none_or(|start| next > *start);
-            (&mut self.range.start, moves_on)
+            let has_advanced = self.range.start.as_ref().is_none_or(|start| next > *start);
+            (&mut self.range.start, has_advanced)
         };
-        *at = Some(next);
-        (moves_on && self.limit != Some(0)).then_some(self)
+        *bound = Some(next);
+        (has_advanced && self.limit != Some(0)).then_some(self)
     }
 }
 
-fn in_order(a: &Row, b: &Row, reverse: bool) -> Ordering {
+fn compare_rows(a: &Row, b: &Row, reverse: bool) -> Ordering {
     let order = a.name().cmp(b.name());
     if reverse { order.reverse() } else { order }
 }

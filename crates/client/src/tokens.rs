@@ -5,7 +5,7 @@ use std::time::Duration;
 use api::TokensView;
 use hyper::Method;
 
-use crate::endpoint::encoded;
+use crate::endpoint::url_encode;
 use crate::send::Call;
 use crate::{Client, Error};
 
@@ -33,8 +33,8 @@ impl Client {
     /// # Errors
     /// Any [`Error`].
     pub async fn tokens(&self) -> Result<Vec<AccessToken>, Error> {
-        let listed: TokensView = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
-        Ok(listed.tokens)
+        let view: TokensView = self.send(Call::new(Method::GET, "/v1/tokens")).await?.json()?;
+        Ok(view.tokens)
     }
 
     /// Makes an access token of this name.
@@ -51,7 +51,7 @@ impl Client {
         if let (Some(ttl), Some(fields)) = (ttl, body.as_object_mut()) {
             fields.insert("ttl".to_owned(), format!("{}ms", ttl.as_millis()).into());
         }
-        self.post("/v1/tokens", &body).await
+        self.post_json("/v1/tokens", &body).await
     }
 
     /// Revokes an access token: the node that answers refuses it from now on, and every other once it has heard of it.
@@ -59,7 +59,7 @@ impl Client {
     /// # Errors
     /// Any [`Error`]; a [`crate::Problem`] `no-such-token` where there is none.
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
-        self.send(Call::new(Method::DELETE, format!("/v1/tokens/{}", encoded(name.as_bytes()))))
+        self.send(Call::new(Method::DELETE, format!("/v1/tokens/{}", url_encode(name.as_bytes()))))
             .await
             .map(drop)
     }

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use futures_util::Stream;
 use hyper::Method;
 
-use crate::endpoint::{encoded, with_parameter};
+use crate::endpoint::{url_encode, with_parameter};
 use crate::send::Call;
 use crate::{Client, Error};
 
 /// The media type of an export.
-const EXPORT_TYPE: &str = "application/vnd.mangrove.export";
+const EXPORT_MEDIA_TYPE: &str = "application/vnd.mangrove.export";
 
 /// What an import may do.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Client {
         &self,
         prefix: &[u8],
     ) -> Result<impl Stream<Item = Result<Bytes, Error>> + Send + use<>, Error> {
-        self.stream(Call::new(Method::GET, format!("/v1/export?prefix={}", encoded(prefix)))).await
+        self.send_streaming(Call::new(Method::GET, format!("/v1/export?prefix={}", url_encode(prefix)))).await
     }
 
     /// Takes back what an export has: a whole one of at most 72 MiB, as [`model::ExportWriter`] writes it. Writes nothing twice, so
@@ -43,7 +43,7 @@ impl Client {
     pub async fn import(&self, export: impl Into<Bytes>, options: ImportOptions) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import", &format!("bring_back={}", options.bring_back));
         let target = with_parameter(&target, &format!("dry_run={}", options.dry_run));
-        self.take_back(target, export.into()).await
+        self.send_import(target, export.into()).await
     }
 
     /// The same, but that each key becomes what it was when it was exported: its values are written in place of newer ones, too,
@@ -54,11 +54,11 @@ impl Client {
     /// As [`Client::import`].
     pub async fn restore(&self, export: impl Into<Bytes>, dry_run: bool) -> Result<Imported, Error> {
         let target = with_parameter("/v1/import?restore=true", &format!("dry_run={dry_run}"));
-        self.take_back(target, export.into()).await
+        self.send_import(target, export.into()).await
     }
 
-    async fn take_back(&self, target: String, export: Bytes) -> Result<Imported, Error> {
-        let mut call = Call::new(Method::POST, target).header("content-type", EXPORT_TYPE)?;
+    async fn send_import(&self, target: String, export: Bytes) -> Result<Imported, Error> {
+        let mut call = Call::new(Method::POST, target).header("content-type", EXPORT_MEDIA_TYPE)?;
         call.body = export;
         self.send(call).await?.json()
     }

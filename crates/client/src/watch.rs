@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use api::{Interruption, KeyForm};
+use api::{KeyRepr, WatchInterruption};
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use hyper::Method;
@@ -12,18 +12,18 @@ use serde::Deserialize;
 use tokio::time::sleep;
 
 use crate::Listed;
-use crate::endpoint::encoded;
+use crate::endpoint::url_encode;
 use crate::http::Response;
-use crate::send::{Call, another_may_help, piece};
+use crate::send::{Call, can_fail_over, next_chunk};
 use crate::{Client, Error};
 
 /// A node says something every 15 s: a connection that is silent for so long is dead.
-const SILENCE_MAX: Duration = Duration::from_secs(45);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A watch is one request, which would otherwise end like any other. After this it connects again.
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The pause before connecting again: doubled each time that fails.
-const PAUSE: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// What is watched, beside the prefix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,22 +73,22 @@ pub enum Change {
 }
 
 /// A watch under way.
-struct Watching {
+struct Watcher {
     client: Client,
     target: String,
-    last: Option<String>,
+    last_event_id: Option<String>,
     connection: Option<Connection>,
     /// Events that have come and were not given yet.
-    ready: VecDeque<WatchEvent>,
-    pause: Duration,
+    pending_events: VecDeque<WatchEvent>,
+    backoff: Duration,
     /// After an error that no other attempt can mend.
-    over: bool,
+    is_terminated: bool,
 }
 
 struct Connection {
     endpoint: String,
     response: Response,
-    events: Events,
+    parser: SseParser,
 }
 
 impl Client {
@@ -122,50 +122,50 @@ impl Client {
         prefix: &[u8],
         options: WatchOptions,
     ) -> Result<impl Stream<Item = Result<WatchEvent, Error>> + Send + Unpin + use<>, Error> {
-        let target = format!("/v1/watch?values={}&prefix={}", options.values, encoded(prefix));
-        let mut watching = Watching {
+        let target = format!("/v1/watch?values={}&prefix={}", options.values, url_encode(prefix));
+        let mut watcher = Watcher {
             client: self.clone(),
             target,
-            last: options.after,
+            last_event_id: options.after,
             connection: None,
-            ready: VecDeque::new(),
-            pause: PAUSE,
-            over: false,
+            pending_events: VecDeque::new(),
+            backoff: RECONNECT_BACKOFF_MIN,
+            is_terminated: false,
         };
-        watching.connect().await?;
-        let events = stream::unfold(watching, |mut watching| async {
-            watching.next().await.map(|event| (event, watching))
+        watcher.connect().await?;
+        let events = stream::unfold(watcher, |mut watcher| async {
+            watcher.next_event().await.map(|event| (event, watcher))
         });
         Ok(Box::pin(events))
     }
 }
 
-impl Watching {
-    async fn next(&mut self) -> Option<Result<WatchEvent, Error>> {
+impl Watcher {
+    async fn next_event(&mut self) -> Option<Result<WatchEvent, Error>> {
         loop {
-            if let Some(event) = self.ready.pop_front() {
+            if let Some(event) = self.pending_events.pop_front() {
                 return Some(Ok(event));
             }
-            if self.over {
+            if self.is_terminated {
                 return None;
             }
             if self.connection.is_none() {
-                sleep(self.pause).await;
-                self.pause = (self.pause * 2).min(PAUSE_MAX);
+                sleep(self.backoff).await;
+                self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 match self.connect().await {
                     Ok(()) => {}
-                    Err(error) if another_may_help(&error, true) => continue,
+                    Err(error) if can_fail_over(&error, true) => continue,
                     Err(error) => {
-                        self.over = true;
+                        self.is_terminated = true;
                         return Some(Err(error));
                     }
                 }
             }
-            match self.read().await {
+            match self.read_chunk().await {
                 Ok(()) => {}
-                Err(Error::Unreachable { reason, .. }) => self.disconnected(reason),
+                Err(Error::Unreachable { reason, .. }) => self.handle_disconnect(reason),
                 Err(error) => {
-                    self.over = true;
+                    self.is_terminated = true;
                     return Some(Err(error));
                 }
             }
@@ -175,66 +175,67 @@ impl Watching {
     /// Asks one endpoint after the other, beginning with the one that answered last.
     async fn connect(&mut self) -> Result<(), Error> {
         let mut call = Call::new(Method::GET, self.target.clone());
-        if let Some(last) = &self.last {
-            call = call.header("last-event-id", last)?;
+        if let Some(last_event_id) = &self.last_event_id {
+            call = call.header("last-event-id", last_event_id)?;
         }
-        let (endpoint, response) = self.client.begun(&call, SILENCE_MAX, REQUEST_TIME_MAX).await?;
-        let events = Events::new(self.client.answer_bytes_max);
-        self.connection = Some(Connection { endpoint, response, events });
+        let (endpoint, response) = self.client.open_stream(&call, IDLE_TIMEOUT, REQUEST_TIMEOUT).await?;
+        let parser = SseParser::new(self.client.response_bytes_max);
+        self.connection = Some(Connection { endpoint, response, parser });
         Ok(())
     }
 
     /// Waits for the next piece of the answer, and takes in what it brings.
-    async fn read(&mut self) -> Result<(), Error> {
+    async fn read_chunk(&mut self) -> Result<(), Error> {
         let Some(connection) = &mut self.connection else { return Ok(()) };
         let endpoint = connection.endpoint.clone();
-        let Some(piece) = piece(&endpoint, &mut connection.response, SILENCE_MAX).await? else {
+        let Some(chunk) = next_chunk(&endpoint, &mut connection.response, IDLE_TIMEOUT).await? else {
             let reason = "the node has ended the watch".to_owned();
             return Err(Error::Unreachable { endpoint, reason, sent: true });
         };
-        let sent = connection.events.add(&piece).map_err(|_| Error::AnswerTooLarge {
+        let events = connection.parser.feed(&chunk).map_err(|_| Error::AnswerTooLarge {
             endpoint: endpoint.clone(),
-            limit_bytes: self.client.answer_bytes_max,
+            limit_bytes: self.client.response_bytes_max,
         })?;
-        for event in sent {
-            self.take_in(event).map_err(|reason| Error::Decode { endpoint: endpoint.clone(), reason })?;
+        for event in events {
+            self.handle_event(event)
+                .map_err(|reason| Error::Decode { endpoint: endpoint.clone(), reason })?;
         }
         Ok(())
     }
 
-    fn take_in(&mut self, sent: Sent) -> Result<(), String> {
-        if let Some(id) = &sent.id {
-            self.last = Some(id.clone());
-            self.pause = PAUSE;
+    fn handle_event(&mut self, event: SseEvent) -> Result<(), String> {
+        if let Some(id) = &event.id {
+            self.last_event_id = Some(id.clone());
+            self.backoff = RECONNECT_BACKOFF_MIN;
         }
-        let Some(data) = sent.data else { return Ok(()) };
-        let change = match sent.name.as_str() {
+        let Some(data) = event.data else { return Ok(()) };
+        let change = match event.name.as_str() {
             "put" => {
-                let mut listed: Listed = form(&data)?;
+                let mut listed: Listed = parse_json(&data)?;
                 Change::Put { value: listed.value.take(), listed }
             }
-            "delete" => Change::Delete { key: form::<KeyForm>(&data)?.key },
-            "reset" => Change::Reset { reason: form::<Interruption>(&data)?.reason },
+            "delete" => Change::Delete { key: parse_json::<KeyRepr>(&data)?.key },
+            "reset" => Change::Reset { reason: parse_json::<WatchInterruption>(&data)?.reason },
             "cut" => {
-                let Interruption::<String> { reason, detail } = form(&data)?;
-                self.disconnected(if detail.is_empty() { reason } else { detail });
+                let WatchInterruption::<String> { reason, detail } = parse_json(&data)?;
+                self.handle_disconnect(if detail.is_empty() { reason } else { detail });
                 return Ok(());
             }
             // Of a later version: what it does not know a client leaves out.
             _ => return Ok(()),
         };
-        self.ready.push_back(WatchEvent { id: sent.id, change });
+        self.pending_events.push_back(WatchEvent { id: event.id, change });
         Ok(())
     }
 
-    fn disconnected(&mut self, reason: String) {
+    fn handle_disconnect(&mut self, reason: String) {
         if self.connection.take().is_some() {
-            self.ready.push_back(WatchEvent { id: None, change: Change::Disconnected { reason } });
+            self.pending_events.push_back(WatchEvent { id: None, change: Change::Disconnected { reason } });
         }
     }
 }
 
-fn form<T: for<'de> Deserialize<'de>>(data: &str) -> Result<T, String> {
+fn parse_json<T: for<'de> Deserialize<'de>>(data: &str) -> Result<T, String> {
     serde_json::from_str(data).map_err(|error| error.to_string())
 }
 
@@ -242,7 +243,7 @@ fn form<T: for<'de> Deserialize<'de>>(data: &str) -> Result<T, String> {
 
 /// One event, or a beat: then there is no data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Sent {
+pub(crate) struct SseEvent {
     /// Empty where the event has no name.
     pub name: String,
     pub id: Option<String>,
@@ -251,56 +252,56 @@ pub(crate) struct Sent {
 
 /// Puts lines and events together.
 #[derive(Debug)]
-pub(crate) struct Events {
-    rest: Vec<u8>,
+pub(crate) struct SseParser {
+    buffer: Vec<u8>,
     /// So much of it has no line's end.
-    looked_at: usize,
-    next: Sent,
-    bytes_max: usize,
+    scanned_len: usize,
+    current: SseEvent,
+    event_bytes_max: usize,
 }
 
 /// An event is longer than it may be.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct TooLong;
+pub(crate) struct EventTooLargeError;
 
-impl Events {
+impl SseParser {
     /// Takes events of so many bytes at most.
-    pub fn new(bytes_max: usize) -> Self {
-        Events { rest: Vec::new(), looked_at: 0, next: Sent::default(), bytes_max }
+    pub fn new(event_bytes_max: usize) -> Self {
+        SseParser { buffer: Vec::new(), scanned_len: 0, current: SseEvent::default(), event_bytes_max }
     }
 
     /// Adds a piece, and gives the events that are whole with it.
-    pub fn add(&mut self, piece: &[u8]) -> Result<Vec<Sent>, TooLong> {
-        self.rest.extend_from_slice(piece);
+    pub fn feed(&mut self, chunk: &[u8]) -> Result<Vec<SseEvent>, EventTooLargeError> {
+        self.buffer.extend_from_slice(chunk);
         let mut events = Vec::new();
-        let mut from = 0;
-        while let Some(length) = line_length(&self.rest, from.max(self.looked_at)) {
-            let line = self.rest.get(from..length).unwrap_or_default();
+        let mut line_start = 0;
+        while let Some(line_end) = find_line_end(&self.buffer, line_start.max(self.scanned_len)) {
+            let line = self.buffer.get(line_start..line_end).unwrap_or_default();
             let line = line.strip_suffix(b"\r").unwrap_or(line);
             if line.is_empty() {
-                let event = std::mem::take(&mut self.next);
-                events.extend((event != Sent::default()).then_some(event));
+                let event = std::mem::take(&mut self.current);
+                events.extend((event != SseEvent::default()).then_some(event));
             } else {
-                self.next.take_in(&String::from_utf8_lossy(line));
+                self.current.parse_line(&String::from_utf8_lossy(line));
             }
-            from = length + 1;
-            self.looked_at = from;
+            line_start = line_end + 1;
+            self.scanned_len = line_start;
         }
-        self.rest.drain(..from);
-        self.looked_at = self.rest.len();
-        let held = self.rest.len() + self.next.data.as_ref().map_or(0, String::len);
-        if held > self.bytes_max { Err(TooLong) } else { Ok(events) }
+        self.buffer.drain(..line_start);
+        self.scanned_len = self.buffer.len();
+        let buffered_len = self.buffer.len() + self.current.data.as_ref().map_or(0, String::len);
+        if buffered_len > self.event_bytes_max { Err(EventTooLargeError) } else { Ok(events) }
     }
 }
 
 /// Where the line ends that goes on at `from`.
-fn line_length(bytes: &[u8], from: usize) -> Option<usize> {
-    let rest = bytes.get(from..)?;
-    rest.iter().position(|byte| *byte == b'\n').map(|length| from + length)
+fn find_line_end(bytes: &[u8], start: usize) -> Option<usize> {
+    let rest = bytes.get(start..)?;
+    rest.iter().position(|byte| *byte == b'\n').map(|offset| start + offset)
 }
 
-impl Sent {
-    fn take_in(&mut self, line: &str) {
+impl SseEvent {
+    fn parse_line(&mut self, line: &str) {
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
@@ -323,32 +324,35 @@ impl Sent {
 mod tests {
     use super::*;
 
-    const TEXT: &str = ": beat\nid: a-1\n\nevent: put\nid: a-2\ndata: {\"key\":\"x\"}\n\n\r\n: nothing\r\n\r\nevent: cut\r\ndata: 1\r\ndata:2\r\n\r\nid: a-3\n";
+    const SSE_STREAM: &str = ": beat\nid: a-1\n\nevent: put\nid: a-2\ndata: {\"key\":\"x\"}\n\n\r\n: nothing\r\n\r\nevent: cut\r\ndata: 1\r\ndata:2\r\n\r\nid: a-3\n";
 
-    fn sent(name: &str, id: Option<&str>, data: Option<&str>) -> Sent {
-        Sent { name: name.into(), id: id.map(str::to_owned), data: data.map(str::to_owned) }
+    fn sse_event(name: &str, id: Option<&str>, data: Option<&str>) -> SseEvent {
+        SseEvent { name: name.into(), id: id.map(str::to_owned), data: data.map(str::to_owned) }
     }
 
     #[test]
-    fn events_are_the_same_in_pieces_of_any_size() {
-        let whole = [
-            sent("", Some("a-1"), None),
-            sent("put", Some("a-2"), Some("{\"key\":\"x\"}")),
-            sent("cut", None, Some("1\n2")),
+    fn parses_same_events_at_any_chunk_size() {
+        let expected = [
+            sse_event("", Some("a-1"), None),
+            sse_event("put", Some("a-2"), Some("{\"key\":\"x\"}")),
+            sse_event("cut", None, Some("1\n2")),
         ];
-        for size in 1..=TEXT.len() {
-            let mut events = Events::new(100);
-            let found: Vec<Sent> =
-                TEXT.as_bytes().chunks(size).flat_map(|piece| events.add(piece).unwrap()).collect();
-            assert_eq!(found, whole, "pieces of {size}");
+        for chunk_len in 1..=SSE_STREAM.len() {
+            let mut parser = SseParser::new(100);
+            let parsed: Vec<SseEvent> = SSE_STREAM
+                .as_bytes()
+                .chunks(chunk_len)
+                .flat_map(|chunk| parser.feed(chunk).unwrap())
+                .collect();
+            assert_eq!(parsed, expected, "pieces of {chunk_len}");
         }
     }
 
     #[test]
-    fn an_endless_event_is_given_up() {
-        let mut events = Events::new(1_000);
-        assert!((0..2_000).any(|_| events.add(b"x") == Err(TooLong)));
-        let mut events = Events::new(1_000);
-        assert!((0..2_000).any(|_| events.add(b"data: xx\n") == Err(TooLong)));
+    fn rejects_event_over_size_limit() {
+        let mut parser = SseParser::new(1_000);
+        assert!((0..2_000).any(|_| parser.feed(b"x") == Err(EventTooLargeError)));
+        let mut parser = SseParser::new(1_000);
+        assert!((0..2_000).any(|_| parser.feed(b"data: xx\n") == Err(EventTooLargeError)));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::support::fake::{self, Failure, VALUE_BYTES_MAX};
-use crate::support::{key, node, nowhere};
+use crate::support::{key, start_node, unused_address};
 use client::{
     Brake, Client, ClientOptions, DeleteOptions, Error, HowMany, Liveness, PutOptions, ReadOptions,
     RepairMethod, RepairOutcome, RepairPhase, Tags,
@@ -17,29 +17,29 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// A server that answers every connection with these bytes and closes it.
-async fn stranger(answer: &'static str) -> SocketAddr {
+async fn start_canned_server(response: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let _read = stream.read(&mut [0; 4096]).await;
-            let _written = stream.write_all(answer.as_bytes()).await;
+            let _written = stream.write_all(response.as_bytes()).await;
         }
     });
     address
 }
 
 /// A client that asks each endpoint once.
-fn to(addresses: &[SocketAddr]) -> Client {
-    patient(addresses, Duration::ZERO)
+fn client_without_retries(addresses: &[SocketAddr]) -> Client {
+    client_with_retries(addresses, Duration::ZERO)
 }
 
-fn patient(addresses: &[SocketAddr], retry_time_max: Duration) -> Client {
+fn client_with_retries(addresses: &[SocketAddr], retry_time_max: Duration) -> Client {
     let options = ClientOptions { retry_time_max, ..ClientOptions::default() };
     Client::with(addresses.iter().map(SocketAddr::to_string), options).unwrap()
 }
 
-fn problem(error: Error) -> client::Problem {
+fn expect_problem(error: Error) -> client::Problem {
     match error {
         Error::Problem(problem) => *problem,
         other => panic!("{other}"),
@@ -47,9 +47,9 @@ fn problem(error: Error) -> client::Problem {
 }
 
 #[tokio::test]
-async fn a_value_is_put_read_and_deleted() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn puts_gets_and_deletes_value() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let key = key("etc/hosts");
     let missing = client.get(&key).await.unwrap();
     assert_eq!((missing.value, missing.siblings, missing.context), (None, 0, None));
@@ -69,100 +69,103 @@ async fn a_value_is_put_read_and_deleted() {
     assert!(client.get(&key).await.unwrap().value.unwrap().bytes.is_empty());
     let deleted = client.delete(&key, None).await.unwrap();
     assert!(deleted.siblings == 0 && deleted.context.is_some());
-    let gone = client.get(&key).await.unwrap();
-    assert!(gone.value.is_none() && gone.context.is_some(), "a tombstone was shown whole");
+    let after_delete = client.get(&key).await.unwrap();
+    assert!(after_delete.value.is_none() && after_delete.context.is_some(), "a tombstone was shown whole");
     assert!(client.head(&key).await.unwrap().context.is_some());
     assert!(client.get_siblings(&key).await.unwrap().siblings.is_empty());
 }
 
 #[tokio::test]
-async fn a_value_is_added_and_members_leave_and_are_removed() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn adds_sibling_leaves_cluster_and_evicts_member() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let add = PutOptions { add: true, ..PutOptions::default() };
     client.put(&key("../k"), "one").await.unwrap();
     assert_eq!(client.put_with(&key("../k"), "two", &add).await.unwrap().siblings, 2);
-    let leaving = client.leave(false).await.unwrap();
-    assert_eq!((leaving.state, leaving.keys_alone), (client::LeaveState::Leaving, Some(7)));
+    let leave_status = client.leave(false).await.unwrap();
+    assert_eq!((leave_status.state, leave_status.keys_alone), (client::LeaveState::Leaving, Some(7)));
     assert_eq!(client.leave(true).await.unwrap().state, client::LeaveState::Left);
-    assert_eq!(problem(client.evict("b", false).await.unwrap_err()).slug(), "member-answers");
-    let gone = client.evict("b", true).await.unwrap();
-    assert!(gone.forced && gone.last_identical.as_deref() == Some("2023-11-14T22:13:20.000Z"));
+    assert_eq!(expect_problem(client.evict("b", false).await.unwrap_err()).slug(), "member-answers");
+    let evicted = client.evict("b", true).await.unwrap();
+    assert!(evicted.forced && evicted.last_identical.as_deref() == Some("2023-11-14T22:13:20.000Z"));
 }
 
 #[tokio::test]
-async fn options_are_sent_as_they_are_typed() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn sends_read_and_write_options_to_node() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let key = key("../k");
     let timeout = Some(Duration::from_millis(1_500));
-    let first =
+    let create_only =
         PutOptions { if_none_match: Some(Tags::Any), w: HowMany::All, timeout, ..PutOptions::default() };
-    let etag = client.put_with(&key, "v", &first).await.unwrap().etag;
-    let written = node.fake.state.lock().unwrap().written.clone();
-    assert_eq!((written.w, written.timeout), (HowMany::All, timeout));
-    let taken = problem(client.put_with(&key, "v", &first).await.unwrap_err());
-    assert!(taken.slug() == "condition-failed" && taken.stored_nothing());
+    let etag = client.put_with(&key, "v", &create_only).await.unwrap().etag;
+    let last_write_options = node.fake.state.lock().unwrap().last_write_options.clone();
+    assert_eq!((last_write_options.w, last_write_options.timeout), (HowMany::All, timeout));
+    let conflict = expect_problem(client.put_with(&key, "v", &create_only).await.unwrap_err());
+    assert!(conflict.slug() == "condition-failed" && conflict.stored_nothing());
 
-    let read = ReadOptions { r: HowMany::Quorum, timeout, context: Some("token".into()) };
-    assert!(client.get_with(&key, &read).await.unwrap().value.is_some());
-    assert_eq!(client.get_siblings_with(&key, &read).await.unwrap().siblings.len(), 1);
-    let asked = node.fake.state.lock().unwrap().read.clone();
-    assert_eq!((asked.r, asked.timeout, asked.context), (read.r, read.timeout, read.context));
+    let read_options = ReadOptions { r: HowMany::Quorum, timeout, context: Some("token".into()) };
+    assert!(client.get_with(&key, &read_options).await.unwrap().value.is_some());
+    assert_eq!(client.get_siblings_with(&key, &read_options).await.unwrap().siblings.len(), 1);
+    let received = node.fake.state.lock().unwrap().read.clone();
+    assert_eq!(
+        (received.r, received.timeout, received.context),
+        (read_options.r, read_options.timeout, read_options.context)
+    );
 
     let stale = DeleteOptions { if_match: Some(Tags::one("e0")), ..DeleteOptions::default() };
-    assert_eq!(problem(client.delete_with(&key, &stale).await.unwrap_err()).status, 412);
+    assert_eq!(expect_problem(client.delete_with(&key, &stale).await.unwrap_err()).status, 412);
     let tags = Tags::These(vec!["e0".into(), etag]);
     let current = DeleteOptions { if_match: Some(tags), w: HowMany::Quorum, ..DeleteOptions::default() };
     client.delete_with(&key, &current).await.unwrap();
-    assert_eq!(node.fake.state.lock().unwrap().written.w, HowMany::Quorum);
+    assert_eq!(node.fake.state.lock().unwrap().last_write_options.w, HowMany::Quorum);
 }
 
 /// What one node refused for its members another may do; what is stored is not written again.
 #[tokio::test]
-async fn a_write_goes_on_where_too_few_members_answer_and_stops_where_it_is_stored() {
-    let (one, two) = (node().await, node().await);
-    let client = to(&[one.address, two.address]);
-    one.fake.fail(Failure::Error(ServiceError::TooFewMembers { wanted: 2, live: 1, members: 3 }));
+async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
+    let (node_a, node_b) = (start_node().await, start_node().await);
+    let client = client_without_retries(&[node_a.address, node_b.address]);
+    node_a.fake.fail(Failure::Error(ServiceError::TooFewMembers { wanted: 2, live: 1, members: 3 }));
     client.put(&key("k"), "v").await.unwrap();
-    assert_eq!(two.fake.values(b"k").len(), 1);
-    two.fake.fail(Failure::Error(ServiceError::TooFewCopies { stored: 1, wanted: 2 }));
-    one.fake.state.lock().unwrap().fail = None;
-    let stored = problem(client.put(&key("l"), "v").await.unwrap_err());
-    assert!(stored.slug() == "too-few-copies" && !stored.stored_nothing());
-    assert!(one.fake.is_empty(), "it would be there twice");
+    assert_eq!(node_b.fake.values(b"k").len(), 1);
+    node_b.fake.fail(Failure::Error(ServiceError::TooFewCopies { stored: 1, wanted: 2 }));
+    node_a.fake.state.lock().unwrap().fail = None;
+    let too_few_copies = expect_problem(client.put(&key("l"), "v").await.unwrap_err());
+    assert!(too_few_copies.slug() == "too-few-copies" && !too_few_copies.stored_nothing());
+    assert!(node_a.fake.is_empty(), "it would be there twice");
 }
 
 #[tokio::test]
-async fn a_read_waits_for_another_value() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn get_changed_waits_for_new_value() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let key = key("k");
     let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
     assert_eq!(client.get_changed(&key, None, short).await.unwrap(), None);
     // Longer than any other request may take.
     let options = ClientOptions { request_time_max: Duration::from_millis(300), ..ClientOptions::default() };
-    let patient = Client::with([node.address.to_string()], options).unwrap();
-    let waits = |etag: Option<String>| {
-        let (client, key) = (patient.clone(), key.clone());
+    let short_timeout_client = Client::with([node.address.to_string()], options).unwrap();
+    let spawn_long_poll = |etag: Option<String>| {
+        let (client, key) = (short_timeout_client.clone(), key.clone());
         tokio::spawn(async move { client.get_changed(&key, etag.as_deref(), long).await })
     };
-    let waiting = waits(None);
+    let long_poll = spawn_long_poll(None);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let etag = client.put(&key, "one").await.unwrap().etag;
-    let read = waiting.await.unwrap().unwrap().unwrap();
+    let read = long_poll.await.unwrap().unwrap().unwrap();
     assert_eq!(read.value.unwrap().bytes, "one");
 
     assert_eq!(client.get_changed(&key, Some(&etag), short).await.unwrap(), None);
-    let waiting = waits(Some(etag));
+    let long_poll = spawn_long_poll(Some(etag));
     client.delete(&key, None).await.unwrap();
-    assert_eq!(waiting.await.unwrap().unwrap().unwrap().value, None);
+    assert_eq!(long_poll.await.unwrap().unwrap().unwrap().value, None);
 }
 
 #[tokio::test]
-async fn a_value_may_expire() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn reports_expiry_of_value_with_ttl() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let expires = Some("2023-11-14T22:14:50.001Z".to_owned());
     for key in [key("a/b"), key("../x")] {
         *node.fake.state.lock().unwrap() = fake::State::default();
@@ -174,15 +177,18 @@ async fn a_value_may_expire() {
         assert_eq!(client.list(b"", None, 9).await.unwrap().items[0].expires, expires);
         assert_eq!(client.put(&key, "v").await.unwrap().expires, None);
         assert_eq!(client.get(&key).await.unwrap().value.unwrap().expires, None);
-        let none = PutOptions { ttl: Some(Duration::ZERO), ..PutOptions::default() };
-        assert_eq!(problem(client.put_with(&key, "v", &none).await.unwrap_err()).slug(), "bad-ttl");
+        let zero_ttl = PutOptions { ttl: Some(Duration::ZERO), ..PutOptions::default() };
+        assert_eq!(
+            expect_problem(client.put_with(&key, "v", &zero_ttl).await.unwrap_err()).slug(),
+            "bad-ttl"
+        );
     }
 }
 
 #[tokio::test]
-async fn siblings_are_read_and_replaced_by_their_token() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn context_token_replaces_the_siblings_that_were_read() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let key = key("k/..");
     node.fake.add_sibling(key.as_bytes(), b"one", Some("text/plain"));
     node.fake.add_sibling(key.as_bytes(), b"\x00two", None);
@@ -201,10 +207,10 @@ async fn siblings_are_read_and_replaced_by_their_token() {
 }
 
 #[tokio::test]
-async fn any_key_arrives_as_it_is() {
-    let node = node().await;
-    let client = to(&[node.address]);
-    let every: Vec<u8> = (0..=255).collect();
+async fn any_key_round_trips_unchanged() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
+    let all_bytes: Vec<u8> = (0..=255).collect();
     for bytes in [
         &b"a b+c%2F?x=1&key=y#z"[..],
         b"..",
@@ -216,7 +222,7 @@ async fn any_key_arrives_as_it_is() {
         b"/a//b/",
         b"\\..\\",
         b"%2e%2e",
-        &every,
+        &all_bytes,
         &[b'k'; 1024],
     ] {
         let key = key(bytes);
@@ -231,9 +237,9 @@ async fn any_key_arrives_as_it_is() {
 }
 
 #[tokio::test]
-async fn listings_are_pages_and_streams() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn lists_keys_as_pages_and_as_stream() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     for n in 0..2_500_u32 {
         node.fake.add_sibling(format!("a+/{n:04}").as_bytes(), b"xyz", None);
     }
@@ -248,13 +254,13 @@ async fn listings_are_pages_and_streams() {
     assert_eq!(all.len(), 2_500);
     assert!(all.is_sorted_by(|a, b| a.key < b.key));
     assert_eq!(client.keys(b"none").try_collect::<Vec<_>>().await.unwrap(), []);
-    assert_eq!(problem(client.list(b"", None, 0).await.unwrap_err()).slug(), "bad-limit");
+    assert_eq!(expect_problem(client.list(b"", None, 0).await.unwrap_err()).slug(), "bad-limit");
 }
 
 #[tokio::test]
-async fn the_cluster_is_told_and_given_back_as_it_came() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn decodes_cluster_view_readiness_and_health() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let view = client.cluster().await.unwrap();
     assert_eq!(view.members[1].liveness, Liveness::Suspect);
     assert_eq!(view.members[1].repair.as_deref(), Some("running"));
@@ -266,61 +272,67 @@ async fn the_cluster_is_told_and_given_back_as_it_came() {
 
     assert!(client.ready().await.unwrap().ready && client.healthy().await.unwrap());
     node.fake.not_ready.store(true, Ordering::SeqCst);
-    let ready = client.ready().await.unwrap();
-    assert!(!ready.ready && ready.reason.unwrap().contains("not joined"));
+    let readiness = client.ready().await.unwrap();
+    assert!(!readiness.ready && readiness.reason.unwrap().contains("not joined"));
     assert!(client.healthy().await.unwrap());
 }
 
 #[tokio::test]
-async fn refusals_are_typed() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn maps_rejections_to_typed_errors() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let key = key("k");
-    let refused = problem(client.put(&key, vec![0; 4 * 1024 * 1024]).await.unwrap_err());
-    assert_eq!((refused.status, refused.slug(), refused.stored_nothing()), (413, "value-too-large", true));
-    assert!(refused.detail.contains(&VALUE_BYTES_MAX.to_string()) && refused.instance.is_some());
+    let rejection = expect_problem(client.put(&key, vec![0; 4 * 1024 * 1024]).await.unwrap_err());
+    assert_eq!(
+        (rejection.status, rejection.slug(), rejection.stored_nothing()),
+        (413, "value-too-large", true)
+    );
+    assert!(rejection.detail.contains(&VALUE_BYTES_MAX.to_string()) && rejection.instance.is_some());
     let forged = PutOptions { context: Some("forged".into()), ..PutOptions::default() };
-    assert_eq!(problem(client.put_with(&key, "v", &forged).await.unwrap_err()).slug(), "bad-context");
-    let broken = PutOptions { context: Some("a\nb".into()), ..PutOptions::default() };
-    assert!(matches!(client.put_with(&key, "v", &broken).await, Err(Error::BadRequest { .. })));
+    assert_eq!(expect_problem(client.put_with(&key, "v", &forged).await.unwrap_err()).slug(), "bad-context");
+    let invalid_header = PutOptions { context: Some("a\nb".into()), ..PutOptions::default() };
+    assert!(matches!(client.put_with(&key, "v", &invalid_header).await, Err(Error::BadRequest { .. })));
     node.fake.fail(Failure::Error(ServiceError::Timeout { reason: "The disk is slow.".into() }));
-    let late = problem(client.put(&key, "v").await.unwrap_err());
-    assert_eq!((late.slug(), late.stored_nothing(), late.retry_after_s), ("timed-out", false, Some(1)));
+    let timed_out = expect_problem(client.put(&key, "v").await.unwrap_err());
+    assert_eq!(
+        (timed_out.slug(), timed_out.stored_nothing(), timed_out.retry_after_s),
+        ("timed-out", false, Some(1))
+    );
     node.fake.fail(Failure::Panic);
-    assert_eq!(problem(client.get(&key).await.unwrap_err()).status, 500);
-    assert_eq!(problem(client.head(&key).await.unwrap_err()).status, 500);
+    assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);
+    assert_eq!(expect_problem(client.head(&key).await.unwrap_err()).status, 500);
     assert!(node.fake.is_empty());
 }
 
 #[tokio::test]
-async fn reads_and_writes_go_on_to_an_endpoint_that_answers() {
-    let (one, two) = (node().await, node().await);
-    let client = to(&[nowhere().await, one.address, two.address]);
+async fn reads_and_writes_fail_over_to_available_endpoint() {
+    let (node_a, node_b) = (start_node().await, start_node().await);
+    let client = client_without_retries(&[unused_address().await, node_a.address, node_b.address]);
     let key = key("k");
     client.put(&key, "v").await.unwrap();
-    assert_eq!(one.fake.values(b"k"), [b"v".to_vec()]);
+    assert_eq!(node_a.fake.values(b"k"), [b"v".to_vec()]);
     // Not joined: nothing was stored there, so even a write goes on.
-    one.fake.not_ready.store(true, Ordering::SeqCst);
+    node_a.fake.not_ready.store(true, Ordering::SeqCst);
     client.put(&key, "w").await.unwrap();
-    assert_eq!(two.fake.values(b"k"), [b"w".to_vec()]);
+    assert_eq!(node_b.fake.values(b"k"), [b"w".to_vec()]);
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "w");
     // A read goes on after any failure of a node.
-    one.fake.not_ready.store(false, Ordering::SeqCst);
-    two.fake.fail(Failure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
+    node_a.fake.not_ready.store(false, Ordering::SeqCst);
+    node_b.fake.fail(Failure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "v");
-    one.fake.not_ready.store(true, Ordering::SeqCst);
-    two.fake.not_ready.store(true, Ordering::SeqCst);
-    let refused = problem(client.put(&key, "x").await.unwrap_err());
-    assert_eq!(refused.slug(), "not-ready", "what a node said is worth more than a missing connection");
+    node_a.fake.not_ready.store(true, Ordering::SeqCst);
+    node_b.fake.not_ready.store(true, Ordering::SeqCst);
+    let rejection = expect_problem(client.put(&key, "x").await.unwrap_err());
+    assert_eq!(rejection.slug(), "not-ready", "what a node said is worth more than a missing connection");
 }
 
 #[tokio::test]
-async fn a_read_waits_for_an_endpoint_and_a_write_does_not() {
-    let node = node().await;
+async fn retries_reads_but_not_writes() {
+    let node = start_node().await;
     node.fake.not_ready.store(true, Ordering::SeqCst);
-    let client = patient(&[nowhere().await, node.address], Duration::from_secs(60));
+    let client = client_with_retries(&[unused_address().await, node.address], Duration::from_secs(60));
     let key = key("k");
-    assert_eq!(problem(client.put(&key, "v").await.unwrap_err()).slug(), "not-ready");
+    assert_eq!(expect_problem(client.put(&key, "v").await.unwrap_err()).slug(), "not-ready");
     assert!(!client.ready().await.unwrap().ready, "that is an answer");
     let (fake, calls) = (Arc::clone(&node.fake), node.fake.calls.load(Ordering::SeqCst));
     tokio::spawn(async move {
@@ -332,49 +344,57 @@ async fn a_read_waits_for_an_endpoint_and_a_write_does_not() {
     assert_eq!(client.get(&key).await.unwrap().value, None);
     // What will not pass by itself is told at once.
     node.fake.fail(Failure::Panic);
-    assert_eq!(problem(client.get(&key).await.unwrap_err()).status, 500);
+    assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);
 }
 
 #[tokio::test]
-async fn a_write_that_may_be_stored_is_not_sent_again() {
-    let two = node().await;
-    let strange = stranger("HTTP/1.1 500 Oops\r\ncontent-length: 4\r\n\r\noops").await;
-    let broken = stranger("").await;
+async fn does_not_resend_write_that_may_have_been_stored() {
+    let node_b = start_node().await;
+    let foreign_server = start_canned_server("HTTP/1.1 500 Oops\r\ncontent-length: 4\r\n\r\noops").await;
+    let closing_server = start_canned_server("").await;
     let key = key("k");
-    let error = to(&[strange, two.address]).put(&key, "v").await.unwrap_err();
+    let error = client_without_retries(&[foreign_server, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Decode { .. }), "{error}");
-    let error = to(&[broken, two.address]).put(&key, "v").await.unwrap_err();
+    let error = client_without_retries(&[closing_server, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: true, .. }), "{error}");
-    let stopped = node().await;
+    let stopped = start_node().await;
     stopped.fake.fail(Failure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
-    let error = to(&[stopped.address, two.address]).delete(&key, None).await.unwrap_err();
-    assert_eq!(problem(error).slug(), "writes-stopped");
-    assert_eq!(two.fake.calls.load(Ordering::SeqCst), 0);
-    assert_eq!(to(&[strange, broken, two.address]).get(&key).await.unwrap().value, None);
+    let error =
+        client_without_retries(&[stopped.address, node_b.address]).delete(&key, None).await.unwrap_err();
+    assert_eq!(expect_problem(error).slug(), "writes-stopped");
+    assert_eq!(node_b.fake.calls.load(Ordering::SeqCst), 0);
+    assert_eq!(
+        client_without_retries(&[foreign_server, closing_server, node_b.address])
+            .get(&key)
+            .await
+            .unwrap()
+            .value,
+        None
+    );
 }
 
 #[tokio::test]
-async fn what_is_no_answer_of_ours_is_told_as_such() {
+async fn reports_foreign_responses_and_unreachable_endpoints() {
     let key = key("k");
-    for answer in [
+    for response in [
         "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi",
         "HTTP/1.1 404 Not Found\r\ncontent-length: 2\r\n\r\nno",
         "HTTP/1.1 302 Found\r\nlocation: /\r\ncontent-length: 0\r\n\r\n",
     ] {
-        let client = to(&[stranger(answer).await]);
-        assert!(matches!(client.get(&key).await, Err(Error::Decode { .. })), "{answer}");
-        assert!(matches!(client.head(&key).await, Err(Error::Decode { .. })), "{answer}");
-        assert!(matches!(client.cluster().await, Err(Error::Decode { .. })), "{answer}");
+        let client = client_without_retries(&[start_canned_server(response).await]);
+        assert!(matches!(client.get(&key).await, Err(Error::Decode { .. })), "{response}");
+        assert!(matches!(client.head(&key).await, Err(Error::Decode { .. })), "{response}");
+        assert!(matches!(client.cluster().await, Err(Error::Decode { .. })), "{response}");
     }
-    let error = to(&[nowhere().await]).get(&key).await.unwrap_err();
+    let error = client_without_retries(&[unused_address().await]).get(&key).await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: false, .. }));
     assert!(error.to_string().contains("refused"), "{error}");
     assert!(matches!(Client::new([""; 0]), Err(Error::NoEndpoint)));
 }
 
 #[tokio::test]
-async fn answers_have_limits_of_time_and_size() {
-    let node = node().await;
+async fn enforces_response_size_limit_and_request_timeout() {
+    let node = start_node().await;
     let options =
         ClientOptions { retry_time_max: Duration::ZERO, answer_bytes_max: 100, ..ClientOptions::default() };
     let client = Client::with([node.address.to_string()], options.clone()).unwrap();
@@ -388,9 +408,9 @@ async fn answers_have_limits_of_time_and_size() {
 }
 
 #[tokio::test]
-async fn repairs_are_shown_and_begun() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn lists_and_starts_repairs() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     let repairs = client.repairs().await.unwrap();
     assert_eq!((repairs.node.as_str(), repairs.checks, repairs.repairs.len()), ("a", 7, 2));
     let running = &repairs.repairs[0];
@@ -399,27 +419,27 @@ async fn repairs_are_shown_and_begun() {
     assert_eq!(repairs.repairs[1].outcome, Some(RepairOutcome::Aborted));
     assert_eq!(repairs.governor.as_ref().map(|governor| governor.brake), Some(Brake::Cap));
     // What the client makes of it is again the node's own form.
-    let mut asked = tokio::net::TcpStream::connect(node.address).await.unwrap();
-    asked.write_all(b"GET /v1/repairs HTTP/1.0\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    asked.read_to_string(&mut answer).await.unwrap();
-    let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-    let theirs: serde_json::Value = serde_json::from_str(body).unwrap();
-    assert_eq!(serde_json::to_value(&repairs).unwrap(), theirs);
+    let mut stream = tokio::net::TcpStream::connect(node.address).await.unwrap();
+    stream.write_all(b"GET /v1/repairs HTTP/1.0\r\n\r\n").await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    let (_, body) = response.split_once("\r\n\r\n").unwrap();
+    let server_json: serde_json::Value = serde_json::from_str(body).unwrap();
+    assert_eq!(serde_json::to_value(&repairs).unwrap(), server_json);
 
-    let begun = client.repair("b").await.unwrap();
-    assert_eq!((begun.peer.as_str(), begun.since_ms), ("b", 1_700_000_000_000));
+    let started = client.repair("b").await.unwrap();
+    assert_eq!((started.peer.as_str(), started.since_ms), ("b", 1_700_000_000_000));
     for (peer, slug, status) in
         [("x\"y", "no-such-member", 404), ("c", "member-down", 409), ("a", "not-a-peer", 409)]
     {
-        let refused = problem(client.repair(peer).await.unwrap_err());
-        assert_eq!((refused.slug(), refused.status, refused.stored_nothing()), (slug, status, true));
+        let rejection = expect_problem(client.repair(peer).await.unwrap_err());
+        assert_eq!((rejection.slug(), rejection.status, rejection.stored_nothing()), (slug, status, true));
     }
     assert_eq!(node.fake.state.lock().unwrap().repairs, ["b", "x\"y", "c", "a"]);
 }
 
 #[tokio::test]
-async fn words_of_a_later_version_are_taken() {
+async fn decodes_unknown_enum_values_as_unknown() {
     let (phase, outcome, method) = ("\"napping\"", "\"bored\"", "\"guess\"");
     assert_eq!(serde_json::from_str::<RepairPhase>(phase).unwrap(), RepairPhase::Unknown);
     assert_eq!(serde_json::from_str::<RepairOutcome>(outcome).unwrap(), RepairOutcome::Unknown);
@@ -427,16 +447,16 @@ async fn words_of_a_later_version_are_taken() {
 }
 
 #[tokio::test]
-async fn a_node_is_cut_off_for_a_while_where_that_is_allowed() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn isolation_drill_starts_only_when_allowed() {
+    let node = start_node().await;
+    let client = client_without_retries(&[node.address]);
     assert_eq!(client.drills().await.unwrap().isolated_until_ms, None);
     let drill = client.drill_isolate(Duration::from_millis(1_500)).await.unwrap();
     assert_eq!((drill.node.as_str(), drill.allowed, drill.remaining_ms), ("a", true, Some(1_500)));
     assert_eq!(client.drills().await.unwrap(), drill);
-    let short = problem(client.drill_isolate(Duration::from_millis(999)).await.unwrap_err());
-    assert_eq!(short.slug(), "bad-field");
+    let too_short = expect_problem(client.drill_isolate(Duration::from_millis(999)).await.unwrap_err());
+    assert_eq!(too_short.slug(), "bad-field");
     node.fake.state.lock().unwrap().drills_refused = true;
-    let refused = problem(client.drill_isolate(Duration::from_secs(30)).await.unwrap_err());
-    assert_eq!((refused.slug(), refused.status), ("drills-not-allowed", 403));
+    let rejection = expect_problem(client.drill_isolate(Duration::from_secs(30)).await.unwrap_err());
+    assert_eq!((rejection.slug(), rejection.status), ("drills-not-allowed", 403));
 }

@@ -104,10 +104,9 @@ fields! {
 }
 
 /// What users make, field by field or from the default.
-fn made(key: Key) -> Vec<Operation> {
-    let wait = Some(Duration::from_secs(1));
-    let put =
-        PutOptions { ttl: wait, w: HowMany::All, if_none_match: Some(Tags::Any), ..PutOptions::default() };
+fn sample_operations(key: Key) -> Vec<Operation> {
+    let ttl = Some(Duration::from_secs(1));
+    let put = PutOptions { ttl, w: HowMany::All, if_none_match: Some(Tags::Any), ..PutOptions::default() };
     let delete =
         DeleteOptions { w: HowMany::Quorum, if_match: Some(Tags::one("etag")), ..DeleteOptions::default() };
     vec![
@@ -118,7 +117,7 @@ fn made(key: Key) -> Vec<Operation> {
 }
 
 /// What users tell apart.
-fn words() {
+fn name_enum_variants() {
     let _ = [Liveness::Alive, Liveness::Suspect, Liveness::Down, Liveness::Left, Liveness::Unknown];
     let _ = [WaitsWhy::Down, WaitsWhy::Wire, WaitsWhy::Behind, WaitsWhy::Silent, WaitsWhy::Started];
     let _ = [WaitsWhy::Slow, WaitsWhy::Apart, WaitsWhy::Unknown];
@@ -132,7 +131,7 @@ fn words() {
     let _ = [Show::Keys, Show::Heads, Show::Values];
 }
 
-fn told(error: &Error, row: Row, outcome: Outcome, change: Change) -> String {
+fn match_enum_variants(error: &Error, row: Row, outcome: Outcome, change: Change) -> String {
     match row {
         Row::Key(key) | Row::Folder(key) => drop::<Key>(key),
         Row::Item(item) => drop::<Listed>(item),
@@ -159,7 +158,7 @@ fn told(error: &Error, row: Row, outcome: Outcome, change: Change) -> String {
     }
 }
 
-async fn keys(client: &Client, key: &Key) -> Result<(), Error> {
+async fn call_key_methods(client: &Client, key: &Key) -> Result<(), Error> {
     let (put, delete, read) = (PutOptions::default(), DeleteOptions::default(), ReadOptions::default());
     let _: Written = client.put(key, "value").await?;
     let _: Written = client.put_with(key, vec![0], &put).await?;
@@ -171,14 +170,14 @@ async fn keys(client: &Client, key: &Key) -> Result<(), Error> {
     let _: Headed = client.head(key).await?;
     let _: Deleted = client.delete(key, Some("context")).await?;
     let _: Deleted = client.delete_with(key, &delete).await?;
-    let _: Vec<Result<Outcome, Problem>> = client.batch(&made(key.clone())).await?;
+    let _: Vec<Result<Outcome, Problem>> = client.batch(&sample_operations(key.clone())).await?;
     let _: Vec<Result<Outcome, Problem>> =
-        client.batch_with(&made(key.clone()), BatchOptions::default()).await?;
+        client.batch_with(&sample_operations(key.clone()), BatchOptions::default()).await?;
     let _: Bytes = client.batch_lines("{}", BatchOptions::default()).await?;
     Ok(())
 }
 
-async fn ranges(client: &Client) -> Result<(), Error> {
+async fn call_range_methods(client: &Client) -> Result<(), Error> {
     let range = KeyRange::prefix("a/");
     let _: Page = client.list(b"a/", Some(b"a/b"), 10).await?;
     let _: Vec<Listed> = client.keys(b"a/").try_collect().await?;
@@ -188,19 +187,19 @@ async fn ranges(client: &Client) -> Result<(), Error> {
     let _: u64 = client.count(&range).await?;
     let _: RangeDeleted = client.delete_range(&range, false).await?;
     let _: u64 = client.delete_prefix(b"a/").await?;
-    let export = is_stream(client.export(b"a/").await?).try_collect::<Vec<Bytes>>().await?;
+    let export = assert_send_stream(client.export(b"a/").await?).try_collect::<Vec<Bytes>>().await?;
     let _: Imported = client.import(export.concat(), ImportOptions::default()).await?;
     let _: Option<WatchEvent> = client.watch(b"a/", WatchOptions::default()).await?.try_next().await?;
     Ok(())
 }
 
-fn is_stream<T>(
+fn assert_send_stream<T>(
     stream: impl Stream<Item = Result<T, Error>> + Send,
 ) -> impl Stream<Item = Result<T, Error>> + Send {
     stream
 }
 
-async fn cluster(client: &Client) -> Result<(), Error> {
+async fn call_cluster_methods(client: &Client) -> Result<(), Error> {
     let _: ClusterView = client.cluster().await?;
     let _: AgreementView = client.agreement().await?;
     let _: Readiness = client.ready().await?;
@@ -220,9 +219,9 @@ async fn cluster(client: &Client) -> Result<(), Error> {
 }
 
 #[test]
-fn clients_are_made_as_before() {
-    let both: Client = Client::new(["127.0.0.1:7710", "https://node.example"]).unwrap();
-    assert!(!both.is_secure());
+fn client_constructors_are_unchanged() {
+    let mixed_schemes: Client = Client::new(["127.0.0.1:7710", "https://node.example"]).unwrap();
+    assert!(!mixed_schemes.is_secure());
     // Spelled out: one more field would be missing here, as in programs of users.
     let options = ClientOptions {
         connect_time_max: Duration::from_secs(2),

@@ -4,45 +4,45 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::support::{key, node};
+use crate::support::{key, start_node};
 use client::{Client, ClientOptions, KeyRange, Listing, WatchOptions};
 use futures_util::TryStreamExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 /// Enough for an endpoint to begin its answer, even if the machine stalls for seconds.
-const A_WHILE: Duration = Duration::from_secs(5);
+const LONG_HEDGE_DELAY: Duration = Duration::from_secs(5);
 
 /// Its address, and all that it was sent.
-async fn hanging() -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
+async fn start_hanging_server() -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, sent) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
-    let heard = Arc::clone(&sent);
+    let (address, received) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let sink = Arc::clone(&received);
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let heard = Arc::clone(&heard);
+            let sink = Arc::clone(&sink);
             tokio::spawn(async move {
                 let mut bytes = [0; 4096];
                 while let Ok(length @ 1..) = stream.read(&mut bytes).await {
-                    heard.lock().unwrap().extend_from_slice(&bytes[..length]);
+                    sink.lock().unwrap().extend_from_slice(&bytes[..length]);
                 }
                 std::future::pending::<()>().await;
             });
         }
     });
-    (address, sent)
+    (address, received)
 }
 
 /// A client that would wait for an hour, and asks the next one after a moment.
-fn client(near: SocketAddr, far: SocketAddr) -> Client {
+fn hedging_client(first: SocketAddr, second: SocketAddr) -> Client {
     let options = ClientOptions { request_time_max: Duration::from_secs(3_600), ..ClientOptions::default() };
-    let client = Client::with([near.to_string(), far.to_string()], options).unwrap();
+    let client = Client::with([first.to_string(), second.to_string()], options).unwrap();
     client.next_after(Duration::from_millis(20))
 }
 
 /// An endpoint that begins to answer one request at once, with a value of two bytes, and sends the second one after a while or
 /// never.
-async fn slow(ends: bool) -> SocketAddr {
+async fn start_slow_server(completes: bool) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -50,8 +50,8 @@ async fn slow(ends: bool) -> SocketAddr {
         assert_ne!(stream.read(&mut [0; 4096]).await.unwrap(), 0);
         let head = "HTTP/1.1 200 OK\r\netag: \"e\"\r\nmangrove-siblings: 1\r\ncontent-length: 2\r\n\r\n";
         stream.write_all(format!("{head}o").as_bytes()).await.unwrap();
-        if ends {
-            tokio::time::sleep(A_WHILE + Duration::from_secs(1)).await;
+        if completes {
+            tokio::time::sleep(LONG_HEDGE_DELAY + Duration::from_secs(1)).await;
             stream.write_all(b"k").await.unwrap();
         }
     });
@@ -59,39 +59,40 @@ async fn slow(ends: bool) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn an_answer_that_has_begun_is_waited_for_and_one_that_breaks_off_is_asked_of_the_next() {
-    let (other, sent) = hanging().await;
-    let patient = client(slow(true).await, other).next_after(A_WHILE);
-    let read = patient.get(&key("k")).await.unwrap();
+async fn read_waits_for_started_response_and_fails_over_if_interrupted() {
+    let (hanging_address, received) = start_hanging_server().await;
+    let slow_hedging_client =
+        hedging_client(start_slow_server(true).await, hanging_address).next_after(LONG_HEDGE_DELAY);
+    let read = slow_hedging_client.get(&key("k")).await.unwrap();
     assert_eq!(read.value.unwrap().bytes, "ok");
-    assert!(sent.lock().unwrap().is_empty(), "another endpoint was asked, too");
-    let far = node().await;
-    far.fake.add_sibling(b"k", b"v", None);
-    let read = client(slow(false).await, far.address).get(&key("k")).await.unwrap();
+    assert!(received.lock().unwrap().is_empty(), "another endpoint was asked, too");
+    let second = start_node().await;
+    second.fake.add_sibling(b"k", b"v", None);
+    let read = hedging_client(start_slow_server(false).await, second.address).get(&key("k")).await.unwrap();
     assert_eq!(read.value.unwrap().bytes, "v");
 }
 
 #[tokio::test]
-async fn what_reads_is_asked_of_the_next_endpoint() {
-    let (near, far) = (hanging().await.0, node().await);
-    far.fake.add_sibling(b"k", b"v", None);
-    assert_eq!(client(near, far.address).get(&key("k")).await.unwrap().value.unwrap().bytes, "v");
-    assert_eq!(client(near, far.address).count(&KeyRange::default()).await.unwrap(), 1);
-    let listed: Vec<_> =
-        client(near, far.address).list_stream(&Listing::default()).try_collect().await.unwrap();
-    assert_eq!(listed.len(), 1);
-    assert!(client(near, far.address).ready().await.unwrap().ready);
-    drop(client(near, far.address).watch(b"", WatchOptions::default()).await.unwrap());
+async fn reads_are_hedged_to_next_endpoint() {
+    let (first, second) = (start_hanging_server().await.0, start_node().await);
+    second.fake.add_sibling(b"k", b"v", None);
+    assert_eq!(hedging_client(first, second.address).get(&key("k")).await.unwrap().value.unwrap().bytes, "v");
+    assert_eq!(hedging_client(first, second.address).count(&KeyRange::default()).await.unwrap(), 1);
+    let rows: Vec<_> =
+        hedging_client(first, second.address).list_stream(&Listing::default()).try_collect().await.unwrap();
+    assert_eq!(rows.len(), 1);
+    assert!(hedging_client(first, second.address).ready().await.unwrap().ready);
+    drop(hedging_client(first, second.address).watch(b"", WatchOptions::default()).await.unwrap());
 }
 
 #[tokio::test]
-async fn a_write_is_given_to_an_endpoint_that_answers_and_to_no_other() {
-    let ((near, sent), far) = (hanging().await, node().await);
-    let client = client(near, far.address).next_after(A_WHILE);
+async fn writes_go_only_to_responsive_endpoint() {
+    let ((first, received), second) = (start_hanging_server().await, start_node().await);
+    let client = hedging_client(first, second.address).next_after(LONG_HEDGE_DELAY);
     client.put(&key("k"), "v").await.unwrap();
     client.delete(&key("k"), None).await.unwrap();
     client.put(&key("k"), "w").await.unwrap();
-    assert_eq!(far.fake.values(b"k"), [b"w".to_vec()]);
-    let sent = String::from_utf8(sent.lock().unwrap().clone()).unwrap();
-    assert!(sent.starts_with("GET /healthz ") && !sent.contains("/v1/kv"), "{sent}");
+    assert_eq!(second.fake.values(b"k"), [b"w".to_vec()]);
+    let received = String::from_utf8(received.lock().unwrap().clone()).unwrap();
+    assert!(received.starts_with("GET /healthz ") && !received.contains("/v1/kv"), "{received}");
 }

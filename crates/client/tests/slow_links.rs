@@ -9,15 +9,15 @@ use tokio::time::sleep;
 
 use crate::support::key;
 
-const REQUEST_TIME_MAX: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One piece every `PAUSE` is 80 kbit/s, and a value takes 6 s.
-const PIECE: [u8; 1_000] = [7; 1_000];
-const PAUSE: Duration = Duration::from_millis(100);
-const PIECES: usize = 60;
+/// One piece every `CHUNK_INTERVAL` is 80 kbit/s, and a value takes 6 s.
+const CHUNK: [u8; 1_000] = [7; 1_000];
+const CHUNK_INTERVAL: Duration = Duration::from_millis(100);
+const CHUNK_COUNT: usize = 60;
 
 /// A client of a server that reads one request head and then does what `serve` does.
-async fn strict_client_of<F: Future<Output = ()> + Send>(
+async fn client_with_total_timeout<F: Future<Output = ()> + Send>(
     serve: impl FnOnce(TcpStream) -> F + Send + 'static,
 ) -> Client {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -31,17 +31,17 @@ async fn strict_client_of<F: Future<Output = ()> + Send>(
         serve(stream).await;
     });
     let options = ClientOptions {
-        request_time_max: REQUEST_TIME_MAX,
+        request_time_max: REQUEST_TIMEOUT,
         retry_time_max: Duration::ZERO,
         ..ClientOptions::default()
     };
     Client::with([address.to_string()], options).unwrap()
 }
 
-async fn client_of<F: Future<Output = ()> + Send>(
+async fn client_with_idle_timeout<F: Future<Output = ()> + Send>(
     serve: impl FnOnce(TcpStream) -> F + Send + 'static,
 ) -> Client {
-    strict_client_of(serve).await.allow_slow_transfers()
+    client_with_total_timeout(serve).await.allow_slow_transfers()
 }
 
 async fn send_head(stream: &mut TcpStream, status: u16, length: usize) {
@@ -52,36 +52,36 @@ async fn send_head(stream: &mut TcpStream, status: u16, length: usize) {
 }
 
 #[tokio::test]
-async fn a_value_is_read_over_a_slow_link() {
-    let client = client_of(|mut stream| async move {
-        send_head(&mut stream, 200, PIECES * PIECE.len()).await;
-        for _ in 0..PIECES {
-            sleep(PAUSE).await;
-            stream.write_all(&PIECE).await.unwrap();
+async fn reads_value_over_slow_link() {
+    let client = client_with_idle_timeout(|mut stream| async move {
+        send_head(&mut stream, 200, CHUNK_COUNT * CHUNK.len()).await;
+        for _ in 0..CHUNK_COUNT {
+            sleep(CHUNK_INTERVAL).await;
+            stream.write_all(&CHUNK).await.unwrap();
         }
     });
     let read = client.await.get(&key("k")).await.unwrap();
-    assert_eq!(read.value.unwrap().bytes, PIECE.repeat(PIECES));
+    assert_eq!(read.value.unwrap().bytes, CHUNK.repeat(CHUNK_COUNT));
 }
 
 #[tokio::test]
-async fn a_value_is_written_over_a_slow_link() {
-    let client = client_of(|mut stream| async move {
-        for _ in 0..PIECES {
-            sleep(PAUSE).await;
-            stream.read_exact(&mut [0; PIECE.len()]).await.unwrap();
+async fn writes_value_over_slow_link() {
+    let client = client_with_idle_timeout(|mut stream| async move {
+        for _ in 0..CHUNK_COUNT {
+            sleep(CHUNK_INTERVAL).await;
+            stream.read_exact(&mut [0; CHUNK.len()]).await.unwrap();
         }
         send_head(&mut stream, 201, 0).await;
     });
-    assert!(client.await.put(&key("k"), PIECE.repeat(PIECES)).await.unwrap().created);
+    assert!(client.await.put(&key("k"), CHUNK.repeat(CHUNK_COUNT)).await.unwrap().created);
 }
 
 #[tokio::test]
-async fn a_response_that_only_trickles_times_out() {
-    let client = client_of(|mut stream| async move {
+async fn response_below_minimum_rate_times_out() {
+    let client = client_with_idle_timeout(|mut stream| async move {
         send_head(&mut stream, 200, 300).await;
         while stream.write_all(b"x").await.is_ok() {
-            sleep(PAUSE).await;
+            sleep(CHUNK_INTERVAL).await;
         }
     });
     let error = client.await.get(&key("k")).await.unwrap_err();
@@ -90,12 +90,12 @@ async fn a_response_that_only_trickles_times_out() {
 }
 
 #[tokio::test]
-async fn a_limit_that_the_program_has_set_bounds_the_whole_request() {
-    let client = strict_client_of(|mut stream| async move {
-        send_head(&mut stream, 200, PIECES * PIECE.len()).await;
-        for _ in 0..PIECES {
-            sleep(PAUSE).await;
-            let _ = stream.write_all(&PIECE).await;
+async fn custom_timeout_bounds_whole_request() {
+    let client = client_with_total_timeout(|mut stream| async move {
+        send_head(&mut stream, 200, CHUNK_COUNT * CHUNK.len()).await;
+        for _ in 0..CHUNK_COUNT {
+            sleep(CHUNK_INTERVAL).await;
+            let _ = stream.write_all(&CHUNK).await;
         }
     });
     let error = client.await.get(&key("k")).await.unwrap_err();

@@ -4,33 +4,34 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
 use crate::support::fake::Failure;
-use crate::support::{key, node, nowhere};
+use crate::support::{key, start_node, unused_address};
 use client::{Client, Error};
 use futures_util::TryStreamExt;
 use http_api::ServiceError;
 
-fn to(addresses: &[SocketAddr]) -> Client {
+fn client_for(addresses: &[SocketAddr]) -> Client {
     Client::new(addresses.iter().map(SocketAddr::to_string)).unwrap()
 }
 
 #[tokio::test]
-async fn exports_are_streamed_and_imports_say_what_they_did() {
-    let node = node().await;
-    let client = to(&[nowhere().await, node.address]);
+async fn streams_exports_and_reports_import_counts() {
+    let node = start_node().await;
+    let client = client_for(&[unused_address().await, node.address]);
     let export: Vec<_> = client.export(b"a b/").await.unwrap().try_collect().await.unwrap();
     assert_eq!(export.concat(), b"a b/rest");
     node.fake.export_breaks.store(true, Ordering::SeqCst);
     // It may break off before or behind its head.
-    let broken = async { client.export(b"").await?.try_collect::<Vec<_>>().await }.await;
-    assert!(matches!(broken, Err(Error::Unreachable { sent: true, .. })), "{broken:?}");
+    let interrupted = async { client.export(b"").await?.try_collect::<Vec<_>>().await }.await;
+    assert!(matches!(interrupted, Err(Error::Unreachable { sent: true, .. })), "{interrupted:?}");
     node.fake.fail(Failure::Error(ServiceError::NotReady { reason: "behind".into() }));
     assert!(matches!(client.export(b"").await.map(drop), Err(Error::Problem(_))));
     node.fake.state.lock().unwrap().fail = None;
 
     let entry = model::ExportEntry { key: key("a b"), entry: model::Entry::default(), hash: [0; 16] };
-    let head = model::ExportHeader { cluster: model::ClusterId([9; 16]), started_ms: 0, prefix: Vec::new() };
+    let header =
+        model::ExportHeader { cluster: model::ClusterId([9; 16]), started_ms: 0, prefix: Vec::new() };
     let mut bytes = Vec::new();
-    let mut writer = model::ExportWriter::start(&head, &mut bytes);
+    let mut writer = model::ExportWriter::start(&header, &mut bytes);
     writer.write_entry(&entry.key, &entry.entry, &entry.hash, &mut bytes);
     writer.finish(&[0; 16], &[], &mut bytes);
     let options = client::ImportOptions { bring_back: true, dry_run: false };
@@ -41,9 +42,9 @@ async fn exports_are_streamed_and_imports_say_what_they_did() {
 }
 
 #[tokio::test]
-async fn a_range_of_the_tree_is_read() {
-    let node = node().await;
-    let client = to(&[node.address]);
+async fn reads_tree_range() {
+    let node = start_node().await;
+    let client = client_for(&[node.address]);
     client.put(&key("a b"), "x").await.unwrap();
     let range = client.tree("0f").await.unwrap();
     assert_eq!((range.path.as_str(), range.count, range.hash, range.parts.len()), ("0f", 1, [0xab; 16], 2));

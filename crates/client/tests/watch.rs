@@ -6,54 +6,58 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 
-const BEGUN: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n";
-const PUT: &str = r#"{"key":"a%20b","size":2,"etag":"e","content_type":null,"dot":"1.0@01","time":null,"siblings":1,"expires":null,"value":"b24=","later":1}"#;
+const SSE_RESPONSE_HEAD: &str =
+    "HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n";
+const PUT_EVENT_DATA: &str = r#"{"key":"a%20b","size":2,"etag":"e","content_type":null,"dot":"1.0@01","time":null,"siblings":1,"expires":null,"value":"b24=","later":1}"#;
 
 /// Answers each connection with the next of these texts and closes it; gives each request as it came.
-async fn server(answers: Vec<String>) -> (String, mpsc::UnboundedReceiver<String>) {
+async fn start_scripted_server(responses: Vec<String>) -> (String, mpsc::UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let (tell, told) = mpsc::unbounded_channel();
+    let (request_tx, request_rx) = mpsc::unbounded_channel();
     tokio::spawn(async move {
-        for answer in answers {
+        for response in responses {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 stream.read_buf(&mut request).await.unwrap();
             }
-            tell.send(String::from_utf8(request).unwrap()).unwrap();
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            request_tx.send(String::from_utf8(request).unwrap()).unwrap();
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     });
-    (address, told)
+    (address, request_rx)
 }
 
-fn last_event(request: &str) -> Option<&str> {
+fn last_event_id(request: &str) -> Option<&str> {
     request.lines().find_map(|line| line.strip_prefix("last-event-id: "))
 }
 
 #[tokio::test]
-async fn it_connects_again_where_it_was_and_ends_with_what_is_no_event() {
+async fn resumes_from_last_event_id_and_ends_on_malformed_event() {
     let not_ready = r#"{"type":"urn:mangrove:problem:not-ready","title":"t","status":503,"detail":"d"}"#;
-    let (address, mut requests) = server(vec![
-        format!("{BEGUN}: beat\nid: l-1\n\nevent: put\nid: l-2\ndata: {PUT}\n\nevent: delete\nid: l-3\nda"),
+    let (address, mut requests) = start_scripted_server(vec![
+        format!("{SSE_RESPONSE_HEAD}: beat\nid: l-1\n\nevent: put\nid: l-2\ndata: {PUT_EVENT_DATA}\n\nevent: delete\nid: l-3\nda"),
         format!(
             "HTTP/1.1 503 Service Unavailable\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\n\r\n{not_ready}",
             not_ready.len()
         ),
         format!(
-            "{BEGUN}retry: 2000\nevent: of-a-later-version\ndata: 1\n\nevent: reset\nid: m-7\ndata: {{\"reason\":\"other-life\"}}\n\n\
+            "{SSE_RESPONSE_HEAD}retry: 2000\nevent: of-a-later-version\ndata: 1\n\nevent: reset\nid: m-7\ndata: {{\"reason\":\"other-life\"}}\n\n\
              event: cut\ndata: {{\"reason\":\"too-slow\",\"detail\":\"Read faster.\"}}\n\n"
         ),
-        format!("{BEGUN}event: put\nid: m-8\ndata: {{}}\n\n"),
+        format!("{SSE_RESPONSE_HEAD}event: put\nid: m-8\ndata: {{}}\n\n"),
     ])
     .await;
     let client = Client::new([&address]).unwrap();
     let options = WatchOptions { values: true, after: Some("k-9".into()) };
     let mut events = client.watch(b"a b/&", options).await.unwrap();
-    let first = requests.recv().await.unwrap();
-    assert!(first.starts_with("GET /v1/watch?values=true&prefix=a%20b/%26 HTTP/1.1\r\n"), "{first}");
-    assert_eq!(last_event(&first), Some("k-9"));
+    let first_request = requests.recv().await.unwrap();
+    assert!(
+        first_request.starts_with("GET /v1/watch?values=true&prefix=a%20b/%26 HTTP/1.1\r\n"),
+        "{first_request}"
+    );
+    assert_eq!(last_event_id(&first_request), Some("k-9"));
 
     let put = events.next().await.unwrap().unwrap();
     let Change::Put { listed, value } = put.change else { panic!("{put:?}") };
@@ -66,24 +70,27 @@ async fn it_connects_again_where_it_was_and_ends_with_what_is_no_event() {
         (reset.id.as_deref(), reset.change),
         (Some("m-7"), Change::Reset { reason: "other-life".into() })
     );
-    assert_eq!(last_event(&requests.recv().await.unwrap()), Some("l-2"));
-    assert_eq!(last_event(&requests.recv().await.unwrap()), Some("l-2"));
-    let cut = events.next().await.unwrap().unwrap();
-    assert_eq!((cut.id, cut.change), (None, Change::Disconnected { reason: "Read faster.".into() }));
+    assert_eq!(last_event_id(&requests.recv().await.unwrap()), Some("l-2"));
+    assert_eq!(last_event_id(&requests.recv().await.unwrap()), Some("l-2"));
+    let disconnect = events.next().await.unwrap().unwrap();
+    assert_eq!(
+        (disconnect.id, disconnect.change),
+        (None, Change::Disconnected { reason: "Read faster.".into() })
+    );
     let error = events.next().await.unwrap().unwrap_err();
     assert!(matches!(&error, Error::Decode { reason, .. } if reason.contains("key")), "{error:?}");
-    assert_eq!(last_event(&requests.recv().await.unwrap()), Some("m-7"));
+    assert_eq!(last_event_id(&requests.recv().await.unwrap()), Some("m-7"));
     assert!(events.next().await.is_none());
 }
 
 #[tokio::test]
-async fn a_watch_that_nobody_takes_is_an_error_at_once() {
-    let nobody = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-    let client = Client::new([&nobody]).unwrap();
-    let refused = client.watch(b"", WatchOptions::default()).await.err().unwrap();
-    assert!(matches!(refused, Error::Unreachable { sent: false, .. }), "{refused:?}");
-    let (address, _requests) = server(vec![BEGUN.to_owned()]).await;
-    let bad = WatchOptions { values: false, after: Some("a\nb".into()) };
-    let refused = Client::new([&address]).unwrap().watch(b"", bad).await.err().unwrap();
-    assert!(matches!(refused, Error::BadRequest { .. }), "{refused:?}");
+async fn watch_fails_immediately_if_it_cannot_start() {
+    let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
+    let client = Client::new([&unused_address]).unwrap();
+    let error = client.watch(b"", WatchOptions::default()).await.err().unwrap();
+    assert!(matches!(error, Error::Unreachable { sent: false, .. }), "{error:?}");
+    let (address, _requests) = start_scripted_server(vec![SSE_RESPONSE_HEAD.to_owned()]).await;
+    let invalid_options = WatchOptions { values: false, after: Some("a\nb".into()) };
+    let error = Client::new([&address]).unwrap().watch(b"", invalid_options).await.err().unwrap();
+    assert!(matches!(error, Error::BadRequest { .. }), "{error:?}");
 }

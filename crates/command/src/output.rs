@@ -4,7 +4,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::iter;
 
 use anstream::{AutoStream, ColorChoice};
-pub use api::format::{bytes_shown, grouped};
+pub use api::format::{format_bytes, format_count};
 use serde::Serialize;
 use terminal_size::Width;
 use unicode_width::UnicodeWidthStr;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use api::operations::{AN_OBJECT, BatchForm, Object, Op, OperationForm, TOO_MANY, TagsForm, Text};
+use api::operations::{
+    BatchRepr, EXPECTED_OBJECT_MESSAGE, JsonObject, OperationKind, OperationRepr,
+    TOO_MANY_OPERATIONS_MESSAGE, TagsRepr, TextField,
+};
 use api::{Content, ResultView, ResultsView};
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -254,11 +257,13 @@ impl Known {
 const EXAMPLE: &str = "{\"op\": \"put\", \"key\": \"a\", \"text\": \"1\"}";
 
 /// The operations as they stand in a body.
-fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationForm>, Problem> {
+fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationRepr>, Problem> {
     let bytes = unmarked(bytes)?;
     if form == Form::Json {
-        let batch: Result<Object<BatchForm>, _> = serde_json::from_slice(bytes);
-        return batch.map(|Object(batch)| batch.operations).map_err(|error| unreadable(&error, error.line()));
+        let batch: Result<JsonObject<BatchRepr>, _> = serde_json::from_slice(bytes);
+        return batch
+            .map(|JsonObject(batch)| batch.operations)
+            .map_err(|error| unreadable(&error, error.line()));
     }
     let mut operations = Vec::new();
     for (line, number) in bytes.split(|byte| *byte == b'\n').zip(1..) {
@@ -270,7 +275,8 @@ fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationForm>, Problem> {
         if operations.len() == BATCH_OPERATIONS_MAX {
             return Err(too_many());
         }
-        let Object(operation) = serde_json::from_slice(line).map_err(|error| unreadable(&error, number))?;
+        let JsonObject(operation) =
+            serde_json::from_slice(line).map_err(|error| unreadable(&error, number))?;
         operations.push(operation);
     }
     Ok(operations)
@@ -279,7 +285,7 @@ fn forms(bytes: &Bytes, form: Form) -> Result<Vec<OperationForm>, Problem> {
 /// What is wrong where.
 fn unreadable(error: &serde_json::Error, line: usize) -> Problem {
     let text = error.to_string();
-    if text.starts_with(TOO_MANY) {
+    if text.starts_with(TOO_MANY_OPERATIONS_MESSAGE) {
         return too_many();
     }
     // The library's own place is that within what it was given, which may be one line.
@@ -287,7 +293,7 @@ fn unreadable(error: &serde_json::Error, line: usize) -> Problem {
     let what: String = what.chars().take(256).collect();
     let kind = match what.starts_with("unknown field") {
         true => ProblemKind::UnknownField,
-        false if error.is_data() && !what.ends_with(AN_OBJECT) => ProblemKind::BadField,
+        false if error.is_data() && !what.ends_with(EXPECTED_OBJECT_MESSAGE) => ProblemKind::BadField,
         false => ProblemKind::BadJson,
     };
     let detail = format!(
@@ -299,13 +305,13 @@ fn unreadable(error: &serde_json::Error, line: usize) -> Problem {
 }
 
 /// The operation, the `number`th of its batch.
-fn operation(form: OperationForm, number: usize) -> Result<(Asked, Operation), Problem> {
+fn operation(form: OperationRepr, number: usize) -> Result<(Asked, Operation), Problem> {
     let wrong = |what: String| {
         let detail = format!("Operation {number}: {} Nothing was done.", sentence(&what));
         Problem::new(ProblemKind::BadField, detail)
     };
     let key = Key::from_percent(&form.key).map_err(|error| wrong(error.to_string()))?;
-    let is_put = form.op == Op::Put;
+    let is_put = form.op == OperationKind::Put;
     for (given, name) in [
         (form.value.is_some(), "value"),
         (form.content_type.is_some(), "content_type"),
@@ -321,26 +327,26 @@ fn operation(form: OperationForm, number: usize) -> Result<(Asked, Operation), P
         (form.if_match.is_some(), "if_match"),
         (form.if_none_match.is_some(), "if_none_match"),
     ] {
-        if given && form.op == Op::Get {
+        if given && form.op == OperationKind::Get {
             return Err(wrong(format!("'{name}' goes with a put or a delete")));
         }
     }
     let as_text = match (form.op, &form.text) {
-        (Op::Get, Some(Text::Wanted(wanted))) => *wanted,
-        (Op::Put, Some(Text::Value(_))) | (_, None) => false,
-        (Op::Get, _) => return Err(wrong("'text' of a get is true or false".to_owned())),
-        (Op::Put, _) => return Err(wrong("'text' of a put is its value, a string".to_owned())),
-        (Op::Delete, _) => return Err(wrong("'text' goes with a put or a get".to_owned())),
+        (OperationKind::Get, Some(TextField::Requested(wanted))) => *wanted,
+        (OperationKind::Put, Some(TextField::Value(_))) | (_, None) => false,
+        (OperationKind::Get, _) => return Err(wrong("'text' of a get is true or false".to_owned())),
+        (OperationKind::Put, _) => return Err(wrong("'text' of a put is its value, a string".to_owned())),
+        (OperationKind::Delete, _) => return Err(wrong("'text' goes with a put or a get".to_owned())),
     };
     let is_word = form.value.as_deref().is_some_and(is_word);
     let mut asked = Asked { key: key.clone(), as_text, may_be_text: false };
     let operation = match form.op {
-        Op::Get => Operation::Get(key),
-        Op::Delete => {
+        OperationKind::Get => Operation::Get(key),
+        OperationKind::Delete => {
             let options = options((form.if_match, form.if_none_match), &wrong)?;
             Operation::Delete(DeleteRequest { key, context: form.context, options })
         }
-        Op::Put => {
+        OperationKind::Put => {
             let put = put(form, key, number, &wrong)?;
             asked.may_be_text = is_word && std::str::from_utf8(&put.value).is_err();
             Operation::Put(put)
@@ -350,7 +356,7 @@ fn operation(form: OperationForm, number: usize) -> Result<(Asked, Operation), P
 }
 
 fn put(
-    form: OperationForm,
+    form: OperationRepr,
     key: Key,
     number: usize,
     wrong: &impl Fn(String) -> Problem,
@@ -361,7 +367,7 @@ fn put(
             let decoded = STANDARD.decode(value).map(Bytes::from);
             decoded.map_err(|error| wrong(format!("'value' is no base64 ({error}); 'text' takes text")))?
         }
-        (None, Some(Text::Value(text))) => Bytes::from(text),
+        (None, Some(TextField::Value(text))) => Bytes::from(text),
         _ => return Err(wrong("a put has either 'value', in base64, or 'text'".to_owned())),
     };
     let content_type = form.content_type.filter(|text| !text.is_empty());
@@ -391,11 +397,11 @@ fn is_word(value: &str) -> bool {
 
 /// The conditions of one write.
 fn options(
-    (if_match, if_none_match): (Option<TagsForm>, Option<TagsForm>),
+    (if_match, if_none_match): (Option<TagsRepr>, Option<TagsRepr>),
     wrong: &impl Fn(String) -> Problem,
 ) -> Result<WriteOptions, Problem> {
-    let tags = |form: Option<TagsForm>, name: &str| {
-        let tags = form.map(|form| form.tags().ok_or_else(|| wrong(not_tags(name))));
+    let tags = |form: Option<TagsRepr>, name: &str| {
+        let tags = form.map(|form| form.into_tags().ok_or_else(|| wrong(not_tags(name))));
         tags.transpose()
     };
     let conditions = Preconditions {
@@ -415,7 +421,7 @@ fn not_tags(name: &str) -> String {
 pub(crate) mod described {
     use crate::openapi::describe::*;
     use crate::{BATCH_BYTES_MAX, BATCH_OPERATIONS_MAX};
-    use api::operations::TAGS_MAX;
+    use api::operations::CONDITION_ETAGS_MAX;
     use api::{ResultView, ResultsView};
     use utoipa::openapi::schema::{
         AnyOfBuilder, ArrayBuilder, ObjectBuilder, OneOfBuilder, SchemaType, Type,
@@ -495,7 +501,8 @@ pub(crate) mod described {
     /// Entity tags as answers have them, without quotes; `*` is any.
     fn tags() -> AnyOfBuilder {
         let tag = || take::string().pattern(Some("^[^\\u0000-\\u0020\"*\\u007f]+$"));
-        let several = ArrayBuilder::new().items(tag()).min_items(Some(1)).max_items(Some(TAGS_MAX));
+        let several =
+            ArrayBuilder::new().items(tag()).min_items(Some(1)).max_items(Some(CONDITION_ETAGS_MAX));
         let any = take::string().enum_values(Some(["*"]));
         AnyOfBuilder::new()
             .item(any)
@@ -515,7 +522,7 @@ pub(crate) mod described {
 
 #[cfg(test)]
 mod tests {
-    use api::operations::TAGS_MAX;
+    use api::operations::CONDITION_ETAGS_MAX;
 
     use super::*;
 
@@ -585,14 +592,14 @@ mod tests {
     fn what_is_of_neither_kind_is_refused_where_it_begins() {
         let many = format!("[{}0]", "0,".repeat(10_000));
         for error in [
-            serde_json::from_str::<Text>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many).unwrap_err(),
-            serde_json::from_str::<TagsForm>(&many.replace('0', "\"a\"")).unwrap_err(),
+            serde_json::from_str::<TextField>(&many).unwrap_err(),
+            serde_json::from_str::<TagsRepr>(&many).unwrap_err(),
+            serde_json::from_str::<TagsRepr>(&many.replace('0', "\"a\"")).unwrap_err(),
         ] {
-            assert!(error.is_data() && error.column() <= 4 * TAGS_MAX + 8, "{error}");
+            assert!(error.is_data() && error.column() <= 4 * CONDITION_ETAGS_MAX + 8, "{error}");
         }
-        assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(Text::Value(text)) if text == "a\n"));
-        assert!(matches!(serde_json::from_str("false"), Ok(Text::Wanted(false))));
+        assert!(matches!(serde_json::from_str("\"a\\n\""), Ok(TextField::Value(text)) if text == "a\n"));
+        assert!(matches!(serde_json::from_str("false"), Ok(TextField::Requested(false))));
     }
 
     #[test]

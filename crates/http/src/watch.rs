@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api::{Interruption, KeyForm};
+use api::{KeyRepr, WatchInterruption};
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -252,7 +252,7 @@ pub enum CutReason {
 /// where there is none.
 pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool) -> Bytes {
     let Some(winner) = siblings.first() else {
-        return event("delete", Some(id), &KeyForm { key: key.clone() });
+        return event("delete", Some(id), &KeyRepr { key: key.clone() });
     };
     let put = list::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
     event("put", Some(id), &put)
@@ -271,13 +271,13 @@ pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
             "More keys changed at once than this node can tell one by one. List again, then go on here."
         }
     };
-    event("reset", Some(id), &Interruption { reason, detail: detail.to_owned() })
+    event("reset", Some(id), &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
 /// The last event of a watch that the node ends. Not all that happened before it may have been told: it has no id, so that
 /// a reader goes on from the one before.
 pub fn cut_event(reason: CutReason, detail: &str) -> Bytes {
-    event("cut", None, &Interruption { reason, detail: detail.to_owned() })
+    event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
 /// How long a browser is to leave a node alone that has turned it away.

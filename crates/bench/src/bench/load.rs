@@ -19,7 +19,7 @@ use super::progress::Progress;
 use super::wire::Host;
 use super::{scenario, unless};
 use crate::error::CliError;
-use crate::output::{self, Colour, Coloured, Screen, bytes_shown};
+use crate::output::{self, Colour, Coloured, Screen, format_bytes};
 
 /// The largest value that a benchmark writes: what a node takes without a setting.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
@@ -608,7 +608,7 @@ impl Beside {
             "repair beside it, governor {}: {:.0} entries a second, {}/s, {:.0} % of its rate alone{}\n",
             self.governor,
             self.entries_per_second,
-            bytes_shown(self.bytes_per_second as u64),
+            format_bytes(self.bytes_per_second as u64),
             self.of_unhindered * 100.0,
             if self.ended { "; it was through before the load was" } else { "" }
         )

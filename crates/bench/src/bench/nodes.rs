@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::wire::{Host, Wire};
 use crate::error::CliError;
-use crate::output::bytes_shown;
+use crate::output::format_bytes;
 
 /// How long a node may take to be ready, refilled by its peers where it has to be.
 const READY_WITHIN: Duration = Duration::from_secs(900);
@@ -342,8 +342,8 @@ pub(crate) fn check(parent: Option<&Path>, needed: u64) -> Result<Option<String>
     if free < needed {
         return Err(CliError::Refused(format!(
             "{shown} has {} free and this may need {}: choose another disk with --dir, or fewer --keys",
-            bytes_shown(free),
-            bytes_shown(needed)
+            format_bytes(free),
+            format_bytes(needed)
         )));
     }
     let in_memory = rustix::fs::statfs(&parent).is_ok_and(|system| u64::try_from(system.f_type) == Ok(TMPFS));

@@ -17,22 +17,22 @@ use http_api::{RouterOptions, ServeOptions};
 use model::Key;
 use tokio::net::TcpListener;
 
-pub struct Node {
+pub struct FakeNode {
     pub fake: Arc<Fake>,
     pub address: SocketAddr,
 }
 
-pub async fn node() -> Node {
+pub async fn start_node() -> FakeNode {
     let fake = Arc::new(Fake::default());
     let router = http_api::router(Arc::clone(&fake), RouterOptions::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(http_api::serve(listener, router, ServeOptions::default(), std::future::pending()));
-    Node { fake, address }
+    FakeNode { fake, address }
 }
 
 /// An address where nobody listens.
-pub async fn nowhere() -> SocketAddr {
+pub async fn unused_address() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 

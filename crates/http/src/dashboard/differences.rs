@@ -55,7 +55,7 @@ fn strip(view: &ClusterView, compared: &CompareView) -> Markup {
         p.outcome.(if all.equal { "same" } else { "differs" }) {
             @if all.equal { (view.node.name) " and " (peer) " hold the same here: " (format::counted(all.own, "entry", "entries")) "." }
             @else {
-                (view.node.name) " has " (format::counted(all.own, "entry", "entries")) " here, " (peer) " " (format::grouped(all.theirs))
+                (view.node.name) " has " (format::counted(all.own, "entry", "entries")) " here, " (peer) " " (format::format_count(all.theirs))
                 ". " (format::counted(differing as u64, "part differs", "parts differ")) "."
             }
         }
@@ -64,7 +64,7 @@ fn strip(view: &ClusterView, compared: &CompareView) -> Markup {
                 @let range = deeper(*path, digit);
                 li.(class(part)) {
                     a href=(link(&range)) title=(said(part, &view.node.name, peer)) {
-                        span { (range) } small { (format::grouped(part.own.max(part.theirs))) }
+                        span { (range) } small { (format::format_count(part.own.max(part.theirs))) }
                     }
                 }
             }
@@ -108,6 +108,10 @@ fn class(part: &PartView) -> &'static str {
 fn said(part: &PartView, own: &str, peer: &str) -> String {
     match part.equal {
         true => format!("the same: {}", format::counted(part.own, "entry", "entries")),
-        false => format!("{own} has {}, {peer} {}", format::grouped(part.own), format::grouped(part.theirs)),
+        false => format!(
+            "{own} has {}, {peer} {}",
+            format::format_count(part.own),
+            format::format_count(part.theirs)
+        ),
     }
 }

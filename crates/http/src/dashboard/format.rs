@@ -1,6 +1,6 @@
 //! Numbers, times and keys as people read them.
 
-pub(super) use api::format::{bytes_shown as bytes, grouped};
+pub(super) use api::format::{format_bytes as bytes, format_count};
 use maud::{Markup, html};
 use model::Key;
 
@@ -41,7 +41,7 @@ pub(super) fn ago(at_ms: u64, now_ms: u64) -> Markup {
 
 /// `1 key`, `2,000 keys`.
 pub(super) fn counted(count: u64, one: &str, several: &str) -> String {
-    format!("{} {}", grouped(count), if count == 1 { one } else { several })
+    format!("{} {}", format_count(count), if count == 1 { one } else { several })
 }
 
 /// Names as a sentence has them, the first few: `n1, n2 and 7 more`.

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use api::{Brake, Liveness, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs, WaitsWhy};
 use maud::{Markup, PreEscaped, html};
 
-use super::format::{ago, bytes, clock, counted, grouped, names, span};
+use super::format::{ago, bytes, clock, counted, format_count, names, span};
 use crate::view::{
     ClusterView, MemberView, Moment, PairView, SAMPLED_EVERY, SAMPLES_MAX, SampleView, WaitsFor, lasts_ms,
     may_differ,
@@ -98,7 +98,7 @@ fn ended_repair(session: &RepairSession, now: u64) -> Markup {
             th scope="row" { (session.peer) }
             td { (ago(session.started_ms, now)) }
             td { span.state.(class) { (outcome) } @if let Some(why) = &session.failure { " " small { (why) } } }
-            td.number { (grouped(session.sent + session.received)) }
+            td.number { (format_count(session.sent + session.received)) }
             td.number { (bytes(session.bytes_total())) }
             td { (session.method.map_or("\u{2013}", RepairMethod::name)) }
         }
@@ -112,7 +112,7 @@ fn node(view: &ClusterView, now: u64) -> Markup {
         section #node {
             h2 { "This node" }
             dl {
-                div { dt { "keys" } dd { a href="/dashboard/keys" { (grouped(view.keys)) } } }
+                div { dt { "keys" } dd { a href="/dashboard/keys" { (format_count(view.keys)) } } }
                 div { dt { "root" } dd { code { (view.root.get(..ROOT_CHARS).unwrap_or(&view.root)) } } }
                 div { dt { "up for" } dd { (span(node.uptime_ms)) } }
                 div { dt { "version" } dd { (node.version) } }
@@ -227,8 +227,11 @@ fn alone(view: &ClusterView) -> Verdict {
 /// All members answer.
 fn together(view: &ClusterView, now: u64) -> Verdict {
     let all = view.members.len();
-    let both =
-        if all == 2 { "Both members".to_owned() } else { format!("All {} members", grouped(all as u64)) };
+    let both = if all == 2 {
+        "Both members".to_owned()
+    } else {
+        format!("All {} members", format_count(all as u64))
+    };
     let Some(at) = view.converged_at else {
         let detail = "That all of them hold the same was not proven yet.".to_owned();
         let title = format!("{both} answer, and are being compared.");
@@ -423,7 +426,7 @@ fn members(view: &ClusterView, now: u64, wanted: &str) -> Markup {
         section #members {
             h2 { "Members" }
             @if many {
-                p { (grouped(answer as u64)) " of " (grouped(view.members.len() as u64)) " answer. Those in trouble come first." }
+                p { (format_count(answer as u64)) " of " (format_count(view.members.len() as u64)) " answer. Those in trouble come first." }
             }
             @if many || !wanted.is_empty() {
                 form role="search" {
@@ -651,7 +654,7 @@ fn rates(history: &[SampleView]) -> Markup {
         section #rates {
             h2 { "The last hour" }
             div.charts {
-                (chart(history, "Clients' reads and writes here", &requests, &|rate| format!("{} a second", grouped(rate))))
+                (chart(history, "Clients' reads and writes here", &requests, &|rate| format!("{} a second", format_count(rate))))
                 (chart(history, "Sessions, both directions", &repair, &|rate| format!("{} a second", bytes(rate))))
             }
         }

@@ -25,7 +25,7 @@ use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::import::{self, Reason, Run, Skipped, SkippedView, Way};
 use super::keys;
-use super::output::{self, Colour, Screen, bytes_shown, counted};
+use super::output::{self, Colour, Screen, counted, format_bytes};
 use super::signals::StopSignals;
 
 /// Write all keys to a file, with siblings, expiries and history, or to a folder, or compare such a file with the cluster
@@ -102,7 +102,7 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
     let line = format!(
         "exported {}, {}, in {:.1} s",
         counted(summary.keys, "key", "keys"),
-        bytes_shown(summary.bytes),
+        format_bytes(summary.bytes),
         summary.seconds
     );
     if arguments.json {
@@ -138,7 +138,7 @@ async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> 
         to.write(&piece).map_err(|error| CliError::output(&error))?;
         bytes += piece.len() as u64;
         let keys = reader.entry_count();
-        progress.show(keys, || format!("{keys} keys, {}", bytes_shown(bytes)));
+        progress.show(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
     }
     reader.finish().map_err(|damage| broken(&damage, again))?;
     Ok(Summary { cluster, keys: reader.entry_count(), bytes, seconds: began.elapsed().as_secs_f64() })
@@ -344,7 +344,7 @@ fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTraile
             end = last;
         }
         let offset = file.offset();
-        progress.show(offset, || format!("read {}", bytes_shown(offset)));
+        progress.show(offset, || format!("read {}", format_bytes(offset)));
     }
     Ok((!file.head.prefix.is_empty(), file.head.cluster, end))
 }
@@ -436,7 +436,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
             Err(reason) => left.push(Skipped { path: key.to_percent().into(), reason }),
         }
         let (files, bytes) = (summary.files, summary.bytes);
-        progress.show(files, || format!("{files} files, {}", bytes_shown(bytes)));
+        progress.show(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
     summary.skipped = left.iter().map(Skipped::view).collect();
@@ -450,7 +450,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
 
 impl FolderSummary {
     fn text(&self, folder: &Path, screen: Screen) -> String {
-        let (files, bytes) = (counted(self.files, "file", "files"), bytes_shown(self.bytes));
+        let (files, bytes) = (counted(self.files, "file", "files"), format_bytes(self.bytes));
         let there = import::there(self.there);
         let line =
             format!("exported {files}, {bytes}, to {}{there}", output::harmless(&folder.to_string_lossy()));

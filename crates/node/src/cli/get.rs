@@ -15,7 +15,7 @@ use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::{self, Text};
 use super::options::ReadFlags;
-use super::output::{self, Coloured, Screen, bytes_shown, escaped, harmless};
+use super::output::{self, Coloured, Screen, escaped, format_bytes, harmless};
 
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
@@ -104,7 +104,7 @@ fn text(screen: Screen, all: &SiblingsView) -> String {
 fn cells(sibling: &SiblingRow) -> Vec<Coloured> {
     let texts = [
         sibling.time.as_deref().unwrap_or("?").to_owned(),
-        bytes_shown(sibling.bytes),
+        format_bytes(sibling.bytes),
         sibling.expires.clone().unwrap_or_else(|| "never".to_owned()),
         sibling.content_type.clone().unwrap_or_default(),
         sibling.dot.clone(),

@@ -22,7 +22,7 @@ use self::walk::{Found, Outcome, PutError, Target, ToWrite};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys;
-use super::output::{self, Colour, Coloured, Screen, bytes_shown, counted, harmless};
+use super::output::{self, Colour, Coloured, Screen, counted, format_bytes, harmless};
 
 /// How many failures are shown one by one.
 const FAILURES_SHOWN: usize = 10;
@@ -184,7 +184,7 @@ impl Summary {
         let line = format!(
             "imported {}, {}, in {:.1} s{there}",
             counted(self.files, "file", "files"),
-            bytes_shown(self.bytes),
+            format_bytes(self.bytes),
             self.took.as_secs_f64()
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));

@@ -19,7 +19,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys::{self, Text};
-use super::output::{self, Coloured, Screen, bytes_shown};
+use super::output::{self, Coloured, Screen, format_bytes};
 
 /// The file's name in a data directory.
 const FILE_NAME: &str = "quarantine";
@@ -208,7 +208,7 @@ fn list(arguments: &List) -> Result<(), CliError> {
         let what = content_type.unwrap_or_else(|| "-".to_owned());
         let cells = [
             key,
-            bytes_shown(bytes as u64),
+            format_bytes(bytes as u64),
             what,
             written.unwrap_or_else(unknown),
             quarantined.unwrap_or_else(unknown),
@@ -484,7 +484,7 @@ fn table(screen: Screen, lines: &[Line]) -> String {
             (Fate::Brought, beside) => format!("added beside {beside}"),
         };
         let written = line.written.clone().unwrap_or_else(|| "?".to_owned());
-        let texts = [line.key.clone(), bytes_shown(line.bytes as u64), written, becomes];
+        let texts = [line.key.clone(), format_bytes(line.bytes as u64), written, becomes];
         texts.into_iter().map(|text| Coloured::plain(output::harmless(&text))).collect()
     };
     screen.table(&["key", "size", "written", "becomes"], lines.iter().map(cells).collect())

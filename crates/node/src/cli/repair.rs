@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, bytes_shown, harmless};
+use super::output::{self, format_bytes, harmless};
 use crate::cli::repairs::{left, method, seconds, share};
 
 /// Between two looks at the node.
@@ -162,7 +162,7 @@ impl Bar {
 /// The remaining time is the node's own estimate, `-` while it has none.
 fn text(session: &RepairSession) -> String {
     let moved = session.sent.saturating_add(session.received);
-    let rate = bytes_shown(session.rate_bytes_per_second);
+    let rate = format_bytes(session.rate_bytes_per_second);
     let found = session.found.max(session.estimate);
     format!("{} of {found} keys by {}  {rate}/s  {} left", moved, method(session), left(session))
 }
@@ -300,7 +300,7 @@ impl Summary {
             self.found,
             self.sent,
             self.received,
-            bytes_shown(bytes),
+            format_bytes(bytes),
         );
         let took = seconds(self.elapsed_ms);
         match &self.failure {
@@ -313,7 +313,7 @@ impl Summary {
             None if self.found == 0 => {
                 format!(
                     "nothing differs from {peer}: proven identical in {took}, {} over the wire",
-                    bytes_shown(bytes)
+                    format_bytes(bytes)
                 )
             }
             None if self.sent == 0 && self.received == 0 => {
@@ -321,7 +321,7 @@ impl Summary {
                     "nothing was left to repair with {peer}: {} keys differed, and others have brought them meanwhile; proven identical \
                      in {took}, {} over the wire",
                     self.found,
-                    bytes_shown(bytes)
+                    format_bytes(bytes)
                 )
             }
             None => {

@@ -12,7 +12,7 @@ use jiff::Timestamp;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, bytes_shown, harmless};
+use super::output::{self, Colour, Coloured, Screen, format_bytes, harmless};
 
 /// Between two looks at the node.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -161,7 +161,7 @@ fn governed(view: &RepairsView) -> String {
     };
     match governor.limit_bytes_per_second {
         None => format!("repair may go as fast as it can{latency}"),
-        Some(limit) => format!("repair is held to {}/s: {reason}{latency}", bytes_shown(limit)),
+        Some(limit) => format!("repair is held to {}/s: {reason}{latency}", format_bytes(limit)),
     }
 }
 
@@ -180,7 +180,7 @@ fn running_cells(session: &RepairSession, node: &str) -> Vec<Coloured> {
     let mut cells = vec![peer(session), Coloured::plain(begun_by(session, node))];
     cells.push(Coloured::of(Colour::Green, phase(session.phase)));
     cells.extend(counted(session));
-    let rate = format!("{}/s", bytes_shown(session.rate_bytes_per_second));
+    let rate = format!("{}/s", format_bytes(session.rate_bytes_per_second));
     cells.extend([rate, bar(share(session)), left(session), why(session)].map(Coloured::plain));
     cells
 }
@@ -217,7 +217,7 @@ fn counted(session: &RepairSession) -> [Coloured; 5] {
         session.found.to_string(),
         session.sent.to_string(),
         session.received.to_string(),
-        bytes_shown(bytes),
+        format_bytes(bytes),
     ]
     .map(Coloured::plain)
 }

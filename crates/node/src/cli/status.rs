@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, bytes_shown, harmless};
+use super::output::{self, Colour, Coloured, Screen, format_bytes, harmless};
 use super::repairs::{self, method, share};
 use super::signals::StopSignals;
 
@@ -292,7 +292,7 @@ fn waiting(members: &[Row], now: Timestamp) -> Option<String> {
         kept => format!("{kept} tombstones"),
     };
     let wait = if forgetting.waiting.tombstones == 1 { "waits" } else { "wait" };
-    let (bytes, name) = (bytes_shown(forgetting.waiting.tombstone_bytes), harmless(&waits.name));
+    let (bytes, name) = (format_bytes(forgetting.waiting.tombstone_bytes), harmless(&waits.name));
     Some(format!("{upto}; {kept} ({bytes}) {wait} for {name}, last heard of {heard}{}", why(members, waits)))
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use api::{CHANGES_MAX, Changed, Imported, Refused};
+use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gossip::clock::ReservationRequired;
@@ -313,7 +313,7 @@ impl Importing<'_> {
     /// Names a key that would be written.
     fn tell(&mut self, key: &Key, fates: &[ImportStatus]) {
         let Some(fate) = fates.iter().find(|fate| self.comes(**fate)) else { return };
-        if self.dry_run && self.view.changes.len() < CHANGES_MAX {
+        if self.dry_run && self.view.changes.len() < DRY_RUN_CHANGES_MAX {
             let change = match fate {
                 ImportStatus::Superseded => "restored",
                 ImportStatus::Deleted => "brought_back",

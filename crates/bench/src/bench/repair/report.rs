@@ -3,14 +3,14 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use command::output::grouped;
+use command::output::format_count;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 
 use super::{Costs, Plan, Repair, Repaired, fixed_segments};
 use crate::bench::measure::per_second;
 use crate::error::CliError;
-use crate::output::{self, Colour, Coloured, Screen, bytes_shown};
+use crate::output::{self, Colour, Coloured, Screen, format_bytes};
 
 /// What was measured under which circumstances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -242,7 +242,7 @@ names: who holds what of it; total: whole frames, both ways, and what that is of
 side lacked, nothing else; wall: of the sessions, or with --cluster from the end of the drill until the roots are equal; CPU: of all nodes";
 
 fn cells(row: &Row) -> Vec<Coloured> {
-    let bytes = |measure: &str| bytes_shown(row.median(measure) as u64);
+    let bytes = |measure: &str| format_bytes(row.median(measure) as u64);
     let (total, ideal) = (row.median("bytes_total"), row.median("bytes_ideal"));
     let ratio = if ideal > 0.0 { format!(" ({:.2}x)", total / ideal) } else { String::new() };
     let method = match row.found_by() {
@@ -422,7 +422,7 @@ fn head(svg: &mut String, rows: &[&Row], plan: &Plan) {
     let under = format!(
         "{} nodes, {} keys of {} bytes, values of {} bytes; what differs: {shape}",
         rows.first().map_or(plan.nodes, |row| row.cell.nodes),
-        grouped(plan.keys),
+        format_count(plan.keys),
         plan.data.key_bytes,
         plan.data.value_bytes
     );
@@ -458,7 +458,7 @@ fn axes(svg: &mut String, scale: &Scale) {
             svg,
             "<text x=\"{x:.1}\" y=\"{:.1}\" class=\"soft\" text-anchor=\"middle\">{}</text>",
             bottom + 22.0,
-            grouped(10u64.pow(power.unsigned_abs()))
+            format_count(10u64.pow(power.unsigned_abs()))
         );
     }
     let _ = writeln!(

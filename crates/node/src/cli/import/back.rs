@@ -7,7 +7,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use api::CHANGES_MAX;
+use api::DRY_RUN_CHANGES_MAX;
 use bytes::Bytes;
 use clap::Args;
 use client::{
@@ -26,7 +26,7 @@ use crate::cli::endpoint::{Endpoints, Remote};
 use crate::cli::error::CliError;
 use crate::cli::export::ExportFile;
 use crate::cli::keys;
-use crate::cli::output::{self, Colour, Coloured, Screen, bytes_shown, counted, harmless};
+use crate::cli::output::{self, Colour, Coloured, Screen, counted, format_bytes, harmless};
 
 /// A request ends with the entry that brings it to this many bytes, or to so many entries.
 const PART_BYTES: usize = 1 << 20;
@@ -145,7 +145,7 @@ impl Run<'_> {
                 let sent = std::mem::replace(&mut part, Part { offset, ..Part::new(&file) });
                 sent.send(self.remote, way, &mut outcome).await?;
                 let done = outcome.entries;
-                progress.show(offset, || format!("{done} keys, {}", bytes_shown(offset)));
+                progress.show(offset, || format!("{done} keys, {}", format_bytes(offset)));
             }
             match next {
                 Ok(Some(ExportItem::Entry(entry))) => {
@@ -216,7 +216,7 @@ impl Part {
         if entry.estimated_size() > IMPORT_BYTES_MAX - PART_SPARE_BYTES {
             let reason = format!(
                 "its values have {} together, more than a request takes",
-                bytes_shown(entry.estimated_size() as u64)
+                format_bytes(entry.estimated_size() as u64)
             );
             outcome.looked_at(1, values);
             return outcome.refuse(Refused { key: key.to_percent(), reason });
@@ -421,7 +421,7 @@ impl Outcome {
 
     /// Names keys that would be written or deleted, as many as are named.
     fn name(&mut self, changes: impl IntoIterator<Item = Changed>) {
-        let room = CHANGES_MAX.saturating_sub(self.values.changes.len());
+        let room = DRY_RUN_CHANGES_MAX.saturating_sub(self.values.changes.len());
         self.values.changes.extend(changes.into_iter().take(room));
     }
 
@@ -500,7 +500,8 @@ impl Outcome {
         rows.sort();
         let rows = rows.into_iter().map(|(key, change)| vec![Coloured::plain(key), Coloured::plain(change)]);
         let table = screen.table(&["key", "becomes"], rows.collect());
-        let more = if changes.len() < CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };
+        let more =
+            if changes.len() < DRY_RUN_CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };
         format!("{table}{more}\n")
     }
 }
