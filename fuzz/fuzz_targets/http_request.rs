@@ -5,4 +5,4 @@
 #[allow(dead_code)]
 mod support;
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| support::fuzzed::request(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| support::fuzzed::fuzz_request(data));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::fake::{self, Failure, VALUE_BYTES_MAX};
+use crate::support::fake::{self, InjectedFailure, VALUE_BYTES_MAX};
 use crate::support::{key, start_node, unused_address};
 use client::{
     Brake, Client, ClientOptions, DeleteOptions, Error, HowMany, Liveness, PutOptions, ReadOptions,
@@ -107,7 +107,7 @@ async fn sends_read_and_write_options_to_node() {
     let read_options = ReadOptions { r: HowMany::Quorum, timeout, context: Some("token".into()) };
     assert!(client.get_with(&key, &read_options).await.unwrap().value.is_some());
     assert_eq!(client.get_siblings_with(&key, &read_options).await.unwrap().siblings.len(), 1);
-    let received = node.fake.state.lock().unwrap().read.clone();
+    let received = node.fake.state.lock().unwrap().last_read_options.clone();
     assert_eq!(
         (received.r, received.timeout, received.context),
         (read_options.r, read_options.timeout, read_options.context)
@@ -126,11 +126,15 @@ async fn sends_read_and_write_options_to_node() {
 async fn write_fails_over_on_too_few_members_but_not_on_too_few_copies() {
     let (node_a, node_b) = (start_node().await, start_node().await);
     let client = client_without_retries(&[node_a.address, node_b.address]);
-    node_a.fake.fail(Failure::Error(ServiceError::TooFewMembers { wanted: 2, live: 1, members: 3 }));
+    node_a.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewMembers {
+        required: 2,
+        live: 1,
+        members: 3,
+    }));
     client.put(&key("k"), "v").await.unwrap();
     assert_eq!(node_b.fake.values(b"k").len(), 1);
-    node_b.fake.fail(Failure::Error(ServiceError::TooFewCopies { stored: 1, wanted: 2 }));
-    node_a.fake.state.lock().unwrap().fail = None;
+    node_b.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 1, required: 2 }));
+    node_a.fake.state.lock().unwrap().failure = None;
     let too_few_copies = expect_problem(client.put(&key("l"), "v").await.unwrap_err());
     assert!(too_few_copies.slug() == "too-few-copies" && !too_few_copies.stored_nothing());
     assert!(node_a.fake.is_empty(), "it would be there twice");
@@ -168,7 +172,7 @@ async fn reports_expiry_of_value_with_ttl() {
     let client = client_without_retries(&[node.address]);
     let expires = Some("2023-11-14T22:14:50.001Z".to_owned());
     for key in [key("a/b"), key("../x")] {
-        *node.fake.state.lock().unwrap() = fake::State::default();
+        *node.fake.state.lock().unwrap() = fake::FakeState::default();
         let options = PutOptions { ttl: Some(Duration::from_secs(90)), ..PutOptions::default() };
         assert_eq!(client.put_with(&key, "v", &options).await.unwrap().expires, expires);
         assert_eq!(client.get(&key).await.unwrap().value.unwrap().expires, expires);
@@ -292,13 +296,14 @@ async fn maps_rejections_to_typed_errors() {
     assert_eq!(expect_problem(client.put_with(&key, "v", &forged).await.unwrap_err()).slug(), "bad-context");
     let invalid_header = PutOptions { context: Some("a\nb".into()), ..PutOptions::default() };
     assert!(matches!(client.put_with(&key, "v", &invalid_header).await, Err(Error::BadRequest { .. })));
-    node.fake.fail(Failure::Error(ServiceError::Timeout { reason: "The disk is slow.".into() }));
+    node.fake
+        .inject_failure(InjectedFailure::Error(ServiceError::Timeout { reason: "The disk is slow.".into() }));
     let timed_out = expect_problem(client.put(&key, "v").await.unwrap_err());
     assert_eq!(
         (timed_out.slug(), timed_out.stored_nothing(), timed_out.retry_after_s),
         ("timed-out", false, Some(1))
     );
-    node.fake.fail(Failure::Panic);
+    node.fake.inject_failure(InjectedFailure::Panic);
     assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);
     assert_eq!(expect_problem(client.head(&key).await.unwrap_err()).status, 500);
     assert!(node.fake.is_empty());
@@ -318,7 +323,9 @@ async fn reads_and_writes_fail_over_to_available_endpoint() {
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "w");
     // A read goes on after any failure of a node.
     node_a.fake.not_ready.store(false, Ordering::SeqCst);
-    node_b.fake.fail(Failure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
+    node_b
+        .fake
+        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
     assert_eq!(client.get(&key).await.unwrap().value.unwrap().bytes, "v");
     node_a.fake.not_ready.store(true, Ordering::SeqCst);
     node_b.fake.not_ready.store(true, Ordering::SeqCst);
@@ -334,16 +341,16 @@ async fn retries_reads_but_not_writes() {
     let key = key("k");
     assert_eq!(expect_problem(client.put(&key, "v").await.unwrap_err()).slug(), "not-ready");
     assert!(!client.ready().await.unwrap().ready, "that is an answer");
-    let (fake, calls) = (Arc::clone(&node.fake), node.fake.calls.load(Ordering::SeqCst));
+    let (fake, call_count) = (Arc::clone(&node.fake), node.fake.call_count.load(Ordering::SeqCst));
     tokio::spawn(async move {
-        while fake.calls.load(Ordering::SeqCst) < calls + 2 {
+        while fake.call_count.load(Ordering::SeqCst) < call_count + 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         fake.not_ready.store(false, Ordering::SeqCst);
     });
     assert_eq!(client.get(&key).await.unwrap().value, None);
     // What will not pass by itself is told at once.
-    node.fake.fail(Failure::Panic);
+    node.fake.inject_failure(InjectedFailure::Panic);
     assert_eq!(expect_problem(client.get(&key).await.unwrap_err()).status, 500);
 }
 
@@ -358,11 +365,13 @@ async fn does_not_resend_write_that_may_have_been_stored() {
     let error = client_without_retries(&[closing_server, node_b.address]).put(&key, "v").await.unwrap_err();
     assert!(matches!(error, Error::Unreachable { sent: true, .. }), "{error}");
     let stopped = start_node().await;
-    stopped.fake.fail(Failure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
+    stopped
+        .fake
+        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "The disk failed.".into() }));
     let error =
         client_without_retries(&[stopped.address, node_b.address]).delete(&key, None).await.unwrap_err();
     assert_eq!(expect_problem(error).slug(), "writes-stopped");
-    assert_eq!(node_b.fake.calls.load(Ordering::SeqCst), 0);
+    assert_eq!(node_b.fake.call_count.load(Ordering::SeqCst), 0);
     assert_eq!(
         client_without_retries(&[foreign_server, closing_server, node_b.address])
             .get(&key)
@@ -401,7 +410,7 @@ async fn enforces_response_size_limit_and_request_timeout() {
     let key = key("k");
     client.put(&key, vec![1; 101]).await.unwrap();
     assert!(matches!(client.get(&key).await, Err(Error::AnswerTooLarge { limit_bytes: 100, .. })));
-    node.fake.fail(Failure::Hang);
+    node.fake.inject_failure(InjectedFailure::Hang);
     let options = ClientOptions { request_time_max: Duration::from_millis(200), ..options };
     let client = Client::with([node.address.to_string()], options).unwrap();
     assert!(matches!(client.get(&key).await, Err(Error::Unreachable { sent: true, .. })));
@@ -435,7 +444,7 @@ async fn lists_and_starts_repairs() {
         let rejection = expect_problem(client.repair(peer).await.unwrap_err());
         assert_eq!((rejection.slug(), rejection.status, rejection.stored_nothing()), (slug, status, true));
     }
-    assert_eq!(node.fake.state.lock().unwrap().repairs, ["b", "x\"y", "c", "a"]);
+    assert_eq!(node.fake.state.lock().unwrap().repair_requests, ["b", "x\"y", "c", "a"]);
 }
 
 #[tokio::test]
@@ -456,7 +465,7 @@ async fn isolation_drill_starts_only_when_allowed() {
     assert_eq!(client.drills().await.unwrap(), drill);
     let too_short = expect_problem(client.drill_isolate(Duration::from_millis(999)).await.unwrap_err());
     assert_eq!(too_short.slug(), "bad-field");
-    node.fake.state.lock().unwrap().drills_refused = true;
+    node.fake.state.lock().unwrap().drills_disabled = true;
     let rejection = expect_problem(client.drill_isolate(Duration::from_secs(30)).await.unwrap_err());
     assert_eq!((rejection.slug(), rejection.status), ("drills-not-allowed", 403));
 }

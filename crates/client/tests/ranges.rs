@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::support::fake::Fake;
+use crate::support::fake::FakeService;
 use client::{
     BatchOptions, Client, DeleteOptions, Error, HowMany, KeyRange, Listing, Operation, Outcome, Problem,
     PutOptions, Row, Show, Tags,
@@ -19,7 +19,7 @@ fn key(name: impl AsRef<str>) -> Key {
 
 /// A client of an address where nobody listens, and of a node that holds these keys, each with its name as its value.
 async fn client_with_keys(keys: impl Iterator<Item = String>) -> Client {
-    let fake = Arc::new(Fake::default());
+    let fake = Arc::new(FakeService::default());
     keys.for_each(|name| fake.add_sibling(name.as_bytes(), name.as_bytes(), None));
     let router = http_api::router(fake, RouterOptions::default());
     let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();

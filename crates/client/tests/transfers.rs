@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 
-use crate::support::fake::Failure;
+use crate::support::fake::InjectedFailure;
 use crate::support::{key, start_node, unused_address};
 use client::{Client, Error};
 use futures_util::TryStreamExt;
@@ -19,13 +19,13 @@ async fn streams_exports_and_reports_import_counts() {
     let client = client_for(&[unused_address().await, node.address]);
     let export: Vec<_> = client.export(b"a b/").await.unwrap().try_collect().await.unwrap();
     assert_eq!(export.concat(), b"a b/rest");
-    node.fake.export_breaks.store(true, Ordering::SeqCst);
+    node.fake.export_fails.store(true, Ordering::SeqCst);
     // It may break off before or behind its head.
     let interrupted = async { client.export(b"").await?.try_collect::<Vec<_>>().await }.await;
     assert!(matches!(interrupted, Err(Error::Unreachable { sent: true, .. })), "{interrupted:?}");
-    node.fake.fail(Failure::Error(ServiceError::NotReady { reason: "behind".into() }));
+    node.fake.inject_failure(InjectedFailure::Error(ServiceError::NotReady { reason: "behind".into() }));
     assert!(matches!(client.export(b"").await.map(drop), Err(Error::Problem(_))));
-    node.fake.state.lock().unwrap().fail = None;
+    node.fake.state.lock().unwrap().failure = None;
 
     let entry = model::ExportEntry { key: key("a b"), entry: model::Entry::default(), hash: [0; 16] };
     let header =

@@ -22,9 +22,9 @@ use tower::ServiceExt;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [method, count] = &words[..] else { panic!("say get or put, and how many") };
-    let router = http_api::router(Arc::new(fake::Fake::default()), http_api::RouterOptions::default());
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [method, count] = &args[..] else { panic!("say get or put, and how many") };
+    let router = http_api::router(Arc::new(fake::FakeService::default()), http_api::RouterOptions::default());
     let send = async |method: &str| {
         let request = Request::builder().method(method).uri("/v1/kv/some/key").header("host", "localhost");
         let request =

@@ -4,34 +4,36 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 
 /// What has no weight of its own.
-const WHOLE: u32 = 1_000;
+const WEIGHT_MAX: u32 = 1_000;
 
 /// The media types that are named, in their order, each with its weight in thousandths; none where that is no weight.
-pub(crate) fn named(sent: &HeaderMap) -> impl Iterator<Item = (&str, Option<u32>)> {
-    let lists = sent.get_all(header::ACCEPT).iter().filter_map(|list| list.to_str().ok());
+pub(crate) fn media_ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, Option<u32>)> {
+    let lists = headers.get_all(header::ACCEPT).iter().filter_map(|list| list.to_str().ok());
     lists.flat_map(|list| list.split(',')).map(|range| {
-        let mut pieces = range.split(';').map(str::trim);
-        let kind = pieces.next().unwrap_or_default();
-        let weight = pieces.find_map(|piece| piece.strip_prefix("q=").or(piece.strip_prefix("Q=")));
-        (kind, weight.map_or(Some(WHOLE), thousandths))
+        let mut parts = range.split(';').map(str::trim);
+        let range_type = parts.next().unwrap_or_default();
+        let weight = parts.find_map(|part| part.strip_prefix("q=").or(part.strip_prefix("Q=")));
+        (range_type, weight.map_or(Some(WEIGHT_MAX), parse_weight))
     })
 }
 
 /// Whether a client names this media type, and not to say that it does not take it.
-pub(crate) fn asks_for(sent: &HeaderMap, media_type: &str) -> bool {
-    named(sent).any(|(kind, weight)| kind.eq_ignore_ascii_case(media_type) && weight != Some(0))
+pub(crate) fn accepts_explicitly(headers: &HeaderMap, media_type: &str) -> bool {
+    media_ranges(headers)
+        .any(|(range_type, weight)| range_type.eq_ignore_ascii_case(media_type) && weight != Some(0))
 }
 
 /// A weight from 0 to 1 with up to three decimals, times 1,000.
-fn thousandths(weight: &str) -> Option<u32> {
-    let (whole, decimals) = weight.split_once('.').unwrap_or((weight, ""));
-    let digits = format!("{whole}{decimals:0<3}");
-    let fits = whole.len() == 1 && decimals.len() <= 3 && digits.bytes().all(|byte| byte.is_ascii_digit());
-    digits.parse().ok().filter(|weight| fits && *weight <= WHOLE)
+fn parse_weight(weight: &str) -> Option<u32> {
+    let (integer, decimals) = weight.split_once('.').unwrap_or((weight, ""));
+    let digits = format!("{integer}{decimals:0<3}");
+    let is_valid =
+        integer.len() == 1 && decimals.len() <= 3 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    digits.parse().ok().filter(|weight| is_valid && *weight <= WEIGHT_MAX)
 }
 
 /// Says that another client would have had another answer, for a cache between.
-pub(crate) fn varies(mut response: Response) -> Response {
+pub(crate) fn with_vary_accept(mut response: Response) -> Response {
     response.headers_mut().insert(header::VARY, HeaderValue::from_static("accept"));
     response
 }
@@ -41,8 +43,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_type_is_asked_for_by_its_name_unless_it_weighs_nothing() {
-        for (accept, asked) in [
+    fn accepts_type_only_if_listed_with_nonzero_weight() {
+        for (accept, expected) in [
             ("application/x-ndjson", true),
             ("application/json, Application/X-NDJSON;q=0.5", true),
             ("application/x-ndjson; q=1.0000", true),
@@ -52,10 +54,10 @@ mod tests {
             ("application/x-ndjsonp", false),
             ("", false),
         ] {
-            let mut sent = HeaderMap::new();
-            sent.append(header::ACCEPT, HeaderValue::from_static("text/html"));
-            sent.append(header::ACCEPT, HeaderValue::from_str(accept).unwrap());
-            assert_eq!(asks_for(&sent, "application/x-ndjson"), asked, "{accept}");
+            let mut headers = HeaderMap::new();
+            headers.append(header::ACCEPT, HeaderValue::from_static("text/html"));
+            headers.append(header::ACCEPT, HeaderValue::from_str(accept).unwrap());
+            assert_eq!(accepts_explicitly(&headers, "application/x-ndjson"), expected, "{accept}");
         }
     }
 }

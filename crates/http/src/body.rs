@@ -22,47 +22,47 @@ use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::app::App;
-use crate::layers::Admitted;
-use crate::problem::{Problem, ProblemKind, overloaded, too_large};
+use crate::middleware::AdmittedRequest;
+use crate::problem::{Problem, ProblemKind, overloaded, value_too_large};
 use crate::service::Service;
 
 /// How much of a refused body is read and thrown away, so that the client gets to see the answer
 /// instead of a reset connection.
 const DISCARD_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// For how long.
-const DISCARD_TIME_MAX: Duration = Duration::from_secs(5);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Room that is made for a body because its length was announced; more only once it comes.
-const ROOM_BYTES_MAX: usize = 1024 * 1024;
+const PREALLOCATE_BYTES_MAX: usize = 1024 * 1024;
 
 /// A body has memory for so many times what has come of it, if it announces as much: of those that come at the same time few are
 /// refused with much of them sent, and who sends nothing has nothing.
-const AHEAD: usize = 16;
+const RESERVE_AHEAD_FACTOR: usize = 16;
 
 /// For so long a request keeps its place while nothing of its body comes.
-const PLACE_KEPT: Duration = Duration::from_millis(50);
+const PERMIT_RELEASE_DELAY: Duration = Duration::from_millis(50);
 
 /// For so long it waits for another one, once the body is there.
-const PLACE_WAIT_MAX: Duration = Duration::from_secs(1);
+const PERMIT_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A body that arrives at least this fast never runs out of time. It is half of 64 kbit/s, the slowest link that is supported.
 const BYTES_PER_SECOND_MIN: u32 = 4_000;
 
 /// A request's body.
-pub(crate) struct Inbound {
+pub(crate) struct RequestBody {
     body: Body,
     /// Reading it has begun: a client that waits for "100 Continue" has been told to go on.
-    begun: bool,
-    place: Place,
+    read_started: bool,
+    permit: RequestPermit,
     /// From where it comes.
-    pub caller: Option<IpAddr>,
+    pub client_ip: Option<IpAddr>,
 }
 
 /// A request's place among those that are answered at once. While its client sends nothing others may have it.
 #[derive(Debug, Default)]
-struct Place {
-    held: Option<OwnedSemaphorePermit>,
-    freed: Option<Arc<Semaphore>>,
+struct RequestPermit {
+    acquired: Option<OwnedSemaphorePermit>,
+    released_to: Option<Arc<Semaphore>>,
 }
 
 /// What a body may cost.
@@ -70,137 +70,149 @@ struct Place {
 pub(crate) struct BodyLimits {
     pub bytes_max: usize,
     /// Between two pieces of it.
-    pub idle_max: Duration,
+    pub idle_timeout: Duration,
     /// In all, plus one second for every [`BYTES_PER_SECOND_MIN`] bytes that have arrived.
-    pub time_max: Duration,
+    pub total_timeout: Duration,
 }
 
 /// A body as the layer around a handler and the handler share it. It is not the handler's own, as axum would have it: what a refused
 /// request has not read is read beside its answer, and while nothing comes its place is for others.
 #[derive(Clone)]
-pub(crate) struct SharedBody(Arc<Mutex<Inbound>>);
+pub(crate) struct SharedBody(Arc<Mutex<RequestBody>>);
 
 impl SharedBody {
-    pub fn new(body: Body, caller: Option<IpAddr>) -> Self {
-        SharedBody(Arc::new(Mutex::new(Inbound { body, begun: false, place: Place::default(), caller })))
+    pub fn new(body: Body, client_ip: Option<IpAddr>) -> Self {
+        SharedBody(Arc::new(Mutex::new(RequestBody {
+            body,
+            read_started: false,
+            permit: RequestPermit::default(),
+            client_ip,
+        })))
     }
 
     /// The request has this place until it is answered.
-    pub fn admitted(&mut self, place: OwnedSemaphorePermit) {
+    pub fn attach_permit(&mut self, permit: OwnedSemaphorePermit) {
         if let Some(body) = Arc::get_mut(&mut self.0) {
-            body.get_mut().place.held = Some(place);
+            body.get_mut().permit.acquired = Some(permit);
         }
     }
 
-    /// See [`Inbound::discard`].
-    pub fn discard(self, waits_for_continue: bool) {
+    /// See [`RequestBody::discard`].
+    pub fn discard(self, expects_continue: bool) {
         if let Some(body) = Arc::into_inner(self.0) {
-            body.into_inner().discard(waits_for_continue);
+            body.into_inner().discard(expects_continue);
         }
     }
 }
 
 /// A request's body for its handler: nothing of it is read before that asks.
-pub(crate) struct Upload(OwnedMutexGuard<Inbound>);
+pub(crate) struct BodyGuard(OwnedMutexGuard<RequestBody>);
 
-impl Upload {
-    pub fn of(parts: &Parts) -> Result<Self, Problem> {
-        let body = Admitted::of(parts)?.body.clone().unwrap_or_else(|| SharedBody::new(Body::empty(), None));
-        body.0.try_lock_owned().map(Upload).map_err(|_| Problem::internal("a body that is read twice"))
+impl BodyGuard {
+    pub fn from_parts(parts: &Parts) -> Result<Self, Problem> {
+        let body = AdmittedRequest::from_parts(parts)?
+            .body
+            .clone()
+            .unwrap_or_else(|| SharedBody::new(Body::empty(), None));
+        body.0.try_lock_owned().map(BodyGuard).map_err(|_| Problem::internal("a body that is read twice"))
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Upload {
+impl<S: Sync> FromRequestParts<S> for BodyGuard {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        Upload::of(parts)
+        BodyGuard::from_parts(parts)
     }
 }
 
-impl Deref for Upload {
-    type Target = Inbound;
+impl Deref for BodyGuard {
+    type Target = RequestBody;
 
-    fn deref(&self) -> &Inbound {
+    fn deref(&self) -> &RequestBody {
         &self.0
     }
 }
 
-impl DerefMut for Upload {
-    fn deref_mut(&mut self) -> &mut Inbound {
+impl DerefMut for BodyGuard {
+    fn deref_mut(&mut self) -> &mut RequestBody {
         &mut self.0
     }
 }
 
-impl Inbound {
+impl RequestBody {
     /// Reads it whole. An announced length over the limit is refused before anything is read.
     pub async fn read(&mut self, limits: &BodyLimits) -> Result<Bytes, Problem> {
-        self.read_sharing(limits, |_| Ok(())).await
+        self.read_with_budget(limits, |_| Ok(())).await
     }
 
     /// The same, where `share` is asked for memory for so many bytes before they are held. It may refuse.
-    pub async fn read_sharing(
+    pub async fn read_with_budget(
         &mut self,
         limits: &BodyLimits,
-        mut share: impl FnMut(usize) -> Result<(), Problem>,
+        mut reserve_memory: impl FnMut(usize) -> Result<(), Problem>,
     ) -> Result<Bytes, Problem> {
         let hint = self.body.size_hint();
         if hint.lower() > limits.bytes_max as u64 {
-            return Err(too_large(limits.bytes_max));
+            return Err(value_too_large(limits.bytes_max));
         }
-        let announced = hint.upper().and_then(|upper| usize::try_from(upper).ok());
-        let announced = announced.unwrap_or(usize::MAX).min(limits.bytes_max);
-        let mut first = Bytes::new();
-        let mut whole = BytesMut::new();
-        let mut until = Instant::now() + limits.time_max;
-        self.begun = true;
-        while let Some(piece) = self.piece(limits, until).await? {
-            let held = first.len().max(whole.len());
-            if piece.len() > limits.bytes_max.saturating_sub(held) {
-                return Err(too_large(limits.bytes_max));
+        let declared_len = hint.upper().and_then(|upper| usize::try_from(upper).ok());
+        let declared_len = declared_len.unwrap_or(usize::MAX).min(limits.bytes_max);
+        let mut first_chunk = Bytes::new();
+        let mut buffer = BytesMut::new();
+        let mut deadline = Instant::now() + limits.total_timeout;
+        self.read_started = true;
+        while let Some(chunk) = self.next_chunk(limits, deadline).await? {
+            let buffered = first_chunk.len().max(buffer.len());
+            if chunk.len() > limits.bytes_max.saturating_sub(buffered) {
+                return Err(value_too_large(limits.bytes_max));
             }
-            until += Duration::from_secs(piece.len() as u64) / BYTES_PER_SECOND_MIN;
-            let come = held + piece.len();
-            share(come.max(announced.min(come.saturating_mul(AHEAD))))?;
+            deadline += Duration::from_secs(chunk.len() as u64) / BYTES_PER_SECOND_MIN;
+            let received = buffered + chunk.len();
+            reserve_memory(received.max(declared_len.min(received.saturating_mul(RESERVE_AHEAD_FACTOR))))?;
             // Mostly the whole value comes in one piece, and is taken without a copy.
-            if first.is_empty() && whole.is_empty() {
-                first = piece;
+            if first_chunk.is_empty() && buffer.is_empty() {
+                first_chunk = chunk;
                 continue;
             }
-            if whole.is_empty() {
-                let room = if hint.exact().is_some() { announced.min(ROOM_BYTES_MAX) } else { 0 };
-                whole.reserve(room.max(come));
-                whole.extend_from_slice(&first);
-                first = Bytes::new();
+            if buffer.is_empty() {
+                let capacity =
+                    if hint.exact().is_some() { declared_len.min(PREALLOCATE_BYTES_MAX) } else { 0 };
+                buffer.reserve(capacity.max(received));
+                buffer.extend_from_slice(&first_chunk);
+                first_chunk = Bytes::new();
             }
-            whole.extend_from_slice(&piece);
+            buffer.extend_from_slice(&chunk);
         }
-        self.place.take_again().await?;
-        Ok(if whole.is_empty() { first } else { whole.freeze() })
+        self.permit.reacquire().await?;
+        Ok(if buffer.is_empty() { first_chunk } else { buffer.freeze() })
     }
 
-    async fn piece(&mut self, limits: &BodyLimits, until: Instant) -> Result<Option<Bytes>, Problem> {
+    async fn next_chunk(&mut self, limits: &BodyLimits, deadline: Instant) -> Result<Option<Bytes>, Problem> {
         loop {
             if self.body.is_end_stream() {
                 return Ok(None);
             }
             let now = Instant::now();
-            let at = until.min(now + limits.idle_max);
-            let mut next = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
-            let frame = match timeout_at(at.min(now + PLACE_KEPT), &mut next).await {
-                Ok(frame) => frame,
-                Err(_) => {
-                    self.place.free();
-                    timeout_at(at, next).await.map_err(|_| too_slow(limits, at == until))?
-                }
-            };
+            let chunk_deadline = deadline.min(now + limits.idle_timeout);
+            let mut next_frame = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx));
+            let frame =
+                match timeout_at(chunk_deadline.min(now + PERMIT_RELEASE_DELAY), &mut next_frame).await {
+                    Ok(frame) => frame,
+                    Err(_) => {
+                        self.permit.release();
+                        timeout_at(chunk_deadline, next_frame)
+                            .await
+                            .map_err(|_| timeout_problem(limits, chunk_deadline == deadline))?
+                    }
+                };
             match frame {
                 None => return Ok(None),
-                Some(Err(error)) => return Err(broken(&error)),
+                Some(Err(error)) => return Err(read_error_problem(&error)),
                 // Trailers carry nothing for us.
                 Some(Ok(frame)) => {
-                    if let Ok(piece) = frame.into_data() {
-                        return Ok(Some(piece));
+                    if let Ok(chunk) = frame.into_data() {
+                        return Ok(Some(chunk));
                     }
                 }
             }
@@ -210,17 +222,17 @@ impl Inbound {
     /// What remains of a refused request's body is read and thrown away beside the answer: a
     /// connection closed with bytes unread is reset, and the client would lose the answer. A
     /// client that still waits for "100 Continue" gets no chance to send it.
-    pub fn discard(mut self, waits_for_continue: bool) {
-        self.place = Place::default();
-        if self.body.is_end_stream() || (waits_for_continue && !self.begun) {
+    pub fn discard(mut self, expects_continue: bool) {
+        self.permit = RequestPermit::default();
+        if self.body.is_end_stream() || (expects_continue && !self.read_started) {
             return;
         }
-        tokio::spawn(timeout(DISCARD_TIME_MAX, async move {
-            let mut left = DISCARD_BYTES_MAX;
+        tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
+            let mut remaining = DISCARD_BYTES_MAX;
             while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {
                 let length = frame.data_ref().map_or(0, Bytes::len);
-                match left.checked_sub(length) {
-                    Some(rest) => left = rest,
+                match remaining.checked_sub(length) {
+                    Some(new_remaining) => remaining = new_remaining,
                     None => break,
                 }
             }
@@ -228,33 +240,33 @@ impl Inbound {
     }
 }
 
-impl Place {
-    fn free(&mut self) {
-        if let Some(place) = self.held.take() {
-            self.freed = Some(Arc::clone(place.semaphore()));
+impl RequestPermit {
+    fn release(&mut self) {
+        if let Some(permit) = self.acquired.take() {
+            self.released_to = Some(Arc::clone(permit.semaphore()));
         }
     }
 
     /// Who waits here goes before those that only begin.
-    async fn take_again(&mut self) -> Result<(), Problem> {
-        if let Some(places) = self.freed.take() {
-            let place = timeout(PLACE_WAIT_MAX, places.acquire_owned()).await;
-            self.held = Some(place.ok().and_then(Result::ok).ok_or_else(overloaded)?);
+    async fn reacquire(&mut self) -> Result<(), Problem> {
+        if let Some(semaphore) = self.released_to.take() {
+            let permit = timeout(PERMIT_REACQUIRE_TIMEOUT, semaphore.acquire_owned()).await;
+            self.acquired = Some(permit.ok().and_then(Result::ok).ok_or_else(overloaded)?);
         }
         Ok(())
     }
 }
 
-fn too_slow(limits: &BodyLimits, is_out_of_time: bool) -> Problem {
-    let cause = if is_out_of_time {
+fn timeout_problem(limits: &BodyLimits, total_timeout_elapsed: bool) -> Problem {
+    let cause = if total_timeout_elapsed {
         format!("The body arrived at less than {BYTES_PER_SECOND_MIN} bytes a second for too long")
     } else {
-        format!("No part of the body arrived for {} s", limits.idle_max.as_secs_f32())
+        format!("No part of the body arrived for {} s", limits.idle_timeout.as_secs_f32())
     };
     Problem::new(ProblemKind::RequestTimeout, format!("{cause}. Nothing was stored; send it again."))
 }
 
-fn broken(error: &axum::Error) -> Problem {
+fn read_error_problem(error: &axum::Error) -> Problem {
     Problem::new(
         ProblemKind::BadBody,
         format!(
@@ -264,7 +276,7 @@ fn broken(error: &axum::Error) -> Problem {
 }
 
 /// No body, and no word of how long the one of a GET would be: a HEAD and a 304 must not say another length than that.
-pub(crate) fn unmeasured() -> Body {
+pub(crate) fn empty_body_without_length() -> Body {
     Body::from_stream(empty::<Result<Bytes, Infallible>>())
 }
 
@@ -274,11 +286,11 @@ pub(crate) fn unmeasured() -> Body {
 const JSON_BYTES_MAX: usize = 4 * 1024;
 
 /// Longest piece of a client's text that a problem repeats, in characters.
-const SHOWN_CHARS_MAX: usize = 64;
+const EXCERPT_CHARS_MAX: usize = 64;
 
 /// The fields of an object as they were sent.
 #[derive(Debug)]
-pub(crate) struct Fields(Vec<(String, Value)>);
+pub(crate) struct JsonFields(Vec<(String, Value)>);
 
 /// A body of such an object, read within its bounds.
 pub(crate) struct JsonBody(pub Bytes);
@@ -287,23 +299,25 @@ impl<S: Service> FromRequestParts<Arc<App<S>>> for JsonBody {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
-        is_json(parts)?;
+        require_json_content_type(parts)?;
         let limits = BodyLimits { bytes_max: JSON_BYTES_MAX, ..app.body_limits };
-        Upload::of(parts)?.read(&limits).await.map(JsonBody).map_err(json_too_large)
+        BodyGuard::from_parts(parts)?.read(&limits).await.map(JsonBody).map_err(map_json_too_large)
     }
 }
 
-impl Fields {
+impl JsonFields {
     /// Reads an object in which only `known` may appear.
-    pub fn parse(bytes: &[u8], known: &[&str]) -> Result<Fields, Problem> {
-        let bytes = unmarked(bytes)?;
-        let fields: Fields = serde_json::from_slice(bytes).map_err(|error| bad_json(&error, known))?;
-        for (at, (name, _)) in fields.0.iter().enumerate() {
-            if !known.contains(&name.as_str()) {
-                let detail = format!("'{}' is not known here. Known: {}.", shown(name), known.join(", "));
+    pub fn parse(bytes: &[u8], allowed_fields: &[&str]) -> Result<JsonFields, Problem> {
+        let bytes = strip_bom(bytes)?;
+        let fields: JsonFields =
+            serde_json::from_slice(bytes).map_err(|error| bad_json(&error, allowed_fields))?;
+        for (index, (name, _)) in fields.0.iter().enumerate() {
+            if !allowed_fields.contains(&name.as_str()) {
+                let detail =
+                    format!("'{}' is not known here. Known: {}.", excerpt(name), allowed_fields.join(", "));
                 return Err(Problem::new(ProblemKind::UnknownField, detail));
             }
-            if fields.0.iter().take(at).any(|(earlier, _)| earlier == name) {
+            if fields.0.iter().take(index).any(|(earlier, _)| earlier == name) {
                 let detail = format!("'{name}' is given more than once. Give it once.");
                 return Err(Problem::new(ProblemKind::BadField, detail));
             }
@@ -312,78 +326,80 @@ impl Fields {
     }
 
     /// Takes a field that must be there and be a text; `like` is an example of it.
-    pub fn text(&mut self, name: &str, like: &str) -> Result<String, Problem> {
-        let at = self.0.iter().position(|(given, _)| given == name);
-        match at.map(|at| self.0.swap_remove(at).1) {
+    pub fn take_string(&mut self, name: &str, example: &str) -> Result<String, Problem> {
+        let index = self.0.iter().position(|(field_name, _)| field_name == name);
+        match index.map(|index| self.0.swap_remove(index).1) {
             Some(Value::String(text)) => Ok(text),
-            Some(_) => Err(bad(format!("'{name}' is a text. Send {{\"{name}\": \"{like}\"}}."))),
-            None => Err(bad(format!("'{name}' is missing. Send {{\"{name}\": \"{like}\"}}."))),
+            Some(_) => Err(bad_field(format!("'{name}' is a text. Send {{\"{name}\": \"{example}\"}}."))),
+            None => Err(bad_field(format!("'{name}' is missing. Send {{\"{name}\": \"{example}\"}}."))),
         }
     }
 
     /// Takes a text that may be missing.
-    pub fn optional_text(&mut self, name: &str) -> Result<Option<String>, Problem> {
-        let is_there = self.0.iter().any(|(given, _)| given == name);
-        if is_there { self.text(name, "...").map(Some) } else { Ok(None) }
+    pub fn take_optional_string(&mut self, name: &str) -> Result<Option<String>, Problem> {
+        let is_present = self.0.iter().any(|(field_name, _)| field_name == name);
+        if is_present { self.take_string(name, "...").map(Some) } else { Ok(None) }
     }
 
     /// Takes a list of texts, and none where it is missing.
-    pub fn texts(&mut self, name: &str) -> Result<Vec<String>, Problem> {
-        let Some(at) = self.0.iter().position(|(given, _)| given == name) else { return Ok(Vec::new()) };
-        serde_json::from_value(self.0.swap_remove(at).1)
-            .map_err(|_| bad(format!("'{name}' is a list of texts. Send {{\"{name}\": [\"app/\"]}}.")))
+    pub fn take_string_list(&mut self, name: &str) -> Result<Vec<String>, Problem> {
+        let Some(index) = self.0.iter().position(|(field_name, _)| field_name == name) else {
+            return Ok(Vec::new());
+        };
+        serde_json::from_value(self.0.swap_remove(index).1)
+            .map_err(|_| bad_field(format!("'{name}' is a list of texts. Send {{\"{name}\": [\"app/\"]}}.")))
     }
 
     /// Takes a field that is true or false, and false where it is missing.
-    pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
-        let at = self.0.iter().position(|(given, _)| given == name);
-        match at.map(|at| self.0.swap_remove(at).1) {
+    pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
+        let index = self.0.iter().position(|(field_name, _)| field_name == name);
+        match index.map(|index| self.0.swap_remove(index).1) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(flag),
-            Some(_) => {
-                Err(bad(format!("'{name}' is true or false. Send {{\"{name}\": true}}, or leave it out.")))
-            }
+            Some(_) => Err(bad_field(format!(
+                "'{name}' is true or false. Send {{\"{name}\": true}}, or leave it out."
+            ))),
         }
     }
 
     /// Takes a duration such as `30s` that must be there and lie within `least` and `most`.
-    pub fn duration(&mut self, name: &str, least: Duration, most: Duration) -> Result<Duration, Problem> {
-        let text = self.text(name, "30s")?;
-        let time = humantime::parse_duration(&text).ok();
-        time.filter(|time| (least..=most).contains(time)).ok_or_else(|| {
-            let (least, most) = (humantime::format_duration(least), humantime::format_duration(most));
-            bad(format!(
-                "'{name}' is a duration with its unit from {least} to {most}, not '{}'. Send \
+    pub fn take_duration(&mut self, name: &str, min: Duration, max: Duration) -> Result<Duration, Problem> {
+        let text = self.take_string(name, "30s")?;
+        let duration = humantime::parse_duration(&text).ok();
+        duration.filter(|duration| (min..=max).contains(duration)).ok_or_else(|| {
+            let (min, max) = (humantime::format_duration(min), humantime::format_duration(max));
+            bad_field(format!(
+                "'{name}' is a duration with its unit from {min} to {max}, not '{}'. Send \
                  {{\"{name}\": \"30s\"}}.",
-                shown(&text)
+                excerpt(&text)
             ))
         })
     }
 }
 
 /// Fields in the order in which they stand, one that stands twice included.
-impl<'de> Deserialize<'de> for Fields {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Object;
-        impl<'de> Visitor<'de> for Object {
-            type Value = Fields;
+impl<'de> Deserialize<'de> for JsonFields {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct ObjectVisitor;
+        impl<'de> Visitor<'de> for ObjectVisitor {
+            type Value = JsonFields;
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("an object")
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<JsonFields, A::Error> {
                 let mut fields = Vec::new();
                 while let Some(field) = map.next_entry()? {
                     fields.push(field);
                 }
-                Ok(Fields(fields))
+                Ok(JsonFields(fields))
             }
         }
-        from.deserialize_map(Object)
+        deserializer.deserialize_map(ObjectVisitor)
     }
 }
 
 /// JSON as it may have been saved into a file: with a byte-order mark.
-pub(crate) fn unmarked(json: &[u8]) -> Result<&[u8], Problem> {
+pub(crate) fn strip_bom(json: &[u8]) -> Result<&[u8], Problem> {
     model::text::strip_bom(json).map_err(|error| {
         let detail = format!("The body is no JSON: {error}. Nothing was done.");
         Problem::new(ProblemKind::BadJson, detail)
@@ -391,29 +407,31 @@ pub(crate) fn unmarked(json: &[u8]) -> Result<&[u8], Problem> {
 }
 
 /// A web page of another origin may send any body without being asked, but not with this type.
-fn is_json(parts: &Parts) -> Result<(), Problem> {
-    let sent = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let essence = sent.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
+fn require_json_content_type(parts: &Parts) -> Result<(), Problem> {
+    let content_type = parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let essence = content_type.and_then(|text| text.split(';').next()).unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         return Ok(());
     }
     let detail = "The body of this request is JSON. Send it with Content-Type: application/json.";
     Err(Problem::new(ProblemKind::UnsupportedMediaType, detail)
-        .with(header::ACCEPT, HeaderValue::from_static("application/json")))
+        .with_header(header::ACCEPT, HeaderValue::from_static("application/json")))
 }
 
-fn bad_json(error: &serde_json::Error, known: &[&str]) -> Problem {
-    let detail =
-        format!("The body is no JSON object ({error}). Send one with these fields: {}.", known.join(", "));
+fn bad_json(error: &serde_json::Error, allowed_fields: &[&str]) -> Problem {
+    let detail = format!(
+        "The body is no JSON object ({error}). Send one with these fields: {}.",
+        allowed_fields.join(", ")
+    );
     Problem::new(ProblemKind::BadJson, detail)
 }
 
-pub(crate) fn bad(detail: String) -> Problem {
+pub(crate) fn bad_field(detail: String) -> Problem {
     Problem::new(ProblemKind::BadField, detail)
 }
 
 /// The refusal of a long body in the words of this kind of body.
-fn json_too_large(problem: Problem) -> Problem {
+fn map_json_too_large(problem: Problem) -> Problem {
     if problem.kind != ProblemKind::ValueTooLarge {
         return problem;
     }
@@ -421,51 +439,51 @@ fn json_too_large(problem: Problem) -> Problem {
     Problem::new(ProblemKind::BodyTooLarge, detail)
 }
 
-fn shown(text: &str) -> String {
-    text.chars().take(SHOWN_CHARS_MAX).collect()
+fn excerpt(text: &str) -> String {
+    text.chars().take(EXCERPT_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn refused(body: &str) -> ProblemKind {
-        let taken =
-            Fields::parse(body.as_bytes(), &["peer"]).and_then(|mut fields| fields.text("peer", "n2"));
-        taken.unwrap_err().kind
+    fn parse_error_kind(body: &str) -> ProblemKind {
+        let result = JsonFields::parse(body.as_bytes(), &["peer"])
+            .and_then(|mut fields| fields.take_string("peer", "n2"));
+        result.unwrap_err().kind
     }
 
     #[test]
-    fn an_object_has_known_fields_each_given_once() {
+    fn rejects_malformed_json_and_unknown_or_duplicate_fields() {
         for body in [" {\"peer\": \"n2\"} ", "\u{feff}{\"peer\": \"n2\"}\r\n"] {
-            let mut fields = Fields::parse(body.as_bytes(), &["peer"]).unwrap();
-            assert_eq!(fields.text("peer", "n2").unwrap(), "n2");
+            let mut fields = JsonFields::parse(body.as_bytes(), &["peer"]).unwrap();
+            assert_eq!(fields.take_string("peer", "n2").unwrap(), "n2");
         }
         for body in ["", "{", "[]", "7", "null", "\"peer\"", "{\"peer\":\"a\"} x", "{\"peer\":}", "peer=n2"] {
-            assert_eq!(refused(body), ProblemKind::BadJson, "{body}");
+            assert_eq!(parse_error_kind(body), ProblemKind::BadJson, "{body}");
         }
         for body in ["{\"pear\":\"n2\"}", "{\"peer\":\"n2\",\"x\":1}", "{\"\":1}", "{\"Peer\":\"n2\"}"] {
-            assert_eq!(refused(body), ProblemKind::UnknownField, "{body}");
+            assert_eq!(parse_error_kind(body), ProblemKind::UnknownField, "{body}");
         }
         for body in ["{}", "{\"peer\":7}", "{\"peer\":null}", "{\"peer\":\"a\",\"p\\u0065er\":\"b\"}"] {
-            assert_eq!(refused(body), ProblemKind::BadField, "{body}");
+            assert_eq!(parse_error_kind(body), ProblemKind::BadField, "{body}");
         }
-        assert_eq!(refused(&"[".repeat(1_000_000)), ProblemKind::BadJson);
+        assert_eq!(parse_error_kind(&"[".repeat(1_000_000)), ProblemKind::BadJson);
     }
 
     #[test]
-    fn a_duration_has_a_unit_and_bounds() {
-        let (least, most) = (Duration::from_secs(1), Duration::from_secs(600));
-        let read = |text: &str| {
+    fn duration_requires_unit_and_must_be_in_range() {
+        let (min, max) = (Duration::from_secs(1), Duration::from_secs(600));
+        let parse = |text: &str| {
             let body = serde_json::json!({ "isolate": text }).to_string();
-            Fields::parse(body.as_bytes(), &["isolate"]).unwrap().duration("isolate", least, most)
+            JsonFields::parse(body.as_bytes(), &["isolate"]).unwrap().take_duration("isolate", min, max)
         };
         for (text, seconds) in [("30s", 30), ("1s", 1), ("10m", 600), ("1m 30s", 90), ("1000ms", 1)] {
-            assert_eq!(read(text).unwrap(), Duration::from_secs(seconds), "{text}");
+            assert_eq!(parse(text).unwrap(), Duration::from_secs(seconds), "{text}");
         }
         for text in ["", "30", "0s", "999ms", "601s", "-1s", "1h", "99999999999999999999s", "s"] {
-            assert_eq!(read(text).unwrap_err().kind, ProblemKind::BadField, "{text}");
+            assert_eq!(parse(text).unwrap_err().kind, ProblemKind::BadField, "{text}");
         }
-        assert!(read("").unwrap_err().detail.contains("from 1s to 10m"));
+        assert!(parse("").unwrap_err().detail.contains("from 1s to 10m"));
     }
 }

@@ -23,49 +23,52 @@ const UNIT_BYTES: usize = 1_024;
 /// So many bytes for all requests together; three quarters of them for those of one address.
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
-    free: Arc<Semaphore>,
-    units: usize,
-    addresses: AddressLimits,
+    available: Arc<Semaphore>,
+    total_units: usize,
+    address_limits: AddressLimits,
 }
 
 /// A part of it, given back when dropped.
 #[derive(Debug)]
-pub(crate) struct BudgetShare {
+pub(crate) struct BudgetReservation {
     units: Option<OwnedSemaphorePermit>,
-    counted: Option<AddressCount>,
+    address_permit: Option<AddressPermit>,
 }
 
 impl BodyBudget {
     pub fn new(bytes: usize) -> BodyBudget {
-        let most = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
-        let units = bytes.div_ceil(UNIT_BYTES).clamp(1, most);
+        let units_max = Semaphore::MAX_PERMITS.min(u32::MAX as usize);
+        let units = bytes.div_ceil(UNIT_BYTES).clamp(1, units_max);
         BodyBudget {
-            free: Arc::new(Semaphore::new(units)),
-            units,
-            addresses: AddressLimits::new(units - units / 4),
+            available: Arc::new(Semaphore::new(units)),
+            total_units: units,
+            address_limits: AddressLimits::new(units - units / 4),
         }
     }
 
     /// A share of nothing yet, for a request of this address.
-    pub fn share(&self, caller: Option<IpAddr>) -> BudgetShare {
-        BudgetShare { units: None, counted: caller.map(|address| self.addresses.none_yet(address)) }
+    pub fn empty_reservation(&self, client_ip: Option<IpAddr>) -> BudgetReservation {
+        BudgetReservation {
+            units: None,
+            address_permit: client_ip.map(|address| self.address_limits.empty_permit(address)),
+        }
     }
 
     /// Makes a share one for so many bytes; for more than there are, all of them.
-    pub fn grow(&self, share: &mut BudgetShare, bytes: usize) -> Result<(), Problem> {
-        let held = share.units.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let more = bytes.div_ceil(UNIT_BYTES).min(self.units).saturating_sub(held);
-        if more == 0 {
+    pub fn grow(&self, reservation: &mut BudgetReservation, bytes: usize) -> Result<(), Problem> {
+        let reserved = reservation.units.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let additional = bytes.div_ceil(UNIT_BYTES).min(self.total_units).saturating_sub(reserved);
+        if additional == 0 {
             return Ok(());
         }
-        let wanted = u32::try_from(more).unwrap_or(u32::MAX);
-        let units = Arc::clone(&self.free).try_acquire_many_owned(wanted).map_err(|_| overloaded())?;
-        if share.counted.as_mut().is_some_and(|counted| !counted.add(more)) {
+        let permits = u32::try_from(additional).unwrap_or(u32::MAX);
+        let units = Arc::clone(&self.available).try_acquire_many_owned(permits).map_err(|_| overloaded())?;
+        if reservation.address_permit.as_mut().is_some_and(|permit| !permit.try_grow(additional)) {
             return Err(overloaded());
         }
-        match &mut share.units {
-            Some(held) => held.merge(units),
-            None => share.units = Some(units),
+        match &mut reservation.units {
+            Some(existing) => existing.merge(units),
+            None => reservation.units = Some(units),
         }
         Ok(())
     }
@@ -74,28 +77,30 @@ impl BodyBudget {
 // Answers on their way to slow readers: their memory is bounded, as that of bodies on their way in is.
 
 /// Shorter answers are not counted: the connection's own buffers take more.
-const COUNTED_BYTES_MIN: usize = 64 * 1024;
+const BUDGETED_RESPONSE_BYTES_MIN: usize = 64 * 1024;
 
 /// Counts a long answer to this address until it was written or thrown away, or refuses it. Streams have places of their own.
-pub(crate) fn counted(
+pub(crate) fn charge_response(
     response: Response,
-    caller: Option<IpAddr>,
-    memory: &BodyBudget,
+    client_ip: Option<IpAddr>,
+    budget: &BodyBudget,
 ) -> Result<Response, Problem> {
     let length = response.body().size_hint().exact().and_then(|length| usize::try_from(length).ok());
-    let Some(length) = length.filter(|length| *length >= COUNTED_BYTES_MIN) else { return Ok(response) };
-    let mut share = memory.share(caller);
-    memory.grow(&mut share, length)?;
-    Ok(response.map(|body| Body::new(CountedBody { body, share: Arc::new(share) })))
+    let Some(length) = length.filter(|length| *length >= BUDGETED_RESPONSE_BYTES_MIN) else {
+        return Ok(response);
+    };
+    let mut reservation = budget.empty_reservation(client_ip);
+    budget.grow(&mut reservation, length)?;
+    Ok(response.map(|body| Body::new(BudgetedBody { body, reservation: Arc::new(reservation) })))
 }
 
 /// A body whose bytes hold a share of the memory for answers.
-struct CountedBody {
+struct BudgetedBody {
     body: Body,
-    share: Arc<BudgetShare>,
+    reservation: Arc<BudgetReservation>,
 }
 
-impl HttpBody for CountedBody {
+impl HttpBody for BudgetedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -103,10 +108,10 @@ impl HttpBody for CountedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let share = Arc::clone(&self.share);
+        let reservation = Arc::clone(&self.reservation);
         Pin::new(&mut self.body).poll_frame(context).map_ok(|frame| {
             // The connection keeps these bytes longer than the body.
-            frame.map_data(|data| Bytes::from_owner(Held { data, _share: share }))
+            frame.map_data(|data| Bytes::from_owner(BudgetedBytes { data, _reservation: reservation }))
         })
     }
 
@@ -119,12 +124,12 @@ impl HttpBody for CountedBody {
     }
 }
 
-struct Held {
+struct BudgetedBytes {
     data: Bytes,
-    _share: Arc<BudgetShare>,
+    _reservation: Arc<BudgetReservation>,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
@@ -136,20 +141,20 @@ impl AsRef<[u8]> for Held {
 #[derive(Debug, Clone)]
 pub(crate) struct AddressLimits {
     counts: Arc<Mutex<HashMap<IpAddr, usize>>>,
-    each_max: usize,
+    per_address_max: usize,
 }
 
 /// What is counted for an address, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct AddressCount {
+pub(crate) struct AddressPermit {
     limits: AddressLimits,
     address: IpAddr,
     count: usize,
 }
 
 impl AddressLimits {
-    pub fn new(each_max: usize) -> Self {
-        AddressLimits { counts: Arc::default(), each_max }
+    pub fn new(per_address_max: usize) -> Self {
+        AddressLimits { counts: Arc::default(), per_address_max }
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
@@ -157,37 +162,37 @@ impl AddressLimits {
     }
 
     /// One more; none where that address has as many as it may.
-    pub fn enter(&self, address: IpAddr) -> Option<AddressCount> {
-        let mut counted = self.none_yet(address);
-        counted.add(1).then_some(counted)
+    pub fn try_acquire(&self, address: IpAddr) -> Option<AddressPermit> {
+        let mut permit = self.empty_permit(address);
+        permit.try_grow(1).then_some(permit)
     }
 
     /// Nothing so far.
-    pub fn none_yet(&self, address: IpAddr) -> AddressCount {
-        AddressCount { limits: self.clone(), address: network(address), count: 0 }
+    pub fn empty_permit(&self, address: IpAddr) -> AddressPermit {
+        AddressPermit { limits: self.clone(), address: client_network(address), count: 0 }
     }
 }
 
-impl AddressCount {
+impl AddressPermit {
     /// So many more, if the address may have them beside what it has otherwise. An only one may be of any size.
-    pub fn add(&mut self, more: usize) -> bool {
+    pub fn try_grow(&mut self, additional: usize) -> bool {
         let mut counts = self.limits.lock();
-        let all = counts.entry(self.address).or_default();
-        if *all > self.count && *all + more > self.limits.each_max {
+        let address_total = counts.entry(self.address).or_default();
+        if *address_total > self.count && *address_total + additional > self.limits.per_address_max {
             return false;
         }
-        *all += more;
-        self.count += more;
+        *address_total += additional;
+        self.count += additional;
         true
     }
 }
 
-impl Drop for AddressCount {
+impl Drop for AddressPermit {
     fn drop(&mut self) {
         let mut counts = self.limits.lock();
-        if let Some(all) = counts.get_mut(&self.address) {
-            *all -= self.count;
-            if *all == 0 {
+        if let Some(address_total) = counts.get_mut(&self.address) {
+            *address_total -= self.count;
+            if *address_total == 0 {
                 counts.remove(&self.address);
             }
         }
@@ -195,7 +200,7 @@ impl Drop for AddressCount {
 }
 
 /// Whom an address stands for: of IPv6 everybody has a whole network.
-pub(crate) fn network(address: IpAddr) -> IpAddr {
+pub(crate) fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
@@ -207,38 +212,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_taken_is_missing_until_it_is_given_back() {
-        let memory = BodyBudget::new(8 * UNIT_BYTES);
-        let take = |caller: Option<u8>, units: usize| {
-            let mut share = memory.share(caller.map(|last| [10, 0, 0, last].into()));
-            memory.grow(&mut share, units * UNIT_BYTES).map(|()| share)
+    fn reservation_reduces_budget_until_dropped() {
+        let budget = BodyBudget::new(8 * UNIT_BYTES);
+        let reserve = |client_ip: Option<u8>, units: usize| {
+            let mut reservation =
+                budget.empty_reservation(client_ip.map(|last_octet| [10, 0, 0, last_octet].into()));
+            budget.grow(&mut reservation, units * UNIT_BYTES).map(|()| reservation)
         };
-        let mut share = take(None, 1).unwrap();
-        memory.grow(&mut share, 5 * UNIT_BYTES - 1).unwrap();
-        memory.grow(&mut share, UNIT_BYTES).unwrap();
-        assert!(take(None, 4).is_err() && take(None, 3).is_ok());
-        drop(share);
-        let of_one = take(Some(1), 5).unwrap();
-        assert!(take(Some(1), 2).is_err(), "three quarters are for one address");
-        assert!(take(Some(2), 3).is_ok() && take(Some(1), 1).is_ok());
-        drop(of_one);
-        assert!(take(Some(1), 100).is_ok(), "more than there is takes all there is");
+        let mut reservation = reserve(None, 1).unwrap();
+        budget.grow(&mut reservation, 5 * UNIT_BYTES - 1).unwrap();
+        budget.grow(&mut reservation, UNIT_BYTES).unwrap();
+        assert!(reserve(None, 4).is_err() && reserve(None, 3).is_ok());
+        drop(reservation);
+        let first_client = reserve(Some(1), 5).unwrap();
+        assert!(reserve(Some(1), 2).is_err(), "three quarters are for one address");
+        assert!(reserve(Some(2), 3).is_ok() && reserve(Some(1), 1).is_ok());
+        drop(first_client);
+        assert!(reserve(Some(1), 100).is_ok(), "more than there is takes all there is");
     }
 
     #[test]
-    fn an_address_has_its_share_and_no_more() {
+    fn enforces_per_address_limit() {
         let limits = AddressLimits::new(2);
-        let [one, other] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
-        let held = [limits.enter(one).unwrap(), limits.enter(one).unwrap()];
-        assert!(limits.enter(one).is_none() && limits.enter(other).is_some());
-        drop(held);
-        let mut large = limits.enter(one).unwrap();
-        assert!(large.add(7) && limits.enter(one).is_none(), "an only one may be of any size");
-        drop((large, limits.none_yet(other)));
+        let [first, second] = [[10, 0, 0, 1], [10, 0, 0, 2]].map(IpAddr::from);
+        let permits = [limits.try_acquire(first).unwrap(), limits.try_acquire(first).unwrap()];
+        assert!(limits.try_acquire(first).is_none() && limits.try_acquire(second).is_some());
+        drop(permits);
+        let mut large = limits.try_acquire(first).unwrap();
+        assert!(large.try_grow(7) && limits.try_acquire(first).is_none(), "an only one may be of any size");
+        drop((large, limits.empty_permit(second)));
         assert!(limits.lock().is_empty(), "what has ended is forgotten");
-        let [one, same, other, mapped] =
+        let [first, same_network, second, mapped] =
             ["2001:db8::1", "2001:db8::ffff:1", "2001:db8:0:1::1", "::ffff:10.0.0.1"]
-                .map(|text| network(text.parse().unwrap()));
-        assert!(one == same && one != other && mapped == IpAddr::from([10, 0, 0, 1]));
+                .map(|text| client_network(text.parse().unwrap()));
+        assert!(first == same_network && first != second && mapped == IpAddr::from([10, 0, 0, 1]));
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
-use crate::budget::{AddressCount, AddressLimits, network};
+use crate::budget::{AddressLimits, AddressPermit, client_network};
 
 /// How often a full table is searched again for a connection that has become idle.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ impl Activity {
     }
 
     /// Returns `None` if the connection was evicted. The request must not run then, because its response would be lost.
-    pub fn begin_request(self: &Arc<Self>) -> Option<ActiveRequest> {
+    pub fn start_request(self: &Arc<Self>) -> Option<ActiveRequest> {
         let mut state = self.lock();
         if state.evicted {
             return None;
@@ -55,7 +55,7 @@ impl Activity {
     }
 
     /// Records that all buffered output has been written to the socket.
-    pub fn flushed(&self) {
+    pub fn record_flush(&self) {
         let mut state = self.lock();
         if state.requests == 0 {
             state.idle_since.get_or_insert_with(Instant::now);
@@ -92,60 +92,69 @@ impl Drop for ActiveRequest {
     }
 }
 
-struct Entry {
+struct ConnectionEntry {
     network: IpAddr,
     activity: Arc<Activity>,
     task: AbortHandle,
-    _counted: AddressCount,
+    _address_permit: AddressPermit,
 }
 
 /// The tasks of all connections.
 pub(crate) struct Connections {
     tasks: JoinSet<()>,
     /// The connections that count towards the limits.
-    admitted: HashMap<Id, Entry>,
-    addresses: AddressLimits,
+    admitted: HashMap<Id, ConnectionEntry>,
+    address_limits: AddressLimits,
     total_max: usize,
-    evict_after: Duration,
+    eviction_idle_time: Duration,
 }
 
 impl Connections {
-    /// Only connections that have been idle for `evict_after` are closed to admit others.
-    pub fn new(total_max: usize, each_max: usize, evict_after: Duration) -> Self {
+    /// Only connections that have been idle for `eviction_idle_time` are closed to admit others.
+    pub fn new(total_max: usize, per_address_max: usize, eviction_idle_time: Duration) -> Self {
         Self {
             tasks: JoinSet::new(),
             admitted: HashMap::new(),
-            addresses: AddressLimits::new(each_max),
+            address_limits: AddressLimits::new(per_address_max),
             total_max: total_max.max(1),
-            evict_after,
+            eviction_idle_time,
         }
     }
 
     /// Waits until there is capacity for a connection from this address. Returns `None` at once if the address has reached its
     /// own limit and none of its connections can be evicted.
-    pub async fn admit(&mut self, address: IpAddr) -> Option<AddressCount> {
-        self.remove_ended();
-        let counted = match self.addresses.enter(address) {
-            Some(counted) => counted,
-            None if self.evict_longest_idle(Some(network(address))) => self.addresses.enter(address)?,
+    pub async fn admit(&mut self, address: IpAddr) -> Option<AddressPermit> {
+        self.reap_finished();
+        let address_permit = match self.address_limits.try_acquire(address) {
+            Some(address_permit) => address_permit,
+            None if self.evict_longest_idle(Some(client_network(address))) => {
+                self.address_limits.try_acquire(address)?
+            }
             None => return None,
         };
         while self.admitted.len() >= self.total_max && !self.evict_longest_idle(None) {
-            let _ = tokio::time::timeout(SEARCH_INTERVAL, self.remove_next_ended()).await;
+            let _ = tokio::time::timeout(SEARCH_INTERVAL, self.reap_next()).await;
         }
-        Some(counted)
+        Some(address_permit)
     }
 
     /// Runs a connection that was admitted.
     pub fn spawn(
         &mut self,
-        (address, counted): (IpAddr, AddressCount),
+        (address, address_permit): (IpAddr, AddressPermit),
         activity: Arc<Activity>,
         connection: impl Future<Output = ()> + Send + 'static,
     ) {
         let task = self.tasks.spawn(connection);
-        self.admitted
-            .insert(task.id(), Entry { network: network(address), activity, task, _counted: counted });
+        self.admitted.insert(
+            task.id(),
+            ConnectionEntry {
+                network: client_network(address),
+                activity,
+                task,
+                _address_permit: address_permit,
+            },
+        );
     }
 
     /// Runs a connection that is only told that it is refused. It does not count towards the limits.
@@ -154,37 +163,40 @@ impl Connections {
     }
 
     /// Waits for a connection to end, and removes it. Never returns while there is none.
-    pub async fn remove_next_ended(&mut self) {
+    pub async fn reap_next(&mut self) {
         match self.tasks.join_next_with_id().await {
-            Some(ended) => self.remove(ended),
+            Some(join_result) => self.remove(join_result),
             None => std::future::pending().await,
         }
     }
 
     /// Closes all connections, and returns how many were still open.
     pub fn close_all(mut self) -> usize {
-        self.remove_ended();
+        self.reap_finished();
         self.tasks.len()
     }
 
-    fn remove_ended(&mut self) {
-        while let Some(ended) = self.tasks.try_join_next_with_id() {
-            self.remove(ended);
+    fn reap_finished(&mut self) {
+        while let Some(join_result) = self.tasks.try_join_next_with_id() {
+            self.remove(join_result);
         }
     }
 
-    fn remove(&mut self, ended: Result<(Id, ()), JoinError>) {
-        self.admitted.remove(&ended.map_or_else(|error| error.id(), |(id, ())| id));
+    fn remove(&mut self, join_result: Result<(Id, ()), JoinError>) {
+        self.admitted.remove(&join_result.map_or_else(|error| error.id(), |(id, ())| id));
     }
 
     /// Closes the longest idle connection, of one network or of all. Returns whether there was one.
     ///
     /// This scans the table. An ordered index would put a shared lock on the path of every request.
-    fn evict_longest_idle(&mut self, of: Option<IpAddr>) -> bool {
-        let candidates = self.admitted.values().filter(|entry| of.is_none_or(|of| of == entry.network));
+    fn evict_longest_idle(&mut self, only_network: Option<IpAddr>) -> bool {
+        let candidates = self
+            .admitted
+            .values()
+            .filter(|entry| only_network.is_none_or(|only_network| only_network == entry.network));
         let idle = candidates.filter_map(|entry| Some((entry.activity.lock().idle_since?, entry)));
         let Some((since, entry)) = idle.min_by_key(|(since, _)| *since) else { return false };
-        if since.elapsed() < self.evict_after || !entry.activity.evict(since) {
+        if since.elapsed() < self.eviction_idle_time || !entry.activity.evict(since) {
             return false;
         }
         tracing::debug!(from = %entry.network, idle = ?since.elapsed(), "closing an idle connection to admit a new one");
@@ -200,17 +212,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_and_an_eviction_exclude_each_other() {
+    fn request_and_eviction_are_mutually_exclusive() {
         let activity = Activity::new();
         let idle_since = || activity.lock().idle_since;
-        let accepted = idle_since().unwrap();
-        let request = activity.begin_request().unwrap();
-        activity.flushed();
-        assert!(!activity.evict(accepted), "a request is running");
+        let accepted_at = idle_since().unwrap();
+        let request = activity.start_request().unwrap();
+        activity.record_flush();
+        assert!(!activity.evict(accepted_at), "a request is running");
         drop(request);
         assert_eq!(idle_since(), None, "the response is still buffered");
-        activity.flushed();
+        activity.record_flush();
         assert!(activity.evict(idle_since().unwrap()));
-        assert!(activity.begin_request().is_none());
+        assert!(activity.start_request().is_none());
     }
 }

@@ -12,34 +12,35 @@ use axum::response::Response;
 use bytes::Bytes;
 use model::Key;
 
-use crate::accept::{self, varies};
-use crate::access::{Permission, Required};
-use crate::app::{App, json};
-use crate::body::{Upload, unmeasured};
-use crate::layers::Admitted;
+use crate::accept::{self, with_vary_accept};
+use crate::access::{AuthRequirement, Permission};
+use crate::app::{App, json_response};
+use crate::body::{BodyGuard, empty_body_without_length};
+use crate::middleware::AdmittedRequest;
 use crate::options::{
-    self, AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, other_version, parse_ttl, tags,
+    self, AS_OF, CONTEXT, EXPIRES, ReadOptions, SIBLINGS, WriteOptions, parse_etags, parse_ttl,
+    version_mismatch,
 };
 use crate::problem::{Problem, ProblemKind, bad_ttl, not_found};
-use crate::service::{DeleteRequest, PutRequest, Read, Service, Version};
+use crate::service::{DeleteRequest, GetResponse, PutRequest, Service, Version};
 use crate::target::{self, Query};
 use crate::view::rfc3339;
-use crate::watch::{self, Waiting};
+use crate::watch::{self, LongPoll};
 
 /// About as many headers as an answer has.
-const HEADERS: usize = 12;
+const HEADER_CAPACITY: usize = 12;
 /// What a value is when nobody said.
-const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
+const OCTET_STREAM: HeaderValue = HeaderValue::from_static("application/octet-stream");
 
 /// The key of a request, in its path or its query, and what else the query says. Whoever may not do with that key what is asked is
 /// refused.
-pub(crate) struct OneKey(Key, Query);
+pub(crate) struct KeyRequest(Key, Query);
 
-impl<S: Sync> FromRequestParts<S> for OneKey {
+impl<S: Sync> FromRequestParts<S> for KeyRequest {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        let (permission, known): (_, &[&str]) = match parts.method {
+        let (permission, allowed_params): (_, &[&str]) = match parts.method {
             Method::PUT => (Permission::Write, &["key", "ttl", "add", "w", "timeout"]),
             Method::DELETE => (Permission::Write, &["key", "w", "timeout"]),
             _ => (Permission::Read, &["key", "siblings", "r", "timeout", "wait"]),
@@ -48,184 +49,198 @@ impl<S: Sync> FromRequestParts<S> for OneKey {
             Some(raw) => {
                 // By a path no query names it, too.
                 (
-                    target::key_of_path(raw)?,
-                    Query::parse(parts.uri.query(), known.get(1..).unwrap_or_default())?,
+                    target::key_from_path(raw)?,
+                    Query::parse(parts.uri.query(), allowed_params.get(1..).unwrap_or_default())?,
                 )
             }
             None => {
-                let mut query = Query::parse(parts.uri.query(), known)?;
+                let mut query = Query::parse(parts.uri.query(), allowed_params)?;
                 let key = query.take("key").ok_or_else(|| {
                     let detail =
                         "Say which key: put it after /v1/kv/, or into ?key=. DELETE takes a ?prefix=, too.";
                     Problem::new(ProblemKind::KeyMissing, detail)
                 })?;
-                (target::key(key)?, query)
+                (target::key_from_bytes(key)?, query)
             }
         };
-        Admitted::of(parts)?.access.key(permission, &key)?;
-        Ok(OneKey(key, query))
+        AdmittedRequest::from_parts(parts)?.access.check_key(permission, &key)?;
+        Ok(KeyRequest(key, query))
     }
 }
 
 /// PUT of one key.
 pub(crate) async fn put<S: Service>(
     State(app): State<Arc<App<S>>>,
-    OneKey(key, mut query): OneKey,
-    mut body: Upload,
+    KeyRequest(key, mut query): KeyRequest,
+    mut body: BodyGuard,
     request: Request,
 ) -> Result<Response, Problem> {
-    let sent = request.headers();
-    let (ttl, add) = (ttl(query.take("ttl"))?, query.flag("add")?);
-    let options = WriteOptions::of(&mut query, sent)?;
-    options::refuse_partial(sent)?;
-    let content_type = options::content_type(sent)?;
-    let context = options::context(sent)?;
+    let request_headers = request.headers();
+    let (ttl, add) = (parse_ttl_param(query.take("ttl"))?, query.take_bool("add")?);
+    let options = WriteOptions::from_request(&mut query, request_headers)?;
+    options::reject_partial_or_encoded(request_headers)?;
+    let content_type = options::parse_content_type(request_headers)?;
+    let context = options::parse_context(request_headers)?;
     if add && context.is_some() {
         let detail = "'add' replaces nothing, and a context token says what to replace. Send one of the two.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
-    let (value, _share) = app.read_value(&mut body).await?;
+    let (value, _reservation) = app.read_value(&mut body).await?;
     let request = PutRequest { key, value, content_type, context, add, ttl, options };
-    let written = app.service.put(request).await?;
-    let status = if written.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
-    let mut response = empty(status);
+    let put_response = app.service.put(request).await?;
+    let status = if put_response.created { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
+    let mut response = empty_response(status);
     let headers = response.headers_mut();
-    headers.insert(header::ETAG, options::etag(&written.etag)?);
-    headers.insert(SIBLINGS, HeaderValue::from(written.siblings));
-    put_expires(headers, written.expires_ms);
-    put_context(headers, written.context)?;
+    headers.insert(header::ETAG, options::etag_header(&put_response.etag)?);
+    headers.insert(SIBLINGS, HeaderValue::from(put_response.siblings));
+    set_expires_header(headers, put_response.expires_ms);
+    set_context_header(headers, put_response.context)?;
     Ok(response)
 }
 
 /// How long a value is to live. Whether it may is the service's to say.
-fn ttl(given: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
-    let Some(bytes) = given else { return Ok(None) };
+fn parse_ttl_param(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+    let Some(bytes) = param else { return Ok(None) };
     let text = String::from_utf8_lossy(&bytes);
-    parse_ttl(&text).map(Some).map_err(|wrong| bad_ttl(&wrong.to_string()))
+    parse_ttl(&text).map(Some).map_err(|error| bad_ttl(&error.to_string()))
 }
 
 /// DELETE of one key.
 pub(crate) async fn delete<S: Service>(
     State(app): State<Arc<App<S>>>,
-    OneKey(key, mut query): OneKey,
+    KeyRequest(key, mut query): KeyRequest,
     request: Request,
 ) -> Result<Response, Problem> {
-    let options = WriteOptions::of(&mut query, request.headers())?;
-    let context = options::context(request.headers())?;
-    let deleted = app.service.delete(DeleteRequest { key, context, options }).await?;
-    let mut response = empty(StatusCode::NO_CONTENT);
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(deleted.siblings));
-    put_context(response.headers_mut(), deleted.context)?;
+    let options = WriteOptions::from_request(&mut query, request.headers())?;
+    let context = options::parse_context(request.headers())?;
+    let delete_response = app.service.delete(DeleteRequest { key, context, options }).await?;
+    let mut response = empty_response(StatusCode::NO_CONTENT);
+    response.headers_mut().insert(SIBLINGS, HeaderValue::from(delete_response.siblings));
+    set_context_header(response.headers_mut(), delete_response.context)?;
     Ok(response)
 }
 
 /// GET and HEAD of one key.
 pub(crate) async fn get<S: Service>(
     State(app): State<Arc<App<S>>>,
-    OneKey(key, mut query): OneKey,
+    KeyRequest(key, mut query): KeyRequest,
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
-    let options = ReadOptions::of(&mut query, &parts.headers)?;
-    let (all, wait) = (query.flag("siblings")?, watch::wait_time(query.take("wait"))?);
+    let options = ReadOptions::from_request(&mut query, &parts.headers)?;
+    let (include_siblings, wait) =
+        (query.take_bool("siblings")?, watch::parse_wait_timeout(query.take("wait"))?);
     match wait {
-        None => get_now(&app, key, (all, parts.method == Method::HEAD), options, &parts.headers).await,
-        Some(time) if !all => get_news(&app, key, time, options, &parts).await,
-        Some(_) => Err(waits_for_all()),
+        None => {
+            get_immediately(
+                &app,
+                key,
+                (include_siblings, parts.method == Method::HEAD),
+                options,
+                &parts.headers,
+            )
+            .await
+        }
+        Some(wait_timeout) if !include_siblings => long_poll(&app, key, wait_timeout, options, &parts).await,
+        Some(_) => Err(wait_with_siblings_error()),
     }
 }
 
-async fn get_now<S: Service>(
+async fn get_immediately<S: Service>(
     app: &App<S>,
     key: Key,
-    how: (bool, bool),
+    read_flags: (bool, bool),
     options: ReadOptions,
-    sent: &HeaderMap,
+    headers: &HeaderMap,
 ) -> Result<Response, Problem> {
     // Before the value is read: what is known later may be of a later value.
-    let as_of = options::time(app.service.agreed());
-    match (read(app, key, how, options, sent).await, as_of) {
+    let as_of = options::timestamp_header(app.service.majority_sync_time_ms());
+    match (read_key(app, key, read_flags, options, headers).await, as_of) {
         (Ok(mut response), Some(as_of)) => {
             response.headers_mut().insert(AS_OF, as_of);
             Ok(response)
         }
         // That there is nothing is an answer, too.
         (Err(problem), Some(as_of)) if problem.kind == ProblemKind::KeyNotFound => {
-            Err(problem.with(AS_OF, as_of))
+            Err(problem.with_header(AS_OF, as_of))
         }
-        (answer, _) => answer,
+        (result, _) => result,
     }
 }
 
-async fn read<S: Service>(
+async fn read_key<S: Service>(
     app: &App<S>,
     key: Key,
-    (all, is_head): (bool, bool),
+    (include_siblings, is_head): (bool, bool),
     options: ReadOptions,
-    sent: &HeaderMap,
+    headers: &HeaderMap,
 ) -> Result<Response, Problem> {
-    let wanted = tags(sent, &header::IF_MATCH)?;
-    let Some(read) = app.service.get(key.clone(), options).await? else {
+    let if_match = parse_etags(headers, &header::IF_MATCH)?;
+    let Some(entry) = app.service.get(key.clone(), options).await? else {
         return Err(not_found(&key, "Nothing is stored under"));
     };
-    let Some(winner) = read.winner() else {
-        return deleted(&key, read.context);
+    let Some(winner) = entry.winner() else {
+        return tombstone_response(&key, entry.context);
     };
-    let count = read.siblings.len();
-    let shown = if all { read.siblings.as_slice() } else { std::slice::from_ref(winner) };
-    if !wanted.is_none_or(|wanted| shown.iter().all(|version| wanted.names(&version.etag, false))) {
-        return Err(other_version(&winner.etag, count));
+    let sibling_count = entry.siblings.len();
+    let returned = if include_siblings { entry.siblings.as_slice() } else { std::slice::from_ref(winner) };
+    if !if_match.is_none_or(|tags| returned.iter().all(|version| tags.names(&version.etag, false))) {
+        return Err(version_mismatch(&winner.etag, sibling_count));
     }
-    let mut response = if all { varies(all_siblings(&key, &read, sent)?) } else { value(winner, sent)? };
-    response.headers_mut().insert(SIBLINGS, HeaderValue::from(count));
+    let mut response = if include_siblings {
+        with_vary_accept(siblings_response(&key, &entry, headers)?)
+    } else {
+        value_response(winner, headers)?
+    };
+    response.headers_mut().insert(SIBLINGS, HeaderValue::from(sibling_count));
     // No token may cover what its holder was not shown. Of several siblings a HEAD shows not even the tags.
-    if count == 1 || (all && !is_head) {
-        let Read { context, .. } = read;
-        put_context(response.headers_mut(), context)?;
+    if sibling_count == 1 || (include_siblings && !is_head) {
+        let GetResponse { context, .. } = entry;
+        set_context_header(response.headers_mut(), context)?;
     }
     Ok(response)
 }
 
 /// Answers as a GET does, once there is something that the client does not hold, or the time is over.
-async fn get_news<S: Service>(
+async fn long_poll<S: Service>(
     app: &App<S>,
     key: Key,
-    time: Duration,
+    wait_timeout: Duration,
     options: ReadOptions,
     parts: &Parts,
 ) -> Result<Response, Problem> {
-    let sent = &parts.headers;
-    let mut waiting = Waiting::begin(app, &key, time, sent).await?;
+    let headers = &parts.headers;
+    let mut poll = LongPoll::start(app, &key, wait_timeout, headers).await?;
     loop {
-        let answer = get_now(app, key.clone(), (false, false), options.clone(), sent).await;
-        if waiting.is_news(&answer) || !waiting.rings().await {
-            return answer;
+        let result = get_immediately(app, key.clone(), (false, false), options.clone(), headers).await;
+        if poll.should_respond(&result) || !poll.changed().await {
+            return result;
         }
         // The token may have been revoked while the client waited.
-        app.access(Required::Keys, parts).await?.key(Permission::Read, &key)?;
+        app.authorize(AuthRequirement::KeyAccess, parts).await?.check_key(Permission::Read, &key)?;
     }
 }
 
-fn waits_for_all() -> Problem {
+fn wait_with_siblings_error() -> Problem {
     let detail = "'wait' is for the value of a plain GET. Leave 'siblings' out, and ask for all of them when \
                   Mangrove-Siblings says that there are several.";
     Problem::new(ProblemKind::BadParameter, detail)
 }
 
 /// The value of the greatest dot, or 304 to a client that holds it.
-fn value(winner: &Version, sent: &HeaderMap) -> Result<Response, Problem> {
-    let etag = options::etag(&winner.etag)?;
-    let mut response = if options::holds(sent, &etag) {
-        with_status(StatusCode::NOT_MODIFIED, unmeasured())
+fn value_response(winner: &Version, request_headers: &HeaderMap) -> Result<Response, Problem> {
+    let etag = options::etag_header(&winner.etag)?;
+    let mut response = if options::matches_if_none_match(request_headers, &etag) {
+        response_with_status(StatusCode::NOT_MODIFIED, empty_body_without_length())
     } else {
         let mut response = Response::new(Body::from(winner.value.clone()));
-        response.headers_mut().reserve(HEADERS);
-        let stored = winner.content_type.as_deref().and_then(|text| HeaderValue::from_str(text).ok());
-        response.headers_mut().insert(header::CONTENT_TYPE, stored.unwrap_or(OCTETS));
+        response.headers_mut().reserve(HEADER_CAPACITY);
+        let stored_type = winner.content_type.as_deref().and_then(|text| HeaderValue::from_str(text).ok());
+        response.headers_mut().insert(header::CONTENT_TYPE, stored_type.unwrap_or(OCTET_STREAM));
         response
     };
     let headers = response.headers_mut();
-    put_expires(headers, winner.expires_ms);
+    set_expires_header(headers, winner.expires_ms);
     headers.insert(header::ETAG, etag);
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     // Anyone who may write chooses the content: a browser must not run it as this node's own page.
@@ -236,49 +251,49 @@ fn value(winner: &Version, sent: &HeaderMap) -> Result<Response, Problem> {
 
 /// 404 where all was deleted or has expired; with the token of a tombstone, which was shown whole, for there is
 /// nothing to show.
-fn deleted(key: &Key, context: Option<String>) -> Result<Response, Problem> {
-    let mut problem = not_found(key, "Nothing is left under").with(SIBLINGS, HeaderValue::from(0_u64));
-    if let Some(token) = context {
-        problem = problem.with(CONTEXT, token_value(token)?);
+fn tombstone_response(key: &Key, context: Option<String>) -> Result<Response, Problem> {
+    let mut problem = not_found(key, "Nothing is left under").with_header(SIBLINGS, HeaderValue::from(0_u64));
+    if let Some(context_token) = context {
+        problem = problem.with_header(CONTEXT, context_header_value(context_token)?);
     }
     Err(problem)
 }
 
-fn put_expires(headers: &mut HeaderMap, millis: Option<u64>) {
-    if let Some(value) = options::time(millis) {
+fn set_expires_header(headers: &mut HeaderMap, expires_ms: Option<u64>) {
+    if let Some(value) = options::timestamp_header(expires_ms) {
         headers.insert(EXPIRES, value);
     }
 }
 
-fn put_context(headers: &mut HeaderMap, context: Option<String>) -> Result<(), Problem> {
-    if let Some(token) = context {
-        headers.insert(CONTEXT, token_value(token)?);
+fn set_context_header(headers: &mut HeaderMap, context: Option<String>) -> Result<(), Problem> {
+    if let Some(context_token) = context {
+        headers.insert(CONTEXT, context_header_value(context_token)?);
     }
     Ok(())
 }
 
-fn token_value(token: String) -> Result<HeaderValue, Problem> {
-    HeaderValue::from_maybe_shared(Bytes::from(token))
+fn context_header_value(context_token: String) -> Result<HeaderValue, Problem> {
+    HeaderValue::from_maybe_shared(Bytes::from(context_token))
         .map_err(|_| Problem::internal("a context token that no header can hold"))
 }
 
-fn empty(status: StatusCode) -> Response {
-    with_status(status, Body::empty())
+fn empty_response(status: StatusCode) -> Response {
+    response_with_status(status, Body::empty())
 }
 
-fn with_status(status: StatusCode, body: Body) -> Response {
+fn response_with_status(status: StatusCode, body: Body) -> Response {
     let mut response = Response::new(body);
-    response.headers_mut().reserve(HEADERS);
+    response.headers_mut().reserve(HEADER_CAPACITY);
     *response.status_mut() = status;
     response
 }
 
 /// Every sibling, the one of the greatest dot first: as JSON, or in parts to a client that would rather have those.
-fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Problem> {
-    if wants_multipart(sent) {
-        return multipart(read, rand::random());
+fn siblings_response(key: &Key, entry: &GetResponse, headers: &HeaderMap) -> Result<Response, Problem> {
+    if prefers_multipart(headers) {
+        return multipart_response(entry, rand::random());
     }
-    let siblings = read.siblings.iter().map(|sibling| Sibling {
+    let siblings = entry.siblings.iter().map(|sibling| Sibling {
         value: sibling.value.clone(),
         content_type: sibling.content_type.clone(),
         etag: sibling.etag.clone(),
@@ -286,7 +301,7 @@ fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Pr
         time: rfc3339(sibling.dot.hlc.millis()),
         expires: sibling.expires_ms.and_then(rfc3339),
     });
-    json(&SiblingsView { key: key.clone(), siblings: siblings.collect() })
+    json_response(&SiblingsView { key: key.clone(), siblings: siblings.collect() })
 }
 
 // All siblings of a key as parts of one body (RFC 2046, 5.1), for clients that want the bytes as they are.
@@ -294,62 +309,65 @@ fn all_siblings(key: &Key, read: &Read, sent: &HeaderMap) -> Result<Response, Pr
 const MULTIPART: &str = "multipart/mixed";
 const JSON: &str = "application/json";
 /// What a part takes beside its value, about.
-const PART_BYTES: usize = 256;
+const PART_OVERHEAD_BYTES: usize = 256;
 
 /// Whether a client would rather have parts than JSON: it names them in Accept, and JSON not before them.
-fn wants_multipart(sent: &HeaderMap) -> bool {
+fn prefers_multipart(headers: &HeaderMap) -> bool {
     let mut best = ("", 0);
-    for (kind, weight) in accept::named(sent) {
-        let known = [MULTIPART, JSON].into_iter().find(|known| known.eq_ignore_ascii_case(kind));
-        let (Some(kind), Some(weight)) = (known, weight) else { continue };
+    for (media_type, weight) in accept::media_ranges(headers) {
+        let supported =
+            [MULTIPART, JSON].into_iter().find(|supported| supported.eq_ignore_ascii_case(media_type));
+        let (Some(media_type), Some(weight)) = (supported, weight) else { continue };
         if weight > best.1 {
-            best = (kind, weight);
+            best = (media_type, weight);
         }
     }
     best.0 == MULTIPART
 }
 
 /// Every sibling, the one of the greatest dot first. `boundary` is nothing that whoever wrote a value could foresee.
-fn multipart(read: &Read, boundary: u128) -> Result<Response, Problem> {
+fn multipart_response(entry: &GetResponse, boundary: u128) -> Result<Response, Problem> {
     let boundary = format!("{boundary:032x}");
-    let values: usize = read.siblings.iter().map(|sibling| sibling.value.len() + PART_BYTES).sum();
-    let mut body = Vec::with_capacity(values + PART_BYTES);
-    for sibling in &read.siblings {
-        body.extend_from_slice(part_head(&boundary, sibling).as_bytes());
+    let parts_bytes: usize =
+        entry.siblings.iter().map(|sibling| sibling.value.len() + PART_OVERHEAD_BYTES).sum();
+    let mut body = Vec::with_capacity(parts_bytes + PART_OVERHEAD_BYTES);
+    for sibling in &entry.siblings {
+        body.extend_from_slice(part_headers(&boundary, sibling).as_bytes());
         body.extend_from_slice(&sibling.value);
         body.extend_from_slice(b"\r\n");
     }
     body.extend_from_slice(format!("--{boundary}--\r\n").as_bytes());
     let mut response = Response::new(Body::from(body));
-    let kind = HeaderValue::from_str(&format!("{MULTIPART}; boundary={boundary}"))
+    let content_type = HeaderValue::from_str(&format!("{MULTIPART}; boundary={boundary}"))
         .map_err(|_| Problem::internal("a boundary that no header can hold"))?;
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     Ok(response)
 }
 
 /// What stands before a value. Its content type holds no line's end: the API takes none that does.
-fn part_head(boundary: &str, sibling: &Version) -> String {
-    let kind = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
-    let mut head = format!("--{boundary}\r\nContent-Type: {kind}\r\nETag: \"{}\"\r\n", sibling.etag);
-    let expires = options::time(sibling.expires_ms);
-    if let Some(at) = expires.as_ref().and_then(|at| at.to_str().ok()) {
-        head.push_str(&format!("{EXPIRES}: {at}\r\n"));
+fn part_headers(boundary: &str, sibling: &Version) -> String {
+    let content_type = sibling.content_type.as_deref().unwrap_or("application/octet-stream");
+    let mut text = format!("--{boundary}\r\nContent-Type: {content_type}\r\nETag: \"{}\"\r\n", sibling.etag);
+    let expires = options::timestamp_header(sibling.expires_ms);
+    if let Some(expires_at) = expires.as_ref().and_then(|expires_at| expires_at.to_str().ok()) {
+        text.push_str(&format!("{EXPIRES}: {expires_at}\r\n"));
     }
-    head.push_str("\r\n");
-    head
+    text.push_str("\r\n");
+    text
 }
 
 #[cfg(test)]
-pub(crate) mod described {
-    use crate::openapi::describe::*;
+pub(crate) mod spec {
+    use crate::openapi::builder::*;
     use utoipa::openapi::Required;
 
-    const KEY: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
-    const QUORUM: &[ProblemKind] = &[NotSoManyMembers, TooFewMembers];
-    const READ: &[ProblemKind] = &[KeyNotFound, ConditionFailed, TooFewAnswers, NotSeenYet];
-    const WRITE: &[ProblemKind] =
+    const KEY_PROBLEMS: &[ProblemKind] = &[KeyEmpty, KeyTooLong, BadContext, BadHeader];
+    const QUORUM_PROBLEMS: &[ProblemKind] = &[ClusterTooSmall, TooFewMembers];
+    const READ_PROBLEMS: &[ProblemKind] =
+        &[KeyNotFound, ConditionFailed, TooFewResponses, ContextNotReplicated];
+    const WRITE_PROBLEMS: &[ProblemKind] =
         &[ConditionFailed, ContextTooLarge, UnsupportedCondition, Stopped, TooFewCopies];
-    const PUT: &[ProblemKind] = &[
+    const PUT_PROBLEMS: &[ProblemKind] = &[
         BadTtl,
         BadBody,
         TooManySiblings,
@@ -358,92 +376,92 @@ pub(crate) mod described {
         RequestTimeout,
         DiskNearlyFull,
     ];
-    const ETAG: Sent = ("ETag", "The version of the value.");
-    const SIBLINGS: Sent = ("Mangrove-Siblings", "How many siblings the key has; 0 is a delete.");
-    const CONTEXT: Sent =
+    const ETAG: HeaderSpec = ("ETag", "The version of the value.");
+    const SIBLINGS: HeaderSpec = ("Mangrove-Siblings", "How many siblings the key has; 0 is a delete.");
+    const CONTEXT: HeaderSpec =
         ("Mangrove-Context", "What was seen, for the next write; where every sibling was shown.");
-    const EXPIRES: Sent =
+    const EXPIRES: HeaderSpec =
         ("Mangrove-Expires", "When the value expires, in RFC 3339; not there where it does not.");
-    const AS_OF: Sent = (
+    const AS_OF: HeaderSpec = (
         "Mangrove-As-Of",
         "All that more than half of the members held at this time is in the answer, or was replaced; where that is known.",
     );
 
-    pub(crate) fn operations() -> Vec<At> {
+    pub(crate) fn operations() -> Vec<Endpoint> {
         let path = "/v1/kv/{key}";
         vec![
-            At(path, Put, put("put", "Store a value").takes([take::key_in_path()])),
-            At(
+            Endpoint(path, Put, put("put", "Store a value").parameters([take::key_in_path()])),
+            Endpoint(
                 "/v1/kv",
                 Put,
-                put("putByQuery", "Store a value under a key named in the query").takes([key()]),
+                put("putByQuery", "Store a value under a key named in the query").parameters([key_param()]),
             ),
-            At(path, Get, get()),
-            At(path, Head, head()),
-            At(path, Delete, delete()),
+            Endpoint(path, Get, get()),
+            Endpoint(path, Head, head()),
+            Endpoint(path, Delete, delete()),
         ]
     }
 
-    fn key() -> utoipa::openapi::path::Parameter {
+    fn key_param() -> utoipa::openapi::path::Parameter {
         take::key_in_query(Required::True)
     }
 
-    fn put(id: &str, summary: &str) -> Described {
-        let text = "The body, whole and as it is, becomes the value. Without a context token it replaces all that the node asked \
+    fn put(id: &str, summary: &str) -> OperationSpec {
+        let description = "The body, whole and as it is, becomes the value. Without a context token it replaces all that the node asked \
                     holds; with one exactly what its holder was shown.";
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES];
-        Described::new(id, summary, text)
+        OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
-            .takes(take::write_options())
-            .takes(take::of_a_put())
-            .takes(take::conditions())
-            .takes([take::context("What was seen, and is replaced."), take::kept_type()])
-            .reads(
+            .parameters(take::write_options())
+            .parameters(take::put_params())
+            .parameters(take::write_conditions())
+            .parameters([take::context("What was seen, and is replaced."), take::content_type_header()])
+            .request_body(
                 "The value, 0 bytes to the node's limit: 1 MiB by default.",
                 [bytes("application/octet-stream")],
             )
-            .answers(StatusCode::CREATED, "Stored: there was no value.", &headers, [])
-            .answers(StatusCode::NO_CONTENT, "Stored: there was a value, or several.", &headers, [])
-            .refuses(&[COMMON, KEY, QUORUM, WRITE, PUT])
+            .response(StatusCode::CREATED, "Stored: there was no value.", &headers, [])
+            .response(StatusCode::NO_CONTENT, "Stored: there was a value, or several.", &headers, [])
+            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS, PUT_PROBLEMS])
     }
 
-    fn read(id: &str, summary: &str, text: &str) -> Described {
+    fn read_operation(id: &str, summary: &str, description: &str) -> OperationSpec {
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
-        Described::new(id, summary, text)
+        OperationSpec::new(id, summary, description)
             .tag(tag::KEYS)
-            .takes([take::key_in_path()])
-            .takes(take::read_options())
-            .takes(take::of_a_get())
-            .takes([
+            .parameters([take::key_in_path()])
+            .parameters(take::read_options())
+            .parameters(take::get_params())
+            .parameters([
                 take::context("The answer is no older than what was seen."),
-                take::known_version(),
-                take::wanted_version(),
+                take::read_if_none_match(),
+                take::read_if_match(),
             ])
-            .answers(StatusCode::NOT_MODIFIED, "The client holds the latest version.", &headers, [])
-            .refuses(&[COMMON, KEY, QUORUM, READ])
+            .response(StatusCode::NOT_MODIFIED, "The client holds the latest version.", &headers, [])
+            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, READ_PROBLEMS])
     }
 
-    fn get() -> Described {
-        let text = "Of several siblings it is the latest; `siblings=true` shows all of them, as JSON or, by `Accept`, in parts.";
+    fn get() -> OperationSpec {
+        let description = "Of several siblings it is the latest; `siblings=true` shows all of them, as JSON or, by `Accept`, in parts.";
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
         // A program that is made from this takes the first type that it knows, and any type at all none does.
-        let shapes = [
+        let bodies = [
             bytes("application/octet-stream"),
             bytes("*/*"),
             json::<api::SiblingsView>(),
             bytes("multipart/mixed"),
         ];
-        read("get", "Read a value", text).answers(
+        read_operation("get", "Read a value", description).response(
             StatusCode::OK,
             "The value, or every sibling.",
             &headers,
-            shapes,
+            bodies,
         )
     }
 
-    fn head() -> Described {
+    fn head() -> OperationSpec {
         let headers = [ETAG, SIBLINGS, CONTEXT, EXPIRES, AS_OF];
-        read("head", "Ask for a value's version", "As GET, without the value.").answers(
+        read_operation("head", "Ask for a value's version", "As GET, without the value.").response(
             StatusCode::OK,
             "There is one.",
             &headers,
@@ -451,16 +469,16 @@ pub(crate) mod described {
         )
     }
 
-    fn delete() -> Described {
-        let text = "Answers the same whether or not there was a value. With a context token it deletes exactly what was seen.";
-        Described::new("delete", "Delete a key", text)
+    fn delete() -> OperationSpec {
+        let description = "Answers the same whether or not there was a value. With a context token it deletes exactly what was seen.";
+        OperationSpec::new("delete", "Delete a key", description)
             .tag(tag::KEYS)
-            .takes([take::key_in_path()])
-            .takes(take::write_options())
-            .takes(take::conditions())
-            .takes([take::context("What was seen, and is deleted.")])
-            .answers(StatusCode::NO_CONTENT, "Deleted, or there was nothing.", &[SIBLINGS, CONTEXT], [])
-            .refuses(&[COMMON, KEY, QUORUM, WRITE])
+            .parameters([take::key_in_path()])
+            .parameters(take::write_options())
+            .parameters(take::write_conditions())
+            .parameters([take::context("What was seen, and is deleted.")])
+            .response(StatusCode::NO_CONTENT, "Deleted, or there was nothing.", &[SIBLINGS, CONTEXT], [])
+            .problems(&[COMMON_PROBLEMS, KEY_PROBLEMS, QUORUM_PROBLEMS, WRITE_PROBLEMS])
     }
 }
 
@@ -469,8 +487,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_come_only_to_who_asks_for_them() {
-        for (accept, wanted) in [
+    fn uses_multipart_only_when_client_prefers_it() {
+        for (accept, expected) in [
             ("multipart/mixed", true),
             ("Multipart/Mixed; q=0.5", true),
             ("text/html, multipart/mixed;q=0.9, */*;q=0.1", true),
@@ -485,9 +503,9 @@ mod tests {
             ("*/*", false),
             ("", false),
         ] {
-            let sent = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accept))]);
-            assert_eq!(wants_multipart(&sent), wanted, "{accept}");
+            let headers = HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(accept))]);
+            assert_eq!(prefers_multipart(&headers), expected, "{accept}");
         }
-        assert!(!wants_multipart(&HeaderMap::new()));
+        assert!(!prefers_multipart(&HeaderMap::new()));
     }
 }

@@ -12,6 +12,7 @@
 
 mod accept;
 mod access;
+mod access_tokens;
 mod app;
 mod batch;
 mod body;
@@ -20,9 +21,9 @@ mod cluster;
 mod connections;
 mod dashboard;
 mod kv;
-mod layers;
 mod list;
 mod metrics;
+mod middleware;
 mod openapi;
 mod options;
 mod problem;
@@ -31,7 +32,6 @@ mod server;
 mod service;
 mod socket;
 mod target;
-mod tokens;
 mod transfer;
 mod tree;
 mod view;
@@ -42,34 +42,37 @@ use std::time::Duration;
 pub use api::operations::BATCH_OPERATIONS_MAX;
 
 pub use access::{Access, Rights};
+pub use access_tokens::{ACCESS_TOKEN_NAME_BYTES_MAX, AccessTokenRequest};
 pub use app::{RouterOptions, router};
-pub use layers::{Hosts, TracedRequest};
-pub use metrics::{Encoder, Histogram, METRICS, Metric, MetricGroup, MetricKind, Number, table as metric};
+pub use metrics::{
+    Encoder, Histogram, METRICS, Metric, MetricGroup, MetricKind, MetricValue, table as metric,
+};
+pub use middleware::{AllowedHosts, TracedRequest};
 pub use options::{ReadOptions, TtlError, WriteOptions, parse_ttl};
-pub use problem::{ProblemKind, sentence};
+pub use problem::{ProblemKind, to_sentence};
 pub use server::{ServeOptions, serve};
 pub use service::{
-    BatchRequest, DeleteRequest, Deleted, Got, Limits, ListItem, ListPage, ListRequest, ListRow, Operation,
-    Outcome, Outcomes, PutRequest, Read, Service, ServiceError, Version, Written,
+    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest,
+    DeleteResponse, GetResponse, Limits, ListItem, ListPage, ListRequest, ListRow, PutRequest, PutResponse,
+    Service, ServiceError, Version,
 };
-pub use tokens::{TOKEN_NAME_BYTES_MAX, TokenRequest};
-pub use transfer::{EXPORT_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};
-pub use tree::{CompareView, DifferView, PartView, TreePath};
+pub use transfer::{EXPORT_MEDIA_TYPE, ExportStream, IMPORT_BYTES_MAX, ImportRequest};
+pub use tree::{KeyDifference, RangeComparison, TreeComparison, TreePath};
 pub use view::{
-    AccessToken, ClusterView, DamageView, Evicted, Forgetting, MemberView, Moment, NewAccessToken, NodeView,
-    PairView, Readiness, RemovedView, SAMPLED_EVERY, SAMPLES_MAX, SampleView, WaitsFor, Warning, may_differ,
-    rfc3339,
+    AccessToken, ClusterView, DamageView, EvictionView, GcBlockerView, GcView, MemberView, NewAccessToken,
+    NodeView, PairView, Readiness, RemovedView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView, UnixMillis,
+    Warning, may_differ, rfc3339,
 };
 pub use watch::{
-    Bell, CutReason, EventId, EventIdError, ResetReason, WAIT_TIME_MAX, Watch, WatchRequest, beat,
-    changed_event, cut_event, reset_event,
+    ChangeStream, DisconnectReason, EventId, EventIdError, EventStream, ResetReason, WAIT_TIMEOUT_MAX,
+    WatchRequest, change_event, disconnect_event, heartbeat_event, reset_event,
 };
 
 /// Shortest time that a drill may last.
-pub const DRILL_TIME_MIN: Duration = Duration::from_secs(1);
+pub const DRILL_DURATION_MIN: Duration = Duration::from_secs(1);
 
 /// Longest time that a drill may last.
-pub const DRILL_TIME_MAX: Duration = Duration::from_secs(600);
+pub const DRILL_DURATION_MAX: Duration = Duration::from_secs(600);
 
 /// Longest time that a read or a write may be given for other members to take part.
 pub const TIMEOUT_MAX: Duration = Duration::from_secs(20);

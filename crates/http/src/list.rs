@@ -19,23 +19,23 @@ use model::{KEY_BYTES_MAX, Key};
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use crate::accept::{self, varies};
+use crate::accept::{self, with_vary_accept};
 use crate::access::{Access, Permission};
-use crate::app::{App, json};
-use crate::body::unmeasured;
-use crate::layers::Admitted;
+use crate::app::{App, json_response};
+use crate::body::empty_body_without_length;
+use crate::middleware::AdmittedRequest;
 use crate::options::CONTEXT;
 use crate::problem::{Problem, ProblemKind};
 use crate::service::{ListItem, ListPage, ListRequest, ListRow, Service};
-use crate::target::{Query, names};
+use crate::target::{Query, has_any_param};
 use crate::view::rfc3339;
 use crate::{LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX, kv};
 
-const PARAMETERS: [&str; 9] =
+const LIST_PARAMETERS: [&str; 9] =
     ["prefix", "start", "end", "limit", "reverse", "delimiter", "keys", "values", "count"];
 
 /// What a query asks for.
-struct Asked {
+struct ListOptions {
     request: ListRequest,
     as_text: bool,
 }
@@ -43,69 +43,74 @@ struct Asked {
 /// The keys of a range, in the form asked for; or with `?key=` that one.
 pub(crate) async fn list<S: Service>(
     State(app): State<Arc<App<S>>>,
-    Admitted { access, .. }: Admitted,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     mut request: Request,
 ) -> Result<Response, Problem> {
-    if names(request.uri().query(), &["key"]) {
+    if has_any_param(request.uri().query(), &["key"]) {
         let key = request.extract_parts().await?;
         return kv::get(State(app), key, request).await;
     }
     let (parts, _) = request.into_parts();
-    listing(&app, &parts, &access).await.map(varies)
+    list_range(&app, &parts, &access).await.map(with_vary_accept)
 }
 
-async fn listing<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
-    let mut query = Query::parse(parts.uri.query(), &PARAMETERS)?;
-    let range = range(&mut query)?;
-    access.range(Permission::Read, &range.prefix)?;
-    if query.flag("count")? {
-        if let Some(other) = query.left() {
+async fn list_range<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
+    let mut query = Query::parse(parts.uri.query(), &LIST_PARAMETERS)?;
+    let range = parse_range(&mut query)?;
+    access.check_prefix(Permission::Read, &range.prefix)?;
+    if query.take_bool("count")? {
+        if let Some(other) = query.first_remaining() {
             let detail = format!(
                 "'count' counts all keys of a range, and '{other}' says how a listing looks. Leave one of them away."
             );
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
-        return json(&ListView::Count(CountView { count: app.service.count(range).await? }));
+        return json_response(&ListView::Count(CountView { count: app.service.count(range).await? }));
     }
-    let wants_lines = wants_lines(&parts.headers);
-    let limit = limit(query.take("limit"), if wants_lines { u64::MAX } else { LIST_LIMIT_MAX as u64 })?;
-    let Asked { mut request, as_text } = asked(range, query)?;
-    if wants_lines {
-        let lines = Lines { request, as_text, limit: limit.unwrap_or(u64::MAX), access: access.clone() };
-        return stream(app, lines, parts).await;
+    let use_ndjson = accepts_ndjson(&parts.headers);
+    let limit = parse_limit(query.take("limit"), if use_ndjson { u64::MAX } else { LIST_LIMIT_MAX as u64 })?;
+    let ListOptions { mut request, as_text } = parse_list_options(range, query)?;
+    if use_ndjson {
+        let listing = StreamedListing {
+            request,
+            as_text,
+            remaining: limit.unwrap_or(u64::MAX),
+            access: access.clone(),
+        };
+        return stream_response(app, listing, parts).await;
     }
     request.limit = limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(LIST_LIMIT_DEFAULT);
-    let folds = !request.delimiter.is_empty();
+    let has_delimiter = !request.delimiter.is_empty();
     let ListPage { rows, next } = app.service.list(request).await?;
-    let folder = |row: &ListRow| match row {
-        ListRow::Folder(prefix) => Some(prefix.clone()),
+    let common_prefix = |row: &ListRow| match row {
+        ListRow::CommonPrefix(prefix) => Some(prefix.clone()),
         ListRow::Key(..) => None,
     };
-    json(&ListView::Page(PageView {
-        prefixes: folds.then(|| rows.iter().filter_map(folder).collect()),
+    json_response(&ListView::Page(PageView {
+        prefixes: has_delimiter.then(|| rows.iter().filter_map(common_prefix).collect()),
         items: rows
             .into_iter()
             .filter(|row| matches!(row, ListRow::Key(..)))
-            .map(|row| row_view(row, as_text))
+            .map(|row| to_row_view(row, as_text))
             .collect(),
         next,
     }))
 }
 
 /// Takes `prefix`, `start` and `end`.
-fn range(query: &mut Query) -> Result<KeyRange, Problem> {
+fn parse_range(query: &mut Query) -> Result<KeyRange, Problem> {
     Ok(KeyRange {
-        prefix: within_a_key("prefix", query.take("prefix"))?.unwrap_or_default(),
-        start: within_a_key("start", query.take("start"))?,
-        end: within_a_key("end", query.take("end"))?,
+        prefix: check_key_length("prefix", query.take("prefix"))?.unwrap_or_default(),
+        start: check_key_length("start", query.take("start"))?,
+        end: check_key_length("end", query.take("end"))?,
     })
 }
 
 /// Takes all that says how a listing looks, but the limit.
-fn asked(range: KeyRange, mut query: Query) -> Result<Asked, Problem> {
-    let reverse = query.flag("reverse")?;
-    let delimiter = within_a_key("delimiter", query.take("delimiter"))?.unwrap_or_default();
-    let keys = query.flag("keys")?;
+fn parse_list_options(range: KeyRange, mut query: Query) -> Result<ListOptions, Problem> {
+    let reverse = query.take_bool("reverse")?;
+    let delimiter = check_key_length("delimiter", query.take("delimiter"))?.unwrap_or_default();
+    let keys_only = query.take_bool("keys")?;
     let (values, as_text) = match query.take("values").as_deref() {
         None | Some(b"false") => (false, false),
         Some(b"true") => (true, false),
@@ -115,7 +120,7 @@ fn asked(range: KeyRange, mut query: Query) -> Result<Asked, Problem> {
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
     };
-    let show = match (keys, values) {
+    let show = match (keys_only, values) {
         (false, false) => Show::Heads,
         (true, false) => Show::Keys,
         (false, true) => Show::Values,
@@ -124,10 +129,10 @@ fn asked(range: KeyRange, mut query: Query) -> Result<Asked, Problem> {
             return Err(Problem::new(ProblemKind::BadParameter, detail));
         }
     };
-    Ok(Asked { request: ListRequest { range, reverse, delimiter, show, limit: 1 }, as_text })
+    Ok(ListOptions { request: ListRequest { range, reverse, delimiter, show, limit: 1 }, as_text })
 }
 
-pub(crate) fn within_a_key(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Problem> {
+pub(crate) fn check_key_length(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<Vec<u8>>, Problem> {
     match bytes {
         Some(bytes) if bytes.len() > KEY_BYTES_MAX => {
             let detail =
@@ -139,17 +144,17 @@ pub(crate) fn within_a_key(name: &str, bytes: Option<Vec<u8>>) -> Result<Option<
 }
 
 /// A `limit` of 1 to `most`, if there is one.
-fn limit(bytes: Option<Vec<u8>>, most: u64) -> Result<Option<u64>, Problem> {
+fn parse_limit(bytes: Option<Vec<u8>>, max: u64) -> Result<Option<u64>, Problem> {
     let Some(bytes) = bytes else { return Ok(None) };
     let digits =
         std::str::from_utf8(&bytes).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = digits.and_then(|text| text.parse().ok()).filter(|limit| (1..=most).contains(limit));
+    let number = digits.and_then(|text| text.parse().ok()).filter(|limit| (1..=max).contains(limit));
     number.map(Some).ok_or_else(|| {
-        let detail = if most == u64::MAX {
+        let detail = if max == u64::MAX {
             "'limit' is a number from 1 on. Leave it out for no limit.".to_owned()
         } else {
             format!(
-                "'limit' is a number from 1 to {most}. Go on from where the answer says 'next', or ask for any number \
+                "'limit' is a number from 1 to {max}. Go on from where the answer says 'next', or ask for any number \
                  with Accept: application/x-ndjson."
             )
         };
@@ -162,45 +167,45 @@ fn limit(bytes: Option<Vec<u8>>, most: u64) -> Result<Option<u64>, Problem> {
 const DELETE_PARAMETERS: [&str; 6] = ["prefix", "start", "end", "limit", "dry_run", "all"];
 
 /// Whether a query names a range: a part of one, and no key.
-pub(crate) fn names_a_range(query: Option<&str>) -> bool {
-    !names(query, &["key"]) && names(query, &DELETE_PARAMETERS)
+pub(crate) fn is_range_query(query: Option<&str>) -> bool {
+    !has_any_param(query, &["key"]) && has_any_param(query, &DELETE_PARAMETERS)
 }
 
 /// Deletes keys, or says how many that would be; or with `?key=` deletes that one.
 pub(crate) async fn delete<S: Service>(
     State(app): State<Arc<App<S>>>,
-    Admitted { access, .. }: Admitted,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     mut request: Request,
 ) -> Result<Response, Problem> {
-    if !names_a_range(request.uri().query()) {
+    if !is_range_query(request.uri().query()) {
         let key = request.extract_parts().await?;
         return kv::delete(State(app), key, request).await;
     }
-    about_one_key(request.headers())?;
+    reject_single_key_headers(request.headers())?;
     let mut query = Query::parse(request.uri().query(), &DELETE_PARAMETERS)?;
-    let range = range(&mut query)?;
-    access.range(Permission::Write, &range.prefix)?;
-    let limit = limit(query.take("limit"), u64::MAX)?;
-    let (dry_run, all) = (query.flag("dry_run")?, query.flag("all")?);
+    let range = parse_range(&mut query)?;
+    access.check_prefix(Permission::Write, &range.prefix)?;
+    let limit = parse_limit(query.take("limit"), u64::MAX)?;
+    let (dry_run, all) = (query.take_bool("dry_run")?, query.take_bool("all")?);
     if range.prefix.is_empty() && !all {
         let detail = "Without a 'prefix' this would delete keys of every kind. Nothing was deleted; give one, or say \
                       all=true.";
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     if dry_run {
-        let found = app.service.count(range).await?;
-        let keys = limit.map_or(found, |limit| limit.min(found));
-        return json(&DeletedView { keys, dry_run, next: None });
+        let matching = app.service.count(range).await?;
+        let keys = limit.map_or(matching, |limit| limit.min(matching));
+        return json_response(&DeletedView { keys, dry_run, next: None });
     }
     let RangeDeleted { keys, next } = app.service.delete_range(range, limit.unwrap_or(u64::MAX)).await?;
-    json(&DeletedView { keys, dry_run, next })
+    json_response(&DeletedView { keys, dry_run, next })
 }
 
 /// What is said of one key must not be taken for said of many.
-fn about_one_key(sent: &HeaderMap) -> Result<(), Problem> {
-    let mut about_one =
+fn reject_single_key_headers(headers: &HeaderMap) -> Result<(), Problem> {
+    let mut single_key_headers =
         [CONTEXT, header::IF_MATCH, header::IF_NONE_MATCH, header::IF_UNMODIFIED_SINCE].into_iter();
-    let Some(name) = about_one.find(|name| sent.contains_key(name)) else { return Ok(()) };
+    let Some(name) = single_key_headers.find(|name| headers.contains_key(name)) else { return Ok(()) };
     let detail =
         format!("{name} is about one key, and this deletes many. Nothing was deleted; leave it out.");
     Err(Problem::new(ProblemKind::BadHeader, detail))
@@ -212,28 +217,37 @@ fn about_one_key(sent: &HeaderMap) -> Result<(), Problem> {
 // else: between pages nothing is open in the store. The last line says whether all of it came.
 
 /// Rows that are read at a time.
-const ROWS_A_PAGE: usize = 1_024;
+const ROWS_PER_PAGE: usize = 1_024;
 /// Pages that wait for the client, beside the one on its way.
-const PAGES_WAITING_MAX: usize = 1;
+const QUEUED_PAGES_MAX: usize = 1;
 
 /// What is to be written.
-struct Lines {
+struct StreamedListing {
     pub request: ListRequest,
     /// Whether values are shown as text where they are.
     pub as_text: bool,
     /// How many rows at most.
-    pub limit: u64,
+    pub remaining: u64,
     /// Who asked.
     pub access: Access,
 }
 
 /// The answer, once its first page is there; without its body where that is not wanted.
-async fn stream<S: Service>(app: &App<S>, mut lines: Lines, parts: &Parts) -> Result<Response, Problem> {
-    let place = app.place_to_stream()?;
-    let first = app.service.list(lines.next_request()).await?;
+async fn stream_response<S: Service>(
+    app: &App<S>,
+    mut listing: StreamedListing,
+    parts: &Parts,
+) -> Result<Response, Problem> {
+    let permit = app.try_acquire_stream_permit()?;
+    let first_page = app.service.list(listing.next_request()).await?;
     let body = match parts.method {
-        Method::HEAD => unmeasured(),
-        _ => written(Arc::clone(&app.service), lines, first, (place, app.token_ends(parts))),
+        Method::HEAD => empty_body_without_length(),
+        _ => spawn_stream_body(
+            Arc::clone(&app.service),
+            listing,
+            first_page,
+            (permit, app.wait_for_revocation(parts)),
+        ),
     };
     let mut response = Response::new(body);
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON));
@@ -241,66 +255,68 @@ async fn stream<S: Service>(app: &App<S>, mut lines: Lines, parts: &Parts) -> Re
 }
 
 /// Goes on until all is written, or until it must end.
-fn written<S: Service>(
+fn spawn_stream_body<S: Service>(
     service: Arc<S>,
-    lines: Lines,
-    first: ListPage,
-    (place, ends): (OwnedSemaphorePermit, impl Future<Output = ()> + Send + 'static),
+    listing: StreamedListing,
+    first_page: ListPage,
+    (permit, revoked): (OwnedSemaphorePermit, impl Future<Output = ()> + Send + 'static),
 ) -> Body {
-    let (tell, told) = mpsc::channel(PAGES_WAITING_MAX);
+    let (sender, receiver) = mpsc::channel(QUEUED_PAGES_MAX);
     tokio::spawn(async move {
-        let _place = place;
+        let _permit = permit;
         tokio::select! {
             // An error is a client that has gone.
-            _ = lines.write(&*service, first, &tell) => {}
-            () = ends => {}
+            _ = listing.send_pages(&*service, first_page, &sender) => {}
+            () = revoked => {}
         }
     });
-    Body::from_stream(unfold(told, async |mut told| {
-        told.recv().await.map(|piece: Bytes| (Ok::<_, Infallible>(piece), told))
+    Body::from_stream(unfold(receiver, async |mut receiver| {
+        receiver.recv().await.map(|chunk: Bytes| (Ok::<_, Infallible>(chunk), receiver))
     }))
 }
 
-impl Lines {
+impl StreamedListing {
     fn next_request(&mut self) -> ListRequest {
-        self.request.limit = usize::try_from(self.limit).map_or(ROWS_A_PAGE, |left| left.min(ROWS_A_PAGE));
+        self.request.limit =
+            usize::try_from(self.remaining).map_or(ROWS_PER_PAGE, |remaining| remaining.min(ROWS_PER_PAGE));
         self.request.clone()
     }
 
-    async fn write<S: Service>(
+    async fn send_pages<S: Service>(
         mut self,
         service: &S,
         mut page: ListPage,
-        tell: &mpsc::Sender<Bytes>,
+        sender: &mpsc::Sender<Bytes>,
     ) -> Result<(), mpsc::error::SendError<Bytes>> {
         let mut count = 0;
         loop {
-            let rows = page.rows.len() as u64;
-            count += rows;
-            self.limit = self.limit.saturating_sub(rows);
+            let row_count = page.rows.len() as u64;
+            count += row_count;
+            self.remaining = self.remaining.saturating_sub(row_count);
             let next = match page.next.take() {
-                Some(next) if self.limit > 0 => next,
+                Some(next) if self.remaining > 0 => next,
                 next => {
-                    let end = LastLine { complete: true, count, next, problem: None };
-                    return tell.send(self.text(page, Some(&end))).await;
+                    let last_line = LastLine { complete: true, count, next, problem: None };
+                    return sender.send(self.encode_page(page, Some(&last_line))).await;
                 }
             };
-            self.go_on_from(&next);
-            let following = service.list(self.next_request());
-            let (following, sent) = tokio::join!(following, async { tell.send(self.text(page, None)).await });
-            sent?;
-            page = match following {
+            self.advance_to(&next);
+            let next_page = service.list(self.next_request());
+            let (next_page, send_result) =
+                tokio::join!(next_page, async { sender.send(self.encode_page(page, None)).await });
+            send_result?;
+            page = match next_page {
                 Ok(page) => page,
                 Err(error) => {
-                    let problem = Some(self.access.told(Problem::from(error)).document());
-                    let end = LastLine { complete: false, count, next: Some(next), problem };
-                    return tell.send(self.text(ListPage::default(), Some(&end))).await;
+                    let problem = Some(self.access.redact_problem(Problem::from(error)).to_document());
+                    let last_line = LastLine { complete: false, count, next: Some(next), problem };
+                    return sender.send(self.encode_page(ListPage::default(), Some(&last_line))).await;
                 }
             };
         }
     }
 
-    fn go_on_from(&mut self, next: &Key) {
+    fn advance_to(&mut self, next: &Key) {
         let next = Some(next.as_bytes().to_vec());
         if self.request.reverse {
             self.request.range.end = next;
@@ -309,24 +325,24 @@ impl Lines {
         }
     }
 
-    fn text(&self, page: ListPage, end: Option<&LastLine>) -> Bytes {
-        let mut text = Vec::with_capacity(page.rows.len() * 256 + 64);
+    fn encode_page(&self, page: ListPage, last_line: Option<&LastLine>) -> Bytes {
+        let mut buffer = Vec::with_capacity(page.rows.len() * 256 + 64);
         for row in page.rows {
-            add(&mut text, &row_view(row, self.as_text));
+            append_json_line(&mut buffer, &to_row_view(row, self.as_text));
         }
-        if let Some(end) = end {
-            add(&mut text, end);
+        if let Some(last_line) = last_line {
+            append_json_line(&mut buffer, last_line);
         }
-        text.into()
+        buffer.into()
     }
 }
 
 /// Adds a line.
-pub(crate) fn add(text: &mut Vec<u8>, line: &impl Serialize) {
+pub(crate) fn append_json_line(buffer: &mut Vec<u8>, line: &impl Serialize) {
     // Strings and numbers into memory: this cannot fail.
-    let written = serde_json::to_writer(&mut *text, line);
-    debug_assert!(written.is_ok());
-    text.push(b'\n');
+    let result = serde_json::to_writer(&mut *buffer, line);
+    debug_assert!(result.is_ok());
+    buffer.push(b'\n');
 }
 
 // The rows of a listing as JSON, and values in JSON.
@@ -335,8 +351,8 @@ pub(crate) fn add(text: &mut Vec<u8>, line: &impl Serialize) {
 pub(crate) const NDJSON: &str = "application/x-ndjson";
 
 /// True when a client asks for one object a line.
-fn wants_lines(sent: &HeaderMap) -> bool {
-    accept::asks_for(sent, NDJSON)
+fn accepts_ndjson(headers: &HeaderMap) -> bool {
+    accept::accepts_explicitly(headers, NDJSON)
 }
 
 /// True when this media type is that of one object a line, whatever its parameters.
@@ -345,7 +361,7 @@ pub(crate) fn is_ndjson(media_type: &str) -> bool {
 }
 
 /// A value as JSON shows it: as text where that was asked for and it is UTF-8, else as it is.
-pub(crate) fn content(value: Option<&Bytes>, as_text: bool) -> Content {
+pub(crate) fn to_content(value: Option<&Bytes>, as_text: bool) -> Content {
     match value.filter(|_| as_text).and_then(|value| str::from_utf8(value).ok()) {
         Some(text) => Content { value: None, text: Some(text.to_owned()) },
         None => Content { value: value.cloned(), text: None },
@@ -353,59 +369,59 @@ pub(crate) fn content(value: Option<&Bytes>, as_text: bool) -> Content {
 }
 
 /// One row of a listing.
-fn row_view(row: ListRow, as_text: bool) -> RowView {
+fn to_row_view(row: ListRow, as_text: bool) -> RowView {
     match row {
-        ListRow::Folder(prefix) => RowView::Folder(FolderView { prefix }),
+        ListRow::CommonPrefix(prefix) => RowView::Folder(FolderView { prefix }),
         ListRow::Key(key, None) => RowView::Name(NameView { key }),
         ListRow::Key(key, Some(item)) => {
-            let Content { value, text } = content(item.value.as_ref(), as_text);
-            RowView::Item(ItemView { listed: Listed { value, ..listed(key, item) }, text })
+            let Content { value, text } = to_content(item.value.as_ref(), as_text);
+            RowView::Item(ItemView { listed: Listed { value, ..to_listed(key, item) }, text })
         }
     }
 }
 
 /// A key with what there is to know of it.
-pub(crate) fn listed(key: Key, item: ListItem) -> Listed {
+pub(crate) fn to_listed(key: Key, item: ListItem) -> Listed {
     let ListItem { size, value, etag, content_type, dot, siblings, expires_ms } = item;
     let (time, expires) = (rfc3339(dot.hlc.millis()), expires_ms.and_then(rfc3339));
     Listed { key, size, etag, content_type, dot: dot.to_string(), time, siblings, expires, value }
 }
 
 #[cfg(test)]
-pub(crate) mod described {
-    use crate::openapi::describe::*;
+pub(crate) mod spec {
+    use crate::openapi::builder::*;
     use api::{DeletedView, LastLine, ListView, RowView};
 
-    pub(crate) fn operations() -> Vec<At> {
-        vec![At("/v1/kv", Get, list()), At("/v1/kv", Delete, delete())]
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![Endpoint("/v1/kv", Get, list()), Endpoint("/v1/kv", Delete, delete())]
     }
 
-    fn list() -> Described {
-        let about = "Live keys in key order, by bytes. A page of JSON says in `next` where to go on; with `Accept: \
+    fn list() -> OperationSpec {
+        let description = "Live keys in key order, by bytes. A page of JSON says in `next` where to go on; with `Accept: \
                      application/x-ndjson` any number comes as lines, of which the last says whether all came. With `?key=` this is \
                      a GET of that key.";
-        Described::new("list", "List keys", about)
-            .tag(tag::MANY)
-            .takes(take::range())
-            .takes(take::of_a_listing())
-            .answers(
+        OperationSpec::new("list", "List keys", description)
+            .tag(tag::BULK)
+            .parameters(take::range())
+            .parameters(take::list_params())
+            .response(
                 StatusCode::OK,
                 "A page, a count, or lines.",
                 &[],
-                [json::<ListView>(), lines::<RowView, LastLine>()],
+                [json::<ListView>(), ndjson::<RowView, LastLine>()],
             )
-            .refuses(&[COMMON, &[BadLimit]])
+            .problems(&[COMMON_PROBLEMS, &[BadLimit]])
     }
 
-    fn delete() -> Described {
-        let about = "Each key as a DELETE without a context token would. Where `next` is not null there is more to delete: ask again \
+    fn delete() -> OperationSpec {
+        let description = "Each key as a DELETE without a context token would. Where `next` is not null there is more to delete: ask again \
                      with it as `start`. With `?key=` this is a DELETE of that key.";
-        Described::new("deleteRange", "Delete the keys of a range", about)
-            .tag(tag::MANY)
-            .takes(take::range())
-            .takes(take::of_a_range_delete())
-            .shows::<DeletedView>("How many were deleted, or would be.")
-            .refuses(&[COMMON, &[BadLimit, BadHeader, KeyMissing, Stopped]])
+        OperationSpec::new("deleteRange", "Delete the keys of a range", description)
+            .tag(tag::BULK)
+            .parameters(take::range())
+            .parameters(take::range_delete_params())
+            .json_response::<DeletedView>("How many were deleted, or would be.")
+            .problems(&[COMMON_PROBLEMS, &[BadLimit, BadHeader, KeyMissing, Stopped]])
     }
 }
 
@@ -414,9 +430,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_text_only_where_that_is_wanted_and_possible() {
+    fn value_is_text_only_if_requested_and_valid_utf8() {
         let json = |value: &[u8], as_text| {
-            serde_json::to_string(&content(Some(&Bytes::copy_from_slice(value)), as_text)).unwrap()
+            serde_json::to_string(&to_content(Some(&Bytes::copy_from_slice(value)), as_text)).unwrap()
         };
         assert_eq!(json(b"hi\n", true), r#"{"text":"hi\n"}"#);
         assert_eq!(json(b"hi\n", false), r#"{"value":"aGkK"}"#);

@@ -20,7 +20,7 @@ use crate::view::rfc3339;
 const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// The greatest `w` and `r`.
-pub(crate) const HOW_MANY_MAX: u16 = 1_024;
+pub(crate) const REPLICA_COUNT_MAX: u16 = 1_024;
 
 /// The options of a PUT or a DELETE.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,44 +49,44 @@ pub struct ReadOptions {
 }
 
 impl WriteOptions {
-    pub(crate) fn of(query: &mut Query, sent: &HeaderMap) -> Result<Self, Problem> {
-        refuse_date(sent)?;
+    pub(crate) fn from_request(query: &mut Query, headers: &HeaderMap) -> Result<Self, Problem> {
+        reject_date_condition(headers)?;
         let conditions = Preconditions {
-            if_match: tags(sent, &header::IF_MATCH)?,
-            if_none_match: tags(sent, &header::IF_NONE_MATCH)?,
+            if_match: parse_etags(headers, &header::IF_MATCH)?,
+            if_none_match: parse_etags(headers, &header::IF_NONE_MATCH)?,
         };
-        let trace = traced(sent);
-        Ok(Self { w: how_many(query, "w")?, timeout: timeout(query)?, conditions, trace })
+        let trace = sampled_span(headers);
+        Ok(Self { w: parse_replica_count(query, "w")?, timeout: parse_timeout(query)?, conditions, trace })
     }
 }
 
 impl ReadOptions {
-    pub(crate) fn of(query: &mut Query, sent: &HeaderMap) -> Result<Self, Problem> {
-        let context = context(sent)?;
-        let trace = traced(sent);
-        Ok(Self { r: how_many(query, "r")?, timeout: timeout(query)?, context, trace })
+    pub(crate) fn from_request(query: &mut Query, headers: &HeaderMap) -> Result<Self, Problem> {
+        let context = parse_context(headers)?;
+        let trace = sampled_span(headers);
+        Ok(Self { r: parse_replica_count(query, "r")?, timeout: parse_timeout(query)?, context, trace })
     }
 }
 
-pub(crate) fn how_many(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
+pub(crate) fn parse_replica_count(query: &mut Query, name: &str) -> Result<HowMany, Problem> {
     let Some(bytes) = query.take(name) else { return Ok(HowMany::default()) };
-    let how_many = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
-    let how_many = how_many
-        .filter(|how_many| !matches!(how_many, HowMany::Members(number) if number.get() > HOW_MANY_MAX));
-    how_many.ok_or_else(|| {
+    let count = std::str::from_utf8(&bytes).ok().and_then(|text| text.parse().ok());
+    let count =
+        count.filter(|count| !matches!(count, HowMany::Members(number) if number.get() > REPLICA_COUNT_MAX));
+    count.ok_or_else(|| {
         let detail = format!(
-            "'{name}' is a number of members from 1 to {HOW_MANY_MAX}, or 'quorum', or 'all'. Write {name}=quorum, or leave it out for \
+            "'{name}' is a number of members from 1 to {REPLICA_COUNT_MAX}, or 'quorum', or 'all'. Write {name}=quorum, or leave it out for \
              this node alone."
         );
         Problem::new(ProblemKind::BadParameter, detail)
     })
 }
 
-pub(crate) fn timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
+pub(crate) fn parse_timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
     let Some(bytes) = query.take("timeout") else { return Ok(None) };
-    let given = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
-    let given = given.filter(|time| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(time));
-    given.map(Some).ok_or_else(|| {
+    let parsed = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
+    let parsed = parsed.filter(|duration| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(duration));
+    parsed.map(Some).ok_or_else(|| {
         let detail = format!(
             "'timeout' is a time with its unit, from 1 ms to {} s. Write timeout=2s, or leave it out.",
             TIMEOUT_MAX.as_secs()
@@ -96,8 +96,8 @@ pub(crate) fn timeout(query: &mut Query) -> Result<Option<Duration>, Problem> {
 }
 
 /// The tags of a condition, if it is there; its header may come in several lines, which are one list.
-pub(crate) fn tags(sent: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
-    let lines: Option<Vec<&str>> = sent.get_all(name).iter().map(|line| line.to_str().ok()).collect();
+pub(crate) fn parse_etags(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, Problem> {
+    let lines: Option<Vec<&str>> = headers.get_all(name).iter().map(|line| line.to_str().ok()).collect();
     match lines {
         Some(lines) if lines.is_empty() => Ok(None),
         lines => lines.and_then(|lines| lines.join(",").parse().ok()).map(Some).ok_or_else(|| {
@@ -112,8 +112,8 @@ pub(crate) fn tags(sent: &HeaderMap, name: &HeaderName) -> Result<Option<Tags>, 
 
 /// A write that says "only if" must not be done as if it did not, and by time that cannot be judged: clocks differ. Beside
 /// If-Match the date says nothing (RFC 9110, 13.1.4), and If-Modified-Since says something of reads alone (13.1.3).
-fn refuse_date(sent: &HeaderMap) -> Result<(), Problem> {
-    if !sent.contains_key(header::IF_UNMODIFIED_SINCE) || sent.contains_key(header::IF_MATCH) {
+fn reject_date_condition(headers: &HeaderMap) -> Result<(), Problem> {
+    if !headers.contains_key(header::IF_UNMODIFIED_SINCE) || headers.contains_key(header::IF_MATCH) {
         return Ok(());
     }
     let detail = "If-Unmodified-Since alone is not supported on a write, and nothing was stored. Send the ETag of a GET in \
@@ -122,8 +122,8 @@ fn refuse_date(sent: &HeaderMap) -> Result<(), Problem> {
 }
 
 /// What a client is shown of a key whose state does not meet its condition.
-pub(crate) fn condition_failed(tag: Option<String>, siblings: usize, context: Option<String>) -> Problem {
-    let found = match siblings {
+pub(crate) fn condition_failed(etag: Option<String>, siblings: usize, context: Option<String>) -> Problem {
+    let reason = match siblings {
         0 => "There is no value under the key".to_owned(),
         1 => "The key's value is not what the condition says".to_owned(),
         _ => format!(
@@ -131,27 +131,32 @@ pub(crate) fn condition_failed(tag: Option<String>, siblings: usize, context: Op
         ),
     };
     let detail = format!(
-        "{found}, as this node sees it. Nothing was stored; GET the key, and write again with the ETag of that answer."
+        "{reason}, as this node sees it. Nothing was stored; GET the key, and write again with the ETag of that answer."
     );
-    unmet(detail, tag, siblings, context)
+    precondition_problem(detail, etag, siblings, context)
 }
 
 /// The same where only a certain version was to be read.
-pub(crate) fn other_version(tag: &str, siblings: usize) -> Problem {
+pub(crate) fn version_mismatch(etag: &str, siblings: usize) -> Problem {
     let detail = "The key's value is not the one that If-Match says, as this node sees it. GET it without If-Match for what is \
                   there.";
-    unmet(detail.to_owned(), Some(tag.to_owned()), siblings, None)
+    precondition_problem(detail.to_owned(), Some(etag.to_owned()), siblings, None)
 }
 
-fn unmet(detail: String, tag: Option<String>, siblings: usize, context: Option<String>) -> Problem {
-    let header = |text: String| HeaderValue::from_str(&text).ok();
+fn precondition_problem(
+    detail: String,
+    etag: Option<String>,
+    siblings: usize,
+    context: Option<String>,
+) -> Problem {
+    let to_header_value = |text: String| HeaderValue::from_str(&text).ok();
     let mut problem =
-        Problem::new(ProblemKind::ConditionFailed, detail).with(SIBLINGS, HeaderValue::from(siblings));
-    if let Some(tag) = tag.and_then(|tag| header(format!("\"{tag}\""))) {
-        problem = problem.with(header::ETAG, tag);
+        Problem::new(ProblemKind::ConditionFailed, detail).with_header(SIBLINGS, HeaderValue::from(siblings));
+    if let Some(etag) = etag.and_then(|etag| to_header_value(format!("\"{etag}\""))) {
+        problem = problem.with_header(header::ETAG, etag);
     }
-    match context.and_then(header) {
-        Some(token) => problem.with(CONTEXT, token),
+    match context.and_then(to_header_value) {
+        Some(context_token) => problem.with_header(CONTEXT, context_token),
         None => problem,
     }
 }
@@ -176,23 +181,23 @@ pub(crate) const AS_OF: HeaderName = HeaderName::from_static("mangrove-as-of");
 pub(crate) const TRACE_PARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The span that a request hangs under. What is no such header counts as none: that is the standard's rule.
-pub(crate) fn trace_parent(sent: &HeaderMap) -> Option<TraceParent> {
-    sent.get(&TRACE_PARENT)?.to_str().ok()?.parse().ok()
+pub(crate) fn parse_trace_parent(headers: &HeaderMap) -> Option<TraceParent> {
+    headers.get(&TRACE_PARENT)?.to_str().ok()?.parse().ok()
 }
 
 /// The same where it is recorded.
-pub(crate) fn traced(sent: &HeaderMap) -> Option<SpanRef> {
-    trace_parent(sent).filter(|parent| parent.sampled).map(|parent| parent.span)
+pub(crate) fn sampled_span(headers: &HeaderMap) -> Option<SpanRef> {
+    parse_trace_parent(headers).filter(|parent| parent.sampled).map(|parent| parent.span)
 }
 
 /// A time in milliseconds since 1970, as a header shows it.
-pub(crate) fn time(millis: Option<u64>) -> Option<HeaderValue> {
+pub(crate) fn timestamp_header(millis: Option<u64>) -> Option<HeaderValue> {
     HeaderValue::from_str(&rfc3339(millis?)?).ok()
 }
 
 /// The Content-Type to keep with a value.
-pub(crate) fn content_type(sent: &HeaderMap) -> Result<Option<String>, Problem> {
-    let Some(value) = single(sent, &header::CONTENT_TYPE)? else {
+pub(crate) fn parse_content_type(headers: &HeaderMap) -> Result<Option<String>, Problem> {
+    let Some(value) = single_header(headers, &header::CONTENT_TYPE)? else {
         return Ok(None);
     };
     let text = value.to_str().ok().filter(|text| text.len() <= CONTENT_TYPE_BYTES_MAX);
@@ -207,21 +212,24 @@ pub(crate) fn content_type(sent: &HeaderMap) -> Result<Option<String>, Problem> 
 }
 
 /// The context token, not opened.
-pub(crate) fn context(sent: &HeaderMap) -> Result<Option<String>, Problem> {
-    let Some(value) = single(sent, &CONTEXT)? else {
+pub(crate) fn parse_context(headers: &HeaderMap) -> Result<Option<String>, Problem> {
+    let Some(value) = single_header(headers, &CONTEXT)? else {
         return Ok(None);
     };
-    let token = value.to_str().map_err(|_| {
+    let context_token = value.to_str().map_err(|_| {
         let detail =
             "A context token is printable ASCII. Send the Mangrove-Context of a GET unchanged, or none.";
         Problem::new(ProblemKind::BadContext, detail)
     })?;
-    Ok(Some(token.to_owned()))
+    Ok(Some(context_token.to_owned()))
 }
 
 /// A header that may be there once.
-pub(crate) fn single<'a>(sent: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a HeaderValue>, Problem> {
-    let mut values = sent.get_all(name).iter();
+pub(crate) fn single_header<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a HeaderValue>, Problem> {
+    let mut values = headers.get_all(name).iter();
     match (values.next(), values.next()) {
         (value, None) => Ok(value),
         _ => {
@@ -232,12 +240,12 @@ pub(crate) fn single<'a>(sent: &'a HeaderMap, name: &HeaderName) -> Result<Optio
 }
 
 /// A value is stored whole and as it is: what would be lost is refused.
-pub(crate) fn refuse_partial(sent: &HeaderMap) -> Result<(), Problem> {
-    if sent.contains_key(header::CONTENT_RANGE) {
+pub(crate) fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.contains_key(header::CONTENT_RANGE) {
         let detail = "A value is written whole. Nothing was stored; send all of it, without Content-Range.";
         return Err(Problem::new(ProblemKind::BadHeader, detail));
     }
-    let lines = sent.get_all(header::CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
+    let lines = headers.get_all(header::CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
     let mut encodings = lines.flat_map(|line| line.split(|byte| *byte == b',')).map(<[u8]>::trim_ascii);
     if encodings.all(|encoding| encoding.is_empty() || encoding.eq_ignore_ascii_case(b"identity")) {
         return Ok(());
@@ -245,18 +253,18 @@ pub(crate) fn refuse_partial(sent: &HeaderMap) -> Result<(), Problem> {
     let detail = "A Content-Encoding is not kept, so a GET could not give it back. Nothing was stored; send the value \
                   decoded, or as it is with a Content-Type that names its form.";
     Err(Problem::new(ProblemKind::UnsupportedEncoding, detail)
-        .with(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
+        .with_header(header::ACCEPT_ENCODING, HeaderValue::from_static("identity")))
 }
 
 /// An entity tag in its quotes.
-pub(crate) fn etag(tag: &str) -> Result<HeaderValue, Problem> {
+pub(crate) fn etag_header(tag: &str) -> Result<HeaderValue, Problem> {
     HeaderValue::from_maybe_shared(Bytes::from(["\"", tag, "\""].concat()))
         .map_err(|_| Problem::internal("an entity tag that no header can hold"))
 }
 
 /// True when If-None-Match says that the client holds this version.
-pub(crate) fn holds(sent: &HeaderMap, etag: &HeaderValue) -> bool {
-    let lists = sent.get_all(header::IF_NONE_MATCH).iter().filter_map(|list| list.to_str().ok());
+pub(crate) fn matches_if_none_match(headers: &HeaderMap, etag: &HeaderValue) -> bool {
+    let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|list| list.to_str().ok());
     let mut tags = lists.flat_map(|list| list.split(',')).map(str::trim);
     tags.any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag).as_bytes() == etag.as_bytes())
 }
@@ -268,14 +276,14 @@ pub(crate) fn holds(sent: &HeaderMap, etag: &HeaderValue) -> bool {
 const UNITS: [&str; 6] = ["ms", "s", "m", "h", "d", "w"];
 
 /// Longest part of a text that is repeated, in characters.
-const SHOWN_CHARS_MAX: usize = 64;
+const EXCERPT_CHARS_MAX: usize = 64;
 
 /// A text that is no time to live.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a time to live is a number with its unit (ms, s, m for minutes, h, d, w), not '{shown}'")]
+#[error("a time to live is a number with its unit (ms, s, m for minutes, h, d, w), not '{excerpt}'")]
 pub struct TtlError {
     /// What was given, cut where it is long.
-    pub shown: String,
+    pub excerpt: String,
 }
 
 /// A time to live: numbers, whole or with a decimal point, each with its unit. Whether a value may have it is not asked
@@ -284,10 +292,10 @@ pub struct TtlError {
 /// # Errors
 /// [`TtlError`].
 pub fn parse_ttl(text: &str) -> Result<Duration, TtlError> {
-    let letters = text.split(|letter: char| !letter.is_alphabetic()).filter(|unit| !unit.is_empty());
-    let known = letters.clone().count() > 0 && letters.clone().all(|unit| UNITS.contains(&unit));
-    let parsed = known.then(|| humantime::parse_duration(text).ok()).flatten();
-    parsed.ok_or_else(|| TtlError { shown: text.chars().take(SHOWN_CHARS_MAX).collect() })
+    let units = text.split(|character: char| !character.is_alphabetic()).filter(|unit| !unit.is_empty());
+    let has_valid_units = units.clone().count() > 0 && units.clone().all(|unit| UNITS.contains(&unit));
+    let parsed = has_valid_units.then(|| humantime::parse_duration(text).ok()).flatten();
+    parsed.ok_or_else(|| TtlError { excerpt: text.chars().take(EXCERPT_CHARS_MAX).collect() })
 }
 
 #[cfg(test)]
@@ -295,7 +303,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_a_time_to_live_and_what_is_none() {
+    fn parses_ttl_only_with_supported_units() {
         for (text, millis) in [
             ("1ms", 1),
             ("30s", 30_000),
@@ -315,7 +323,7 @@ mod tests {
         {
             assert!(parse_ttl(text).is_err(), "{text}");
         }
-        let long = parse_ttl(&"9".repeat(1_000)).unwrap_err();
-        assert_eq!(long.shown.len(), SHOWN_CHARS_MAX);
+        let error = parse_ttl(&"9".repeat(1_000)).unwrap_err();
+        assert_eq!(error.excerpt.len(), EXCERPT_CHARS_MAX);
     }
 }

@@ -11,15 +11,15 @@ use bytes::Bytes;
 use model::{Dot, HowMany, Key, SpanRef, TraceParent};
 
 use crate::access::Access;
-use crate::layers::TracedRequest;
+use crate::access_tokens::AccessTokenRequest;
 use crate::metrics::Encoder;
+use crate::middleware::TracedRequest;
 use crate::options::{ReadOptions, WriteOptions};
 use crate::problem::ProblemKind;
-use crate::tokens::TokenRequest;
 use crate::transfer::{ExportStream, ImportRequest};
-use crate::tree::{CompareView, TreePath};
-use crate::view::{AccessToken, ClusterView, Evicted, NewAccessToken, PairView, Readiness, SampleView};
-use crate::watch::{Bell, Watch, WatchRequest};
+use crate::tree::{TreeComparison, TreePath};
+use crate::view::{AccessToken, ClusterView, EvictionView, NewAccessToken, PairView, Readiness, SampleView};
+use crate::watch::{ChangeStream, EventStream, WatchRequest};
 
 /// The node, as the HTTP API sees it.
 ///
@@ -31,25 +31,28 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// Any [`ServiceError`]; its documentation says which of them leave the key untouched.
-    fn put(&self, request: PutRequest) -> impl Future<Output = Result<Written, ServiceError>> + Send;
+    fn put(&self, request: PutRequest) -> impl Future<Output = Result<PutResponse, ServiceError>> + Send;
 
     /// Reads all that is stored under a key. `None`: nothing is, not even a tombstone.
     ///
     /// # Errors
     /// [`ServiceError::NotReady`], [`ServiceError::Stopped`], [`ServiceError::Timeout`] or
-    /// [`ServiceError::Internal`]; by the options also [`ServiceError::BadContext`], [`ServiceError::NoSuchNumber`],
-    /// [`ServiceError::TooFewMembers`], [`ServiceError::TooFewAnswers`] and [`ServiceError::NotSeenYet`].
+    /// [`ServiceError::Internal`]; by the options also [`ServiceError::BadContext`], [`ServiceError::ClusterTooSmall`],
+    /// [`ServiceError::TooFewMembers`], [`ServiceError::TooFewResponses`] and [`ServiceError::ContextNotReplicated`].
     fn get(
         &self,
         key: Key,
         options: ReadOptions,
-    ) -> impl Future<Output = Result<Option<Read>, ServiceError>> + Send;
+    ) -> impl Future<Output = Result<Option<GetResponse>, ServiceError>> + Send;
 
     /// Deletes what the context covers, or all that is stored, and answers once durable.
     ///
     /// # Errors
     /// Any [`ServiceError`] but [`ServiceError::ValueTooLarge`].
-    fn delete(&self, request: DeleteRequest) -> impl Future<Output = Result<Deleted, ServiceError>> + Send;
+    fn delete(
+        &self,
+        request: DeleteRequest,
+    ) -> impl Future<Output = Result<DeleteResponse, ServiceError>> + Send;
 
     /// One page of live keys that have not expired, in byte order.
     ///
@@ -80,26 +83,29 @@ pub trait Service: Send + Sync + 'static {
     /// dropped.
     ///
     /// # Errors
-    /// [`ServiceError::NotReady`], [`ServiceError::NoSuchNumber`] and [`ServiceError::TooFewMembers`]: nothing was done.
-    fn batch(&self, request: BatchRequest) -> impl Future<Output = Result<Outcomes, ServiceError>> + Send;
+    /// [`ServiceError::NotReady`], [`ServiceError::ClusterTooSmall`] and [`ServiceError::TooFewMembers`]: nothing was done.
+    fn batch(
+        &self,
+        request: BatchRequest,
+    ) -> impl Future<Output = Result<BatchOutcomes, ServiceError>> + Send;
 
     /// Tells what changes under a prefix from now on, or since an event. Every write that begins after this has answered
     /// will be told.
     ///
     /// # Errors
     /// As [`Service::get`], and [`ServiceError::TooManyWatches`].
-    fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<Watch, ServiceError>> + Send;
+    fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<EventStream, ServiceError>> + Send;
 
     /// Rings at each change of one key from now on.
     ///
     /// # Errors
     /// As [`Service::watch`].
-    fn changes(&self, key: Key) -> impl Future<Output = Result<Bell, ServiceError>> + Send;
+    fn watch_key(&self, key: Key) -> impl Future<Output = Result<ChangeStream, ServiceError>> + Send;
     /// What this node holds in a range of tokens, all of one instant.
     ///
     /// # Errors
     /// As [`Service::get`].
-    fn tree(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
+    fn tree_range(&self, path: TreePath) -> impl Future<Output = Result<TreeRange, ServiceError>> + Send;
 
     /// Where this node and another member, of this name or id, differ in a range of tokens. Under writes some keys differ for a
     /// moment.
@@ -110,7 +116,7 @@ pub trait Service: Send + Sync + 'static {
         &self,
         peer: String,
         path: TreePath,
-    ) -> impl Future<Output = Result<CompareView, ServiceError>> + Send;
+    ) -> impl Future<Output = Result<TreeComparison, ServiceError>> + Send;
 
     /// Begins an export of all keys that begin with these bytes. What is written meanwhile may or may not be in it; each
     /// entry is whole.
@@ -131,42 +137,42 @@ pub trait Service: Send + Sync + 'static {
     /// as that has come there.
     ///
     /// # Errors
-    /// [`ServiceError::BadToken`]; [`ServiceError::NotReady`], [`ServiceError::Stopped`] and [`ServiceError::Internal`] where
+    /// [`ServiceError::BadAccessToken`]; [`ServiceError::NotReady`], [`ServiceError::Stopped`] and [`ServiceError::Internal`] where
     /// that cannot be told.
-    fn access(&self, token: &str) -> impl Future<Output = Result<Access, ServiceError>> + Send;
+    fn authenticate(&self, access_token: &str) -> impl Future<Output = Result<Access, ServiceError>> + Send;
 
     /// All access tokens that hold, by name.
     ///
     /// # Errors
     /// As [`Service::list`].
-    fn tokens(&self) -> impl Future<Output = Result<Vec<AccessToken>, ServiceError>> + Send;
+    fn list_access_tokens(&self) -> impl Future<Output = Result<Vec<AccessToken>, ServiceError>> + Send;
 
     /// Makes an access token, and gives its secret once.
     ///
     /// # Errors
-    /// As [`Service::put`], and [`ServiceError::TokenExists`].
-    fn make_token(
+    /// As [`Service::put`], and [`ServiceError::AccessTokenExists`].
+    fn create_access_token(
         &self,
-        request: TokenRequest,
+        request: AccessTokenRequest,
     ) -> impl Future<Output = Result<NewAccessToken, ServiceError>> + Send;
 
     /// Revokes an access token: this node refuses it from now on, and every other once it has heard of it.
     ///
     /// # Errors
-    /// As [`Service::delete`], and [`ServiceError::NoSuchToken`].
-    fn revoke_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
+    /// As [`Service::delete`], and [`ServiceError::NoSuchAccessToken`].
+    fn revoke_access_token(&self, name: String) -> impl Future<Output = Result<(), ServiceError>> + Send;
 
     /// The cluster as this node sees it. Answers also while the node is not ready.
-    fn cluster(&self) -> impl Future<Output = ClusterView> + Send;
+    fn cluster_view(&self) -> impl Future<Output = ClusterView> + Send;
 
     /// Each two members, and when they were last proven identical; none in a cluster of more than 50.
-    fn pairs(&self) -> Vec<PairView>;
+    fn member_pairs(&self) -> Vec<PairView>;
 
     /// What repair does and did. Answers also while the node is not ready.
     fn repairs(&self) -> impl Future<Output = Repairs> + Send;
 
     /// Writes down what this node measures of itself. Answers also while the node is not ready, and in time where its disk does not.
-    fn measure(&self, page: &mut Encoder) -> impl Future<Output = ()> + Send;
+    fn write_metrics(&self, encoder: &mut Encoder) -> impl Future<Output = ()> + Send;
 
     /// Begins a session with a member of this name or id, and answers before it is done. Where one
     /// with it is running already, that one does.
@@ -174,19 +180,19 @@ pub trait Service: Send + Sync + 'static {
     /// # Errors
     /// [`ServiceError::NoSuchMember`], [`ServiceError::NotAPeer`], [`ServiceError::MemberDown`],
     /// [`ServiceError::NotReady`], [`ServiceError::Stopped`] or [`ServiceError::Internal`].
-    fn repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
+    fn start_repair(&self, peer: String) -> impl Future<Output = Result<RepairBegun, ServiceError>> + Send;
 
     /// How far this node is that leaves its cluster, or would, and what nobody else is known to hold.
     ///
     /// # Errors
-    /// [`ServiceError::ActRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`].
-    fn leaving(&self) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
+    /// [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`].
+    fn leave_status(&self) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
 
     /// Has this node leave its cluster, by `force` at once and handing nothing over. Answers once it has left, or after
     /// some seconds while it goes on; asked again, how far it is.
     ///
     /// # Errors
-    /// [`ServiceError::ActRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`]; nothing has changed. After
+    /// [`ServiceError::AdminActionRefused`], [`ServiceError::NotReady`] or [`ServiceError::Internal`]; nothing has changed. After
     /// [`ServiceError::Timeout`] that is not known.
     fn leave(&self, force: bool) -> impl Future<Output = Result<Leave, ServiceError>> + Send;
 
@@ -199,13 +205,13 @@ pub trait Service: Send + Sync + 'static {
         &self,
         member: String,
         force: bool,
-    ) -> impl Future<Output = Result<Evicted, ServiceError>> + Send;
+    ) -> impl Future<Output = Result<EvictionView, ServiceError>> + Send;
 
     /// How things stood over the last hour, the latest at the end; at most [`crate::SAMPLES_MAX`].
     fn history(&self) -> Vec<SampleView>;
 
     /// Ends when the node begins to stop: answers that would go on for ever end then, too.
-    fn stopping(&self) -> impl Future<Output = ()> + Send + 'static;
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static;
 
     /// The drills that run. Answers also while the node is not ready.
     fn drills(&self) -> Drills;
@@ -215,20 +221,20 @@ pub trait Service: Send + Sync + 'static {
     ///
     /// # Errors
     /// [`ServiceError::DrillsNotAllowed`].
-    fn isolate(&self, time: Duration) -> Result<Drills, ServiceError>;
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError>;
 
     /// The latest time of which is known that this node holds all that more than half of the members held then, in milliseconds
     /// since 1970. `None`: not known. Cheap.
-    fn agreed(&self) -> Option<u64>;
+    fn majority_sync_time_ms(&self) -> Option<u64>;
 
     /// The span of a request that comes with this, or without any; `None`: it is not traced. Cheap.
-    fn span(&self, above: Option<TraceParent>) -> Option<SpanRef>;
+    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef>;
 
     /// How a request went that has such a span. Cheap.
-    fn traced(&self, request: TracedRequest);
+    fn finish_span(&self, request: TracedRequest);
 
     /// Whether this node serves reads and writes now, and if not, why. Cheap.
-    fn ready(&self) -> Readiness;
+    fn readiness(&self) -> Readiness;
 
     /// The limits in force. Asked once, when the router is made.
     fn limits(&self) -> Limits;
@@ -272,7 +278,7 @@ pub struct PutRequest {
 
 /// What a PUT did.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Written {
+pub struct PutResponse {
     /// True when the key had no sibling to show before: 201 instead of 204.
     pub created: bool,
     /// Siblings under the key after the write, the written one included: 1 or more.
@@ -288,7 +294,7 @@ pub struct Written {
 
 /// All that is stored under a key and has not expired.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Read {
+pub struct GetResponse {
     /// Every sibling, the one of the greatest dot first. Empty: deleted or expired.
     pub siblings: Vec<Version>,
     /// A context token that covers the whole entry. The API hands it on only to a client that
@@ -296,7 +302,7 @@ pub struct Read {
     pub context: Option<String>,
 }
 
-impl Read {
+impl GetResponse {
     /// The sibling a plain GET answers with: the one of the greatest dot. `None`: a tombstone.
     pub fn winner(&self) -> Option<&Version> {
         self.siblings.first()
@@ -331,7 +337,7 @@ pub struct DeleteRequest {
 
 /// What a DELETE left behind.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Deleted {
+pub struct DeleteResponse {
     /// Siblings that remain because the context did not cover them; mostly 0.
     pub siblings: usize,
     /// A context token that covers the tombstone. Set it only when no sibling remains.
@@ -372,7 +378,7 @@ pub enum ListRow {
     /// A key.
     Key(Key, Option<ListItem>),
     /// What the keys of a folder begin with, delimiter included.
-    Folder(Key),
+    CommonPrefix(Key),
 }
 
 /// What a listing shows of a key beside the key. All but `siblings` is the winner's, the sibling that a plain GET
@@ -397,14 +403,14 @@ pub struct ListItem {
 
 impl ListItem {
     /// Of a key that has so many siblings, of which this is the winner.
-    pub fn of(winner: &Version, siblings: usize, with_value: bool) -> Self {
+    pub fn from_winner(winner: &Version, sibling_count: usize, with_value: bool) -> Self {
         ListItem {
             size: winner.value.len() as u64,
             value: with_value.then(|| winner.value.clone()),
             etag: winner.etag.clone(),
             content_type: winner.content_type.clone(),
             dot: winner.dot,
-            siblings,
+            siblings: sibling_count,
             expires_ms: winner.expires_ms,
         }
     }
@@ -414,7 +420,7 @@ impl ListItem {
 #[derive(Debug, Clone, Default)]
 pub struct BatchRequest {
     /// What is to be done, in this order. Each write has its own conditions; how many members take part is said for all here.
-    pub operations: Vec<Operation>,
+    pub operations: Vec<BatchOperation>,
     /// How many members must have stored all writes durably before it is answered.
     pub w: HowMany,
     /// How long that may take, 1 ms to [`crate::TIMEOUT_MAX`]; `None`: the service's default.
@@ -425,7 +431,7 @@ pub struct BatchRequest {
 
 /// One operation of a batch.
 #[derive(Debug, Clone)]
-pub enum Operation {
+pub enum BatchOperation {
     /// As [`crate::Service::put`].
     Put(PutRequest),
     /// As [`crate::Service::get`], of which the winner is shown.
@@ -436,18 +442,18 @@ pub enum Operation {
 
 /// What an operation of a batch came to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum BatchOutcome {
     /// Of a put.
-    Put(Written),
+    Put(PutResponse),
     /// Of a get.
-    Get(Got),
+    Get(BatchGetResponse),
     /// Of a delete.
-    Delete(Deleted),
+    Delete(DeleteResponse),
 }
 
 /// What a get within a batch shows.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Got {
+pub struct BatchGetResponse {
     /// The sibling of the greatest dot; `None` where there is none.
     pub winner: Option<Version>,
     /// How many siblings the key has.
@@ -457,7 +463,7 @@ pub struct Got {
 }
 
 /// The answer to each operation of a batch, in their order.
-pub type Outcomes = Vec<Result<Outcome, ServiceError>>;
+pub type BatchOutcomes = Vec<Result<BatchOutcome, ServiceError>>;
 
 // Why a service could not do what a client asked.
 
@@ -505,7 +511,7 @@ pub enum ServiceError {
     },
     /// 413, of a get within a batch: the values of the gets before it have used up what one answer may weigh.
     #[error("an answer of more than {limit_bytes} bytes")]
-    AnswerTooLarge {
+    ResponseTooLarge {
         /// What the values of one answer may weigh together, in bytes.
         limit_bytes: usize,
     },
@@ -522,42 +528,42 @@ pub enum ServiceError {
         limit: usize,
     },
     /// 400: more members are to take part than there are. Nothing stored.
-    #[error("{wanted} of {members} members")]
-    NoSuchNumber {
+    #[error("{required} of {members} members")]
+    ClusterTooSmall {
         /// How many were to.
-        wanted: usize,
+        required: usize,
         /// How many there are.
         members: usize,
     },
     /// 503 with `Retry-After`: fewer members answer than are to take part. Nothing stored.
-    #[error("{live} members answer, {wanted} are wanted")]
+    #[error("{live} members answer, {required} are wanted")]
     TooFewMembers {
         /// How many were to take part.
-        wanted: usize,
+        required: usize,
         /// How many answer, this node counted in.
         live: usize,
         /// How many there are.
         members: usize,
     },
     /// 503 with `Retry-After`: the write is stored, and stays, but not by as many members as it was to be in time.
-    #[error("stored by {stored} of {wanted} members")]
+    #[error("stored by {stored} of {required} members")]
     TooFewCopies {
         /// How many are known to store it, this node counted in: 1 or more.
         stored: usize,
         /// How many were to.
-        wanted: usize,
+        required: usize,
     },
     /// 503 with `Retry-After`: not enough members have said in time what they hold.
-    #[error("{answered} of {wanted} members have answered")]
-    TooFewAnswers {
+    #[error("{responded} of {required} members have answered")]
+    TooFewResponses {
         /// How many have, this node counted in.
-        answered: usize,
+        responded: usize,
         /// How many were to.
-        wanted: usize,
+        required: usize,
     },
     /// 503 with `Retry-After`: what the context token of a read covers has not come to this node in time.
     #[error("what was seen is not here yet")]
-    NotSeenYet,
+    ContextNotReplicated,
     /// 412: a condition of the write does not hold. Nothing stored.
     #[error("a condition does not hold")]
     ConditionFailed {
@@ -582,7 +588,7 @@ pub enum ServiceError {
         /// The names that there are, shown to the client.
         members: Vec<String>,
         /// That it was a member, and what became of it, as a sentence; shown to the client.
-        removed: Option<String>,
+        removal_notice: Option<String>,
     },
     /// 409: the member named is this very node.
     #[error("{name} is this node")]
@@ -598,27 +604,27 @@ pub enum ServiceError {
     },
     /// 409: what an operator asks for would lose data, or might. Nothing has changed.
     #[error("refused: {detail}")]
-    ActRefused {
+    AdminActionRefused {
         /// Why: a kind whose status is 409.
-        why: ProblemKind,
+        kind: ProblemKind,
         /// What would be lost and what to do, in sentences, shown to the client.
         detail: String,
     },
     /// 401: an access token that this cluster does not know, or does not accept any more.
     #[error("bad access token: {reason}")]
-    BadToken {
+    BadAccessToken {
         /// What is wrong with it, shown to the client.
         reason: String,
     },
     /// 404: no access token of this name.
     #[error("no access token {name}")]
-    NoSuchToken {
+    NoSuchAccessToken {
         /// As it was given.
         name: String,
     },
     /// 409: there is an access token of this name. Nothing has changed.
     #[error("there is an access token {name}")]
-    TokenExists {
+    AccessTokenExists {
         /// Its name.
         name: String,
     },
@@ -628,7 +634,7 @@ pub enum ServiceError {
         /// What is left, in bytes.
         free_bytes: u64,
         /// What the node keeps free, in bytes.
-        kept_bytes: u64,
+        reserved_bytes: u64,
     },
     /// 403: the node was not started with `--allow-drills`.
     #[error("drills are not allowed")]

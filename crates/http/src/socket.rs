@@ -17,8 +17,8 @@ use crate::server::ServeOptions;
 pub(crate) struct ClientSocket {
     stream: Pin<Box<TimeoutStream<TcpStream>>>,
     activity: Arc<Activity>,
-    write_idle_max: Duration,
-    slow_reader_idle_max: Duration,
+    write_timeout: Duration,
+    slow_reader_timeout: Duration,
     /// Which of the two timeouts is in force.
     tolerates_slow_reader: bool,
 }
@@ -34,8 +34,8 @@ impl ClientSocket {
         let mut socket = Self {
             stream: Box::pin(TimeoutStream::new(stream)),
             activity,
-            write_idle_max: options.write_idle_max,
-            slow_reader_idle_max: options.slow_reader_idle_max,
+            write_timeout: options.write_timeout,
+            slow_reader_timeout: options.slow_reader_timeout,
             tolerates_slow_reader: false,
         };
         socket.apply_timeouts();
@@ -48,10 +48,10 @@ impl ClientSocket {
 
     fn apply_timeouts(&mut self) {
         let slow = self.tolerates_slow_reader;
-        let idle_max = if slow { self.slow_reader_idle_max } else { self.write_idle_max };
-        self.stream.as_mut().set_write_timeout_pinned(Some(idle_max));
+        let timeout = if slow { self.slow_reader_timeout } else { self.write_timeout };
+        self.stream.as_mut().set_write_timeout_pinned(Some(timeout));
         #[cfg(target_os = "linux")]
-        limit_unacknowledged_time(self.tcp(), (!slow).then_some(idle_max));
+        limit_unacknowledged_time(self.tcp(), (!slow).then_some(timeout));
     }
 
     /// Returns the stream, with the timeouts of the response that is being written.
@@ -89,9 +89,9 @@ impl AsyncRead for ClientSocket {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        into: &mut ReadBuf<'_>,
+        buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream.as_mut().poll_read(cx, into)
+        self.stream.as_mut().poll_read(cx, buf)
     }
 }
 
@@ -114,7 +114,7 @@ impl AsyncWrite for ClientSocket {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.stream.as_mut().poll_flush(cx))?;
-        self.activity.flushed();
+        self.activity.record_flush();
         Poll::Ready(Ok(()))
     }
 

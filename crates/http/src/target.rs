@@ -14,15 +14,15 @@ use crate::problem::{Problem, ProblemKind};
 pub(crate) const TARGET_BYTES_MAX: usize = 16 * 1024;
 
 /// The key that follows `/v1/kv/` in a raw path. A plus sign is a plus sign.
-pub(crate) fn key_of_path(raw: &str) -> Result<Key, Problem> {
+pub(crate) fn key_from_path(raw: &str) -> Result<Key, Problem> {
     if raw.contains('%') {
-        return key(decode(raw, false)?);
+        return key_from_bytes(percent_decode(raw, false)?);
     }
-    key(Bytes::copy_from_slice(raw.as_bytes()))
+    key_from_bytes(Bytes::copy_from_slice(raw.as_bytes()))
 }
 
 /// The key with these bytes.
-pub(crate) fn key(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
+pub(crate) fn key_from_bytes(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
     let bytes = bytes.into();
     match bytes.len() {
         0 => Err(Problem::new(
@@ -42,16 +42,16 @@ pub(crate) fn key(bytes: impl Into<Bytes>) -> Result<Key, Problem> {
 }
 
 /// Strict percent-decoding. In a query a plus sign is a space, as URL libraries write it.
-fn decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
+fn percent_decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
     let mut decoded = Vec::with_capacity(raw.len());
-    let mut rest = raw.bytes().enumerate();
-    while let Some((at, byte)) = rest.next() {
+    let mut bytes = raw.bytes().enumerate();
+    while let Some((offset, byte)) = bytes.next() {
         match byte {
             b'%' => {
-                let high = rest.next().and_then(|(_, digit)| hex(digit));
-                let low = rest.next().and_then(|(_, digit)| hex(digit));
+                let high = bytes.next().and_then(|(_, digit)| hex_digit_value(digit));
+                let low = bytes.next().and_then(|(_, digit)| hex_digit_value(digit));
                 let (Some(high), Some(low)) = (high, low) else {
-                    return Err(bad_encoding(raw, at));
+                    return Err(bad_encoding(raw, offset));
                 };
                 decoded.push(high << 4 | low);
             }
@@ -62,16 +62,16 @@ fn decode(raw: &str, plus_is_space: bool) -> Result<Vec<u8>, Problem> {
     Ok(decoded)
 }
 
-fn hex(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-fn bad_encoding(raw: &str, at: usize) -> Problem {
-    let broken: String = raw.get(at..).unwrap_or_default().chars().take(3).collect();
+fn bad_encoding(raw: &str, offset: usize) -> Problem {
+    let invalid_escape: String = raw.get(offset..).unwrap_or_default().chars().take(3).collect();
     Problem::new(
         ProblemKind::BadPercentEncoding,
         format!(
-            "'{broken}' is no percent-encoded byte: two hexadecimal digits follow a '%'. Write a percent sign as %25."
+            "'{invalid_escape}' is no percent-encoded byte: two hexadecimal digits follow a '%'. Write a percent sign as %25."
         ),
     )
 }
@@ -82,36 +82,36 @@ pub(crate) struct Query(Vec<(&'static str, Vec<u8>)>);
 
 impl Query {
     /// Parses a raw query in which only `known` may appear.
-    pub fn parse(raw: Option<&str>, known: &[&'static str]) -> Result<Query, Problem> {
+    pub fn parse(raw: Option<&str>, allowed: &[&'static str]) -> Result<Query, Problem> {
         let mut parameters: Vec<(&'static str, Vec<u8>)> = Vec::new();
-        for piece in raw.unwrap_or_default().split('&').filter(|piece| !piece.is_empty()) {
-            let (name, value) = piece.split_once('=').unwrap_or((piece, ""));
-            let name = decode(name, true)?;
-            let Some(name) = known.iter().find(|known| known.as_bytes() == name) else {
-                return Err(unknown(&name, known));
+        for pair in raw.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = percent_decode(name, true)?;
+            let Some(name) = allowed.iter().find(|allowed| allowed.as_bytes() == name) else {
+                return Err(unknown_parameter(&name, allowed));
             };
-            if parameters.iter().any(|(given, _)| given == name) {
+            if parameters.iter().any(|(existing, _)| existing == name) {
                 let detail = format!("'{name}' is given more than once. Give it once.");
                 return Err(Problem::new(ProblemKind::DuplicateParameter, detail));
             }
-            parameters.push((name, decode(value, true)?));
+            parameters.push((name, percent_decode(value, true)?));
         }
         Ok(Query(parameters))
     }
 
     /// Takes a parameter's decoded bytes.
     pub fn take(&mut self, name: &str) -> Option<Vec<u8>> {
-        let at = self.0.iter().position(|(given, _)| *given == name)?;
-        Some(self.0.swap_remove(at).1)
+        let index = self.0.iter().position(|(existing, _)| *existing == name)?;
+        Some(self.0.swap_remove(index).1)
     }
 
     /// A parameter that is left, if any is.
-    pub fn left(&self) -> Option<&'static str> {
+    pub fn first_remaining(&self) -> Option<&'static str> {
         self.0.first().map(|(name, _)| *name)
     }
 
     /// Takes a `true` or `false`; false when not given.
-    pub fn flag(&mut self, name: &str) -> Result<bool, Problem> {
+    pub fn take_bool(&mut self, name: &str) -> Result<bool, Problem> {
         match self.take(name).as_deref() {
             None | Some(b"false") => Ok(false),
             Some(b"true") => Ok(true),
@@ -135,32 +135,34 @@ impl<S: Sync> FromRequestParts<S> for NoQuery {
 }
 
 /// True when a raw query names one of these parameters.
-pub(crate) fn names(raw: Option<&str>, parameters: &[&str]) -> bool {
-    let mut pieces = raw.unwrap_or_default().split('&');
+pub(crate) fn has_any_param(raw: Option<&str>, parameters: &[&str]) -> bool {
+    let mut pairs = raw.unwrap_or_default().split('&');
     // As the query is read: an encoded name is the same name.
-    let name = |piece: &str| decode(piece.split('=').next().unwrap_or_default(), true).ok();
-    pieces.any(|piece| name(piece).is_some_and(|name| parameters.iter().any(|one| one.as_bytes() == name)))
+    let decode_name = |pair: &str| percent_decode(pair.split('=').next().unwrap_or_default(), true).ok();
+    pairs.any(|pair| {
+        decode_name(pair).is_some_and(|name| parameters.iter().any(|parameter| parameter.as_bytes() == name))
+    })
 }
 
-fn unknown(name: &[u8], known: &[&str]) -> Problem {
+fn unknown_parameter(name: &[u8], allowed: &[&str]) -> Problem {
     let name: String = String::from_utf8_lossy(name).chars().take(64).collect();
-    let known = match known {
+    let hint = match allowed {
         [] => "This request takes no query parameter; leave it out.".to_owned(),
-        known => format!("Known: {}.", known.join(", ")),
+        allowed => format!("Known: {}.", allowed.join(", ")),
     };
-    Problem::new(ProblemKind::UnknownParameter, format!("'{name}' is not known here. {known}"))
+    Problem::new(ProblemKind::UnknownParameter, format!("'{name}' is not known here. {hint}"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn path(raw: &str) -> Vec<u8> {
-        key_of_path(raw).unwrap().as_bytes().to_vec()
+    fn decode_path(raw: &str) -> Vec<u8> {
+        key_from_path(raw).unwrap().as_bytes().to_vec()
     }
 
     #[test]
-    fn a_path_is_decoded_byte_by_byte() {
+    fn decodes_path_without_normalizing() {
         for (raw, bytes) in [
             ("a/b", &b"a/b"[..]),
             ("a%2Fb%2fc", b"a/b/c"),
@@ -170,36 +172,36 @@ mod tests {
             ("%2525", b"%25"),
             ("\u{e9}", "\u{e9}".as_bytes()),
         ] {
-            assert_eq!(path(raw), bytes, "{raw}");
+            assert_eq!(decode_path(raw), bytes, "{raw}");
         }
     }
 
     #[test]
-    fn a_broken_percent_sign_is_refused_wherever_it_stands() {
+    fn rejects_invalid_percent_encoding() {
         for raw in ["%", "a%", "a%4", "%zz", "%%41", "%+1", "%\u{e9}x", "%4\u{e9}"] {
-            assert_eq!(key_of_path(raw).unwrap_err().kind, ProblemKind::BadPercentEncoding, "{raw}");
+            assert_eq!(key_from_path(raw).unwrap_err().kind, ProblemKind::BadPercentEncoding, "{raw}");
         }
     }
 
     #[test]
-    fn a_key_has_1_to_1024_bytes_after_decoding() {
-        assert_eq!(path(&"%41".repeat(KEY_BYTES_MAX)).len(), KEY_BYTES_MAX);
-        assert_eq!(key_of_path(&"%41".repeat(1025)).unwrap_err().kind, ProblemKind::KeyTooLong);
-        assert_eq!(key_of_path("").unwrap_err().kind, ProblemKind::KeyEmpty);
+    fn checks_key_length_after_decoding() {
+        assert_eq!(decode_path(&"%41".repeat(KEY_BYTES_MAX)).len(), KEY_BYTES_MAX);
+        assert_eq!(key_from_path(&"%41".repeat(1025)).unwrap_err().kind, ProblemKind::KeyTooLong);
+        assert_eq!(key_from_path("").unwrap_err().kind, ProblemKind::KeyEmpty);
     }
 
     #[test]
-    fn a_query_takes_each_known_parameter_once() {
+    fn rejects_unknown_and_duplicate_query_parameters() {
         let mut query = Query::parse(Some("&prefix=a%26b+c&&start="), &["prefix", "start"]).unwrap();
         assert_eq!(query.take("prefix"), Some(b"a&b c".to_vec()));
         assert_eq!(query.take("start"), Some(Vec::new()));
         assert_eq!(query.take("prefix"), None);
-        let refused = |raw| Query::parse(Some(raw), &["prefix", "start"]).unwrap_err();
-        let unknown = refused("perfix=a");
+        let parse_error = |raw| Query::parse(Some(raw), &["prefix", "start"]).unwrap_err();
+        let unknown = parse_error("perfix=a");
         assert_eq!(unknown.kind, ProblemKind::UnknownParameter);
         assert!(unknown.detail.contains("perfix") && unknown.detail.contains("prefix, start"));
-        assert_eq!(refused("start=a&st%61rt=b").kind, ProblemKind::DuplicateParameter);
-        assert_eq!(refused("start=%4").kind, ProblemKind::BadPercentEncoding);
-        assert_eq!(refused("%=4").kind, ProblemKind::BadPercentEncoding);
+        assert_eq!(parse_error("start=a&st%61rt=b").kind, ProblemKind::DuplicateParameter);
+        assert_eq!(parse_error("start=%4").kind, ProblemKind::BadPercentEncoding);
+        assert_eq!(parse_error("%=4").kind, ProblemKind::BadPercentEncoding);
     }
 }

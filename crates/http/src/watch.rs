@@ -20,29 +20,29 @@ use serde::Serialize;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::accept::{asks_for, varies};
+use crate::accept::{accepts_explicitly, with_vary_accept};
 use crate::access::Permission;
 use crate::app::App;
-use crate::layers::Admitted;
 use crate::list;
-use crate::options::{parse_ttl, single};
+use crate::middleware::AdmittedRequest;
+use crate::options::{parse_ttl, single_header};
 use crate::problem::{Problem, ProblemKind};
 use crate::service::{ListItem, Service, Version};
 use crate::target::Query;
 
 /// Longest wait of a GET for another value.
-pub const WAIT_TIME_MAX: Duration = Duration::from_secs(600);
+pub const WAIT_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 /// Longest time after which a watch may be told to end.
-const WATCH_TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const WATCH_TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Times are counted in milliseconds.
-const TIME_MIN: Duration = Duration::from_millis(1);
+const TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
-const EVENTS: &str = "text/event-stream";
+const EVENT_STREAM_TYPE: &str = "text/event-stream";
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Tells proxies of nginx' kind to hand events on as they come.
-const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 /// A client's watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,21 +50,21 @@ pub struct WatchRequest {
     /// Only keys that begin with these bytes; 0 to 1,024 of them.
     pub prefix: Vec<u8>,
     /// Whether events carry values.
-    pub values: bool,
+    pub include_values: bool,
     /// The last event that the client has seen: it is told what changed since. `None`: what changes from now on.
-    pub after: Option<EventId>,
+    pub resume_after: Option<EventId>,
 }
 
 /// A watch under way: server-sent events, each piece whole ones, until the watch ends.
-pub type Watch = BoxStream<'static, Bytes>;
+pub type EventStream = BoxStream<'static, Bytes>;
 
 /// Rings whenever something has changed, once for several changes in quick succession, and ends with the node's service.
-pub type Bell = BoxStream<'static, ()>;
+pub type ChangeStream = BoxStream<'static, ()>;
 
 /// The events of all keys under a prefix.
 pub(crate) async fn watch<S: Service>(
     State(app): State<Arc<App<S>>>,
-    Admitted { access, .. }: Admitted,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     request: Request,
 ) -> Result<Response, Problem> {
     let (parts, _) = request.into_parts();
@@ -74,46 +74,46 @@ pub(crate) async fn watch<S: Service>(
         let detail = format!("'prefix' has at most {KEY_BYTES_MAX} bytes, as a key has. Use a shorter one.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
-    access.range(Permission::Read, &prefix)?;
-    let values = query.flag("values")?;
-    let after = last_event(&parts, query.take("last_event_id"))?;
-    let time = watch_time(query.take("timeout"))?;
-    let events = app.service.watch(WatchRequest { prefix, values, after }).await?;
-    let events = events.map(Ok::<_, Infallible>).take_until(Box::pin(app.token_ends(&parts)));
-    Ok(varies(stream(match time {
+    access.check_prefix(Permission::Read, &prefix)?;
+    let include_values = query.take_bool("values")?;
+    let resume_after = parse_last_event_id(&parts, query.take("last_event_id"))?;
+    let timeout = parse_watch_timeout(query.take("timeout"))?;
+    let events = app.service.watch(WatchRequest { prefix, include_values, resume_after }).await?;
+    let events = events.map(Ok::<_, Infallible>).take_until(Box::pin(app.wait_for_revocation(&parts)));
+    Ok(with_vary_accept(event_stream_response(match timeout {
         None => Body::from_stream(events),
-        Some(time) => Body::from_stream(events.take_until(Box::pin(sleep(time)))),
+        Some(timeout) => Body::from_stream(events.take_until(Box::pin(sleep(timeout)))),
     })))
 }
 
-fn stream(events: Body) -> Response {
+fn event_stream_response(events: Body) -> Response {
     let mut response = Response::new(events);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(EVENTS));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM_TYPE));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(BUFFERING, HeaderValue::from_static("no"));
+    headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     response
 }
 
 /// Whether a request asks for events as a browser's `EventSource` does.
-pub(crate) fn asks_for_events(parts: &Parts) -> bool {
-    parts.method == Method::GET && asks_for(&parts.headers, EVENTS)
+pub(crate) fn accepts_event_stream(parts: &Parts) -> bool {
+    parts.method == Method::GET && accepts_explicitly(&parts.headers, EVENT_STREAM_TYPE)
 }
 
 /// An `EventSource` gives up for ever at any status but 200, and comes again after an answer that ends. So where a refusal passes, it is
 /// told so by an event.
-pub(crate) fn refusal_that_passes(problem: &Problem) -> Option<Response> {
-    let passes = problem.kind.status() == StatusCode::SERVICE_UNAVAILABLE;
+pub(crate) fn retry_event_response(problem: &Problem) -> Option<Response> {
+    let is_retryable = problem.kind.status() == StatusCode::SERVICE_UNAVAILABLE;
     let reason = match problem.kind {
-        ProblemKind::Overloaded => CutReason::Overloaded,
-        _ => CutReason::NotReady,
+        ProblemKind::Overloaded => DisconnectReason::Overloaded,
+        _ => DisconnectReason::NotReady,
     };
-    passes.then(|| varies(stream(turned_away(reason, &problem.detail).into())))
+    is_retryable.then(|| with_vary_accept(event_stream_response(retry_event(reason, &problem.detail).into())))
 }
 
 /// Of header and parameter the header counts: whoever connects again by itself sends it, with the first URL.
-fn last_event(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventId>, Problem> {
-    let header = single(&parts.headers, &LAST_EVENT_ID)?;
+fn parse_last_event_id(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventId>, Problem> {
+    let header = single_header(&parts.headers, &LAST_EVENT_ID)?;
     let (kind, bytes) = match (header, &parameter) {
         (Some(header), _) => (ProblemKind::BadHeader, header.as_bytes()),
         (None, Some(parameter)) => (ProblemKind::BadParameter, parameter.as_slice()),
@@ -128,22 +128,22 @@ fn last_event(parts: &Parts, parameter: Option<Vec<u8>>) -> Result<Option<EventI
 }
 
 /// After how long a watch is to end, if it is.
-fn watch_time(given: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
-    let Some(bytes) = given else { return Ok(None) };
-    let time = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
-    let time = time.filter(|time| (TIME_MIN..=WATCH_TIME_MAX).contains(time));
-    time.map(Some).ok_or_else(|| {
+fn parse_watch_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+    let Some(bytes) = param else { return Ok(None) };
+    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
+    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WATCH_TIMEOUT_MAX).contains(timeout));
+    timeout.map(Some).ok_or_else(|| {
         let detail = "'timeout' is a time from 1ms to 24h with its unit. Leave it out for a watch that does not end by itself.";
         Problem::new(ProblemKind::BadParameter, detail)
     })
 }
 
 /// How long a GET may wait.
-pub(crate) fn wait_time(given: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
-    let Some(bytes) = given else { return Ok(None) };
-    let time = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
-    let time = time.filter(|time| (TIME_MIN..=WAIT_TIME_MAX).contains(time));
-    time.map(Some).ok_or_else(|| {
+pub(crate) fn parse_wait_timeout(param: Option<Vec<u8>>) -> Result<Option<Duration>, Problem> {
+    let Some(bytes) = param else { return Ok(None) };
+    let timeout = parse_ttl(&String::from_utf8_lossy(&bytes)).ok();
+    let timeout = timeout.filter(|timeout| (TIMEOUT_MIN..=WAIT_TIMEOUT_MAX).contains(timeout));
+    timeout.map(Some).ok_or_else(|| {
         let detail =
             "'wait' is a time from 1ms to 10m with its unit. Write it like wait=30s, and ask again after it.";
         Problem::new(ProblemKind::BadParameter, detail)
@@ -151,43 +151,48 @@ pub(crate) fn wait_time(given: Option<Vec<u8>>) -> Result<Option<Duration>, Prob
 }
 
 /// A read that waits for something that its client does not hold.
-pub(crate) struct Waiting {
-    bell: Bell,
-    until: Instant,
-    holds_a_value: bool,
-    over: bool,
+pub(crate) struct LongPoll {
+    changes: ChangeStream,
+    deadline: Instant,
+    client_has_value: bool,
+    stream_ended: bool,
 }
 
-impl Waiting {
+impl LongPoll {
     /// Begins to listen: before the first read, so that no change falls in between.
-    pub async fn begin<S: Service>(
+    pub async fn start<S: Service>(
         app: &App<S>,
         key: &Key,
-        time: Duration,
-        sent: &HeaderMap,
-    ) -> Result<Waiting, Problem> {
-        let until = Instant::now() + time;
-        let bell = app.service.changes(key.clone()).await?;
-        Ok(Waiting { bell, until, holds_a_value: sent.contains_key(header::IF_NONE_MATCH), over: false })
+        timeout: Duration,
+        headers: &HeaderMap,
+    ) -> Result<LongPoll, Problem> {
+        let deadline = Instant::now() + timeout;
+        let changes = app.service.watch_key(key.clone()).await?;
+        Ok(LongPoll {
+            changes,
+            deadline,
+            client_has_value: headers.contains_key(header::IF_NONE_MATCH),
+            stream_ended: false,
+        })
     }
 
     /// Whether an answer is what the client waits for.
-    pub fn is_news(&self, answer: &Result<Response, Problem>) -> bool {
-        match answer {
+    pub fn should_respond(&self, result: &Result<Response, Problem>) -> bool {
+        match result {
             Ok(response) => response.status() != StatusCode::NOT_MODIFIED,
-            Err(problem) => problem.kind != ProblemKind::KeyNotFound || self.holds_a_value,
+            Err(problem) => problem.kind != ProblemKind::KeyNotFound || self.client_has_value,
         }
     }
 
     /// Waits until another read may bring news. False after the time: there is none.
-    pub async fn rings(&mut self) -> bool {
-        if self.over {
+    pub async fn changed(&mut self) -> bool {
+        if self.stream_ended {
             return false;
         }
-        let rung = timeout_at(self.until, self.bell.next()).await;
+        let next_change = timeout_at(self.deadline, self.changes.next()).await;
         // Why the bell has ended, one more read says.
-        self.over = matches!(rung, Ok(None));
-        rung.is_ok()
+        self.stream_ended = matches!(next_change, Ok(None));
+        next_change.is_ok()
     }
 }
 
@@ -199,7 +204,7 @@ pub struct EventId {
     /// The node's incarnation.
     pub incarnation: WriterId,
     /// The number of the change in that incarnation.
-    pub change: u64,
+    pub sequence: u64,
 }
 
 /// A text that is no [`EventId`].
@@ -209,7 +214,7 @@ pub struct EventIdError;
 
 impl fmt::Display for EventId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.incarnation, self.change)
+        write!(formatter, "{}-{}", self.incarnation, self.sequence)
     }
 }
 
@@ -217,10 +222,10 @@ impl FromStr for EventId {
     type Err = EventIdError;
 
     fn from_str(text: &str) -> Result<Self, EventIdError> {
-        let (incarnation, change) = text.split_once('-').ok_or(EventIdError)?;
-        let digits = !change.is_empty() && change.bytes().all(|byte| byte.is_ascii_digit());
-        let change = change.parse().ok().filter(|_| digits).ok_or(EventIdError)?;
-        Ok(EventId { incarnation: incarnation.parse().map_err(|_| EventIdError)?, change })
+        let (incarnation, sequence) = text.split_once('-').ok_or(EventIdError)?;
+        let is_numeric = !sequence.is_empty() && sequence.bytes().all(|byte| byte.is_ascii_digit());
+        let sequence = sequence.parse().ok().filter(|_| is_numeric).ok_or(EventIdError)?;
+        Ok(EventId { incarnation: incarnation.parse().map_err(|_| EventIdError)?, sequence })
     }
 }
 
@@ -239,7 +244,7 @@ pub enum ResetReason {
 /// Why a watch ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum CutReason {
+pub enum DisconnectReason {
     /// Its reader took the events so slowly that the node does not know any more what it lacks.
     TooSlow,
     /// The node does not serve clients, or not any more.
@@ -250,12 +255,12 @@ pub enum CutReason {
 
 /// What is under a key now, after a change: `put` with the latest of its siblings, and its value if `values`; `delete`
 /// where there is none.
-pub fn changed_event(id: EventId, key: &Key, siblings: &[Version], values: bool) -> Bytes {
+pub fn change_event(id: EventId, key: &Key, siblings: &[Version], include_values: bool) -> Bytes {
     let Some(winner) = siblings.first() else {
-        return event("delete", Some(id), &KeyRepr { key: key.clone() });
+        return encode_event("delete", Some(id), &KeyRepr { key: key.clone() });
     };
-    let put = list::listed(key.clone(), ListItem::of(winner, siblings.len(), values));
-    event("put", Some(id), &put)
+    let put = list::to_listed(key.clone(), ListItem::from_winner(winner, siblings.len(), include_values));
+    encode_event("put", Some(id), &put)
 }
 
 /// Changes may be missing in front of this one: the reader lists again, then goes on.
@@ -271,29 +276,29 @@ pub fn reset_event(id: EventId, reason: ResetReason) -> Bytes {
             "More keys changed at once than this node can tell one by one. List again, then go on here."
         }
     };
-    event("reset", Some(id), &WatchInterruption { reason, detail: detail.to_owned() })
+    encode_event("reset", Some(id), &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
 /// The last event of a watch that the node ends. Not all that happened before it may have been told: it has no id, so that
 /// a reader goes on from the one before.
-pub fn cut_event(reason: CutReason, detail: &str) -> Bytes {
-    event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
+pub fn disconnect_event(reason: DisconnectReason, detail: &str) -> Bytes {
+    encode_event("cut", None, &WatchInterruption { reason, detail: detail.to_owned() })
 }
 
 /// How long a browser is to leave a node alone that has turned it away.
-const RETRY_MS: u32 = 2_000;
+const RETRY_DELAY_MS: u32 = 2_000;
 
 /// The same to a reader that is turned away, and is to come again.
-fn turned_away(reason: CutReason, detail: &str) -> Bytes {
-    [format!("retry: {RETRY_MS}\n").as_bytes(), &cut_event(reason, detail)].concat().into()
+fn retry_event(reason: DisconnectReason, detail: &str) -> Bytes {
+    [format!("retry: {RETRY_DELAY_MS}\n").as_bytes(), &disconnect_event(reason, detail)].concat().into()
 }
 
 /// No event: it says that the connection lives, and how far the watch has come.
-pub fn beat(id: EventId) -> Bytes {
+pub fn heartbeat_event(id: EventId) -> Bytes {
     format!(": beat\nid: {id}\n\n").into()
 }
 
-fn event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
+fn encode_event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
     // Strings and numbers: this cannot fail. JSON has no line break of its own.
     let data = serde_json::to_string(data).unwrap_or_default();
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
@@ -301,31 +306,33 @@ fn event(name: &str, id: Option<EventId>, data: &impl Serialize) -> Bytes {
 }
 
 #[cfg(test)]
-pub(crate) mod described {
-    use crate::openapi::describe::*;
+pub(crate) mod spec {
+    use crate::openapi::builder::*;
 
-    pub(crate) fn operations() -> Vec<At> {
-        vec![At("/v1/watch", Get, watch())]
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![Endpoint("/v1/watch", Get, watch())]
     }
 
-    fn watch() -> Described {
-        let about = "Server-sent events: `put` and `delete` with the key and what is there now, `reset` where changes may be missing \
+    fn watch() -> OperationSpec {
+        let description = "Server-sent events: `put` and `delete` with the key and what is there now, `reset` where changes may be missing \
                      (list again), `cut` where the node ends the watch, with the reason. Changes come whatever road they took: a \
                      client's write, another member, a repair.";
-        Described::new("watch", "Follow what changes", about)
-            .tag(tag::MANY)
-            .takes([take::prefix()])
-            .takes(take::of_a_watch())
-            .answers(StatusCode::OK, "Events, as they happen.", &[], [events()])
-            .refuses(&[COMMON, &[BadHeader]])
+        OperationSpec::new("watch", "Follow what changes", description)
+            .tag(tag::BULK)
+            .parameters([take::prefix()])
+            .parameters(take::watch_params())
+            .response(StatusCode::OK, "Events, as they happen.", &[], [event_stream_body()])
+            .problems(&[COMMON_PROBLEMS, &[BadHeader]])
     }
 
     /// Each event of a stream.
-    fn events() -> Shape {
+    fn event_stream_body() -> BodySpec {
         let names = take::string().enum_values(Some(["put", "delete", "reset", "cut"]));
-        let event =
-            object().property("event", names).property("id", take::string()).property("data", take::string());
-        Shape::new("text/event-stream", event)
+        let event = strict_object()
+            .property("event", names)
+            .property("id", take::string())
+            .property("data", take::string());
+        BodySpec::new("text/event-stream", event)
     }
 }
 
@@ -335,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    const ID: EventId = EventId { incarnation: WriterId(0xab), change: 17 };
+    const ID: EventId = EventId { incarnation: WriterId(0xab), sequence: 17 };
 
     fn version(value: &'static str) -> Version {
         let dot = Dot { hlc: Hlc::new(1_700_000_000_123, 0), writer: WriterId(1) };
@@ -344,10 +351,10 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_read_as_it_is_written_and_nothing_else_is_one() {
+    fn event_id_round_trips_and_rejects_malformed_input() {
         assert_eq!(ID.to_string(), "00000000000000ab-17");
         assert_eq!("00000000000000ab-17".parse(), Ok(ID));
-        for bad in [
+        for malformed in [
             "",
             "-",
             "17",
@@ -360,28 +367,28 @@ mod tests {
             "00000000000000zz-1",
             "00000000000000ab17",
         ] {
-            assert_eq!(bad.parse::<EventId>(), Err(EventIdError), "{bad}");
+            assert_eq!(malformed.parse::<EventId>(), Err(EventIdError), "{malformed}");
         }
     }
 
     #[test]
-    fn events_are_a_name_an_id_and_one_line_of_json() {
+    fn encodes_events_as_name_id_and_single_json_line() {
         let key = Key::new("a b\n").unwrap();
         let text = |event: Bytes| String::from_utf8(event.to_vec()).unwrap();
         assert_eq!(
-            text(changed_event(ID, &key, &[version("x\ny"), version("z")], true)),
+            text(change_event(ID, &key, &[version("x\ny"), version("z")], true)),
             "event: put\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\",\"size\":3,\"etag\":\"e1\",\
              \"content_type\":\"text/plain\",\"dot\":\"1700000000123.0@0000000000000001\",\
              \"time\":\"2023-11-14T22:13:20.123Z\",\"siblings\":2,\"expires\":null,\"value\":\"eAp5\"}\n\n"
         );
-        assert!(!text(changed_event(ID, &key, &[version("x")], false)).contains("value"));
+        assert!(!text(change_event(ID, &key, &[version("x")], false)).contains("value"));
         assert_eq!(
-            text(changed_event(ID, &key, &[], true)),
+            text(change_event(ID, &key, &[], true)),
             "event: delete\nid: 00000000000000ab-17\ndata: {\"key\":\"a%20b%0A\"}\n\n"
         );
         assert!(text(reset_event(ID, ResetReason::OtherLife)).contains("\"reason\":\"other-life\""));
-        let cut = text(cut_event(CutReason::TooSlow, "Read faster."));
-        assert_eq!(cut, "event: cut\ndata: {\"reason\":\"too-slow\",\"detail\":\"Read faster.\"}\n\n");
-        assert_eq!(text(beat(ID)), ": beat\nid: 00000000000000ab-17\n\n");
+        let disconnect = text(disconnect_event(DisconnectReason::TooSlow, "Read faster."));
+        assert_eq!(disconnect, "event: cut\ndata: {\"reason\":\"too-slow\",\"detail\":\"Read faster.\"}\n\n");
+        assert_eq!(text(heartbeat_event(ID)), ": beat\nid: 00000000000000ab-17\n\n");
     }
 }

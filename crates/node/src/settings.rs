@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use gossip::rumor::FANOUT;
 use gossip::session::MethodPreference;
-use http_api::Hosts;
+use http_api::AllowedHosts;
 use storage::EngineKind;
 use thiserror::Error;
 
@@ -252,13 +252,13 @@ impl Settings {
     /// By which names clients may call the node. Where nobody says it and HTTP is served beyond loopback, by any: names are
     /// how other machines find it.
     #[must_use]
-    pub fn hosts(&self) -> Hosts {
+    pub fn hosts(&self) -> AllowedHosts {
         let any = if self.http_names.is_empty() {
             !self.http.ip().is_loopback()
         } else {
             self.http_names.iter().any(|name| name == "*")
         };
-        if any { Hosts::Any } else { Hosts::Named(self.http_names.clone()) }
+        if any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
     }
 
     /// Where others are told to find this node's HTTP: `host:port`, with `https://` before it where that is served. It is the

@@ -12,18 +12,18 @@ mod transfer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use fake::Fake;
+use fake::FakeService;
 use http_api::{RouterOptions, ServeOptions};
 use model::Key;
 use tokio::net::TcpListener;
 
 pub struct FakeNode {
-    pub fake: Arc<Fake>,
+    pub fake: Arc<FakeService>,
     pub address: SocketAddr,
 }
 
 pub async fn start_node() -> FakeNode {
-    let fake = Arc::new(Fake::default());
+    let fake = Arc::new(FakeService::default());
     let router = http_api::router(Arc::clone(&fake), RouterOptions::default());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -3,82 +3,83 @@
 use maud::{Markup, html};
 
 use crate::problem::Problem;
-use crate::tree::{CompareView, PartView, TreePath};
+use crate::tree::{RangeComparison, TreeComparison, TreePath};
 use crate::view::ClusterView;
 
 use super::format;
-use super::overview::choices;
+use super::overview::render_peer_picker;
 
 /// A form to choose whom to compare with, and the comparison.
-pub(super) fn page(
+pub(super) fn render_page(
     view: &ClusterView,
-    compared: Option<&Result<CompareView, Problem>>,
-    chosen: &str,
+    comparison: Option<&Result<TreeComparison, Problem>>,
+    selected_peer: &str,
 ) -> Markup {
     html! {
         section #differences {
             h1 { "Where " (view.node.name) " differs" }
             form {
                 label for="peer" { "Compare with" }
-                (choices(view, chosen))
+                (render_peer_picker(view, selected_peer))
                 button { "Compare" }
             }
-            @match compared {
+            @match comparison {
                 None => p.quiet { "Both members are asked for what they hold; nothing is repaired by that." },
                 Some(Err(problem)) => p.note.away role="alert" { (problem.detail) },
-                Some(Ok(compared)) => (strip(view, compared)),
+                Some(Ok(comparison)) => (render_comparison(view, comparison)),
             }
         }
     }
 }
 
 /// The digits of a range with one more.
-fn deeper(path: TreePath, digit: usize) -> String {
+fn child_path(path: TreePath, digit: usize) -> String {
     let digits = usize::from(path.digits) + 1;
     format!("{:0digits$x}", (path.value << 4) | digit as u64)
 }
 
-fn strip(view: &ClusterView, compared: &CompareView) -> Markup {
-    let CompareView { peer, path, all, parts, differ } = compared;
-    let link = |range: &str| format!("/dashboard/differences?peer={}&range={range}", format::query(peer));
-    let differing = parts.iter().filter(|part| !part.equal).count();
+fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup {
+    let TreeComparison { peer, path, total, parts, differing_keys } = comparison;
+    let link =
+        |range: &str| format!("/dashboard/differences?peer={}&range={range}", format::percent_encode(peer));
+    let differing_parts = parts.iter().filter(|part| !part.equal).count();
     html! {
         @if path.digits > 0 {
             nav.path aria-label="range" {
                 a href=(link("")) { "everything" }
                 @for digits in 1..=path.digits {
-                    @let range = digits_of(*path, digits);
+                    @let range = path_prefix(*path, digits);
                     " \u{203a} " @if digits == path.digits { strong { (range) } } @else { a href=(link(&range)) { (range) } }
                 }
             }
         }
-        p.outcome.(if all.equal { "same" } else { "differs" }) {
-            @if all.equal { (view.node.name) " and " (peer) " hold the same here: " (format::counted(all.own, "entry", "entries")) "." }
+        p.outcome.(if total.equal { "same" } else { "differs" }) {
+            @if total.equal { (view.node.name) " and " (peer) " hold the same here: " (format::pluralize(total.local_entries, "entry", "entries")) "." }
             @else {
-                (view.node.name) " has " (format::counted(all.own, "entry", "entries")) " here, " (peer) " " (format::format_count(all.theirs))
-                ". " (format::counted(differing as u64, "part differs", "parts differ")) "."
+                (view.node.name) " has " (format::pluralize(total.local_entries, "entry", "entries")) " here, " (peer) " " (format::format_count(total.remote_entries))
+                ". " (format::pluralize(differing_parts as u64, "part differs", "parts differ")) "."
             }
         }
         ol.strip {
             @for (digit, part) in parts.iter().enumerate() {
-                @let range = deeper(*path, digit);
-                li.(class(part)) {
-                    a href=(link(&range)) title=(said(part, &view.node.name, peer)) {
-                        span { (range) } small { (format::format_count(part.own.max(part.theirs))) }
+                @let range = child_path(*path, digit);
+                li.(css_class(part)) {
+                    a href=(link(&range)) title=(tooltip(part, &view.node.name, peer)) {
+                        span { (range) } small { (format::format_count(part.local_entries.max(part.remote_entries))) }
                     }
                 }
             }
         }
-        @match differ {
+        @match differing_keys {
             Some(keys) if !keys.is_empty() => {
                 table {
                     thead { tr { th { "key that differs" } th { (view.node.name) } th { (peer) } } }
                     tbody {
-                        @for differs in keys {
+                        @for key_diff in keys {
                             tr {
-                                th scope="row" { a href={ "/dashboard/key?key=" (differs.key.to_percent()) } { bdi { (format::key(&differs.key)) } } }
-                                td { (if differs.own { "has it" } else { "lacks it" }) }
-                                td { (if differs.theirs { if differs.own { "has another" } else { "has it" } } else { "lacks it" }) }
+                                th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
+                                td { (if key_diff.on_local { "has it" } else { "lacks it" }) }
+                                td { (if key_diff.on_remote { if key_diff.on_local { "has another" } else { "has it" } } else { "lacks it" }) }
                             }
                         }
                     }
@@ -86,32 +87,32 @@ fn strip(view: &ClusterView, compared: &CompareView) -> Markup {
                 p.quiet { "Under writes some keys differ for a moment. An entry may be a delete that is remembered." }
             }
             Some(_) => {}
-            None if !all.equal => p.quiet { "Too many entries to name them here: go down into a part that differs." },
+            None if !total.equal => p.quiet { "Too many entries to name them here: go down into a part that differs." },
             None => {}
         }
     }
 }
 
-fn digits_of(path: TreePath, digits: u8) -> String {
+fn path_prefix(path: TreePath, digits: u8) -> String {
     let value = path.value >> (4 * u32::from(path.digits - digits));
     format!("{value:0digits$x}", digits = usize::from(digits))
 }
 
-fn class(part: &PartView) -> &'static str {
+fn css_class(part: &RangeComparison) -> &'static str {
     match part {
-        PartView { equal: true, own: 0, .. } => "empty",
-        PartView { equal: true, .. } => "same",
+        RangeComparison { equal: true, local_entries: 0, .. } => "empty",
+        RangeComparison { equal: true, .. } => "same",
         _ => "differs",
     }
 }
 
-fn said(part: &PartView, own: &str, peer: &str) -> String {
+fn tooltip(part: &RangeComparison, local_name: &str, peer: &str) -> String {
     match part.equal {
-        true => format!("the same: {}", format::counted(part.own, "entry", "entries")),
+        true => format!("the same: {}", format::pluralize(part.local_entries, "entry", "entries")),
         false => format!(
-            "{own} has {}, {peer} {}",
-            format::format_count(part.own),
-            format::format_count(part.theirs)
+            "{local_name} has {}, {peer} {}",
+            format::format_count(part.local_entries),
+            format::format_count(part.remote_entries)
         ),
     }
 }

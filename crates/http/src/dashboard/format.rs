@@ -12,17 +12,17 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// A length of time, by its greatest unit: `9 s`, `3 min`, `5 h`, `2 days`.
-pub(super) fn span(millis: u64) -> String {
+pub(super) fn duration(millis: u64) -> String {
     match millis {
         0..MINUTE_MS => format!("{} s", millis / SECOND_MS),
         MINUTE_MS..HOUR_MS => format!("{} min", millis / MINUTE_MS),
         HOUR_MS..DAY_MS => format!("{} h", millis / HOUR_MS),
-        _ => counted(millis / DAY_MS, "day", "days"),
+        _ => pluralize(millis / DAY_MS, "day", "days"),
     }
 }
 
 /// The time of day, and the day where it is not the last one: `18:03:12 UTC`.
-pub(super) fn clock(at_ms: u64, now_ms: u64) -> String {
+pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
     let text = rfc3339(at_ms).unwrap_or_default();
     let (day, time) = text.split_once('T').unwrap_or_default();
     let time = time.get(..8).unwrap_or_default();
@@ -30,36 +30,36 @@ pub(super) fn clock(at_ms: u64, now_ms: u64) -> String {
 }
 
 /// How long ago something was; the time itself for programs, and for whoever points at it.
-pub(super) fn ago(at_ms: u64, now_ms: u64) -> Markup {
+pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
     let datetime = rfc3339(at_ms).unwrap_or_default();
-    let ago = match now_ms.saturating_sub(at_ms) {
+    let text = match now_ms.saturating_sub(at_ms) {
         ..SECOND_MS => "just now".to_owned(),
-        ago => format!("{} ago", span(ago)),
+        elapsed_ms => format!("{} ago", duration(elapsed_ms)),
     };
-    html! { time datetime=(datetime) title=(clock(at_ms, now_ms)) { (ago) } }
+    html! { time datetime=(datetime) title=(utc_time(at_ms, now_ms)) { (text) } }
 }
 
 /// `1 key`, `2,000 keys`.
-pub(super) fn counted(count: u64, one: &str, several: &str) -> String {
-    format!("{} {}", format_count(count), if count == 1 { one } else { several })
+pub(super) fn pluralize(count: u64, singular: &str, plural: &str) -> String {
+    format!("{} {}", format_count(count), if count == 1 { singular } else { plural })
 }
 
 /// Names as a sentence has them, the first few: `n1, n2 and 7 more`.
-pub(super) fn names(names: &[&str]) -> String {
-    const NAMED: usize = 3;
+pub(super) fn join_names(names: &[&str]) -> String {
+    const NAMES_MAX: usize = 3;
     match names {
         [] => String::new(),
-        [one] => (*one).to_owned(),
-        [first @ .., last] if names.len() <= NAMED => format!("{} and {last}", first.join(", ")),
+        [only] => (*only).to_owned(),
+        [first @ .., last] if names.len() <= NAMES_MAX => format!("{} and {last}", first.join(", ")),
         _ => {
-            let first: Vec<&str> = names.iter().take(NAMED - 1).copied().collect();
+            let first: Vec<&str> = names.iter().take(NAMES_MAX - 1).copied().collect();
             format!("{} and {} more", first.join(", "), names.len() - first.len())
         }
     }
 }
 
 /// Any bytes as they may stand in a link's query.
-pub(super) fn query(bytes: impl AsRef<[u8]>) -> String {
+pub(super) fn percent_encode(bytes: impl AsRef<[u8]>) -> String {
     let encode = |byte: &u8| match byte {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' | b'/' => {
             char::from(*byte).to_string()
@@ -70,17 +70,17 @@ pub(super) fn query(bytes: impl AsRef<[u8]>) -> String {
 }
 
 /// A key for people: as it is where every character of it can be seen, else percent-encoded.
-pub(super) fn key(key: &Key) -> String {
+pub(super) fn display_key(key: &Key) -> String {
     match std::str::from_utf8(key.as_bytes()) {
-        Ok(text) if text.chars().all(is_seen) => text.to_owned(),
+        Ok(text) if text.chars().all(is_printable) => text.to_owned(),
         _ => key.to_percent(),
     }
 }
 
 /// Neither a control character nor one that changes the order or the look of those around it.
-fn is_seen(letter: char) -> bool {
-    !letter.is_control()
-        && !matches!(letter, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
+fn is_printable(character: char) -> bool {
+    !character.is_control()
+        && !matches!(character, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
             | '\u{2060}'..='\u{206f}' | '\u{feff}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
 }
 
@@ -89,14 +89,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_numbers_read_well() {
-        let spans = [0, 9_999, 60_000, 3_599_999, 7_200_000, 86_400_000, 200_000_000].map(span);
-        assert_eq!(spans, ["0 s", "9 s", "1 min", "59 min", "2 h", "1 day", "2 days"]);
-        assert_eq!(clock(1_700_000_000_000, 1_700_000_009_000), "22:13:20 UTC");
-        assert_eq!(clock(1_700_000_000_000, 1_800_000_000_000), "2023-11-14 22:13:20 UTC");
-        assert_eq!(names(&["a", "b", "c"]), "a, b and c");
-        assert_eq!(names(&["a", "b", "c", "d"]), "a, b and 2 more");
-        let markup = ago(1_700_000_000_000, 1_700_000_009_000).into_string();
+    fn formats_durations_times_and_name_lists() {
+        let durations = [0, 9_999, 60_000, 3_599_999, 7_200_000, 86_400_000, 200_000_000].map(duration);
+        assert_eq!(durations, ["0 s", "9 s", "1 min", "59 min", "2 h", "1 day", "2 days"]);
+        assert_eq!(utc_time(1_700_000_000_000, 1_700_000_009_000), "22:13:20 UTC");
+        assert_eq!(utc_time(1_700_000_000_000, 1_800_000_000_000), "2023-11-14 22:13:20 UTC");
+        assert_eq!(join_names(&["a", "b", "c"]), "a, b and c");
+        assert_eq!(join_names(&["a", "b", "c", "d"]), "a, b and 2 more");
+        let markup = time_ago(1_700_000_000_000, 1_700_000_009_000).into_string();
         assert_eq!(
             markup,
             r#"<time datetime="2023-11-14T22:13:20.000Z" title="22:13:20 UTC">9 s ago</time>"#
@@ -104,11 +104,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_would_look_like_another_is_shown_encoded() {
-        let shown = |bytes: &[u8]| key(&Key::new(bytes.to_vec()).unwrap());
-        assert_eq!(shown("caf\u{e9}/men\u{fc} 1".as_bytes()), "caf\u{e9}/men\u{fc} 1");
-        assert_eq!(shown(b"a\nb"), "a%0Ab");
-        assert_eq!(shown("a\u{202e}b".as_bytes()), "a%E2%80%AEb");
-        assert_eq!(shown(b"\xff"), "%FF");
+    fn percent_encodes_keys_with_unprintable_characters() {
+        let display = |bytes: &[u8]| display_key(&Key::new(bytes.to_vec()).unwrap());
+        assert_eq!(display("caf\u{e9}/men\u{fc} 1".as_bytes()), "caf\u{e9}/men\u{fc} 1");
+        assert_eq!(display(b"a\nb"), "a%0Ab");
+        assert_eq!(display("a\u{202e}b".as_bytes()), "a%E2%80%AEb");
+        assert_eq!(display(b"\xff"), "%FF");
     }
 }

@@ -37,73 +37,77 @@ use futures_util::stream::unfold;
 use maud::{DOCTYPE, Markup, html};
 use model::{KEY_BYTES_MAX, Key};
 
-use self::overview::{Seen, overview};
-pub(crate) use self::sign_in::{closed, sign_in, sign_in_page};
+use self::overview::{OverviewData, render_overview};
+pub(crate) use self::sign_in::{handle_unauthenticated, sign_in, sign_in_page};
 use crate::access::{Access, Permission};
 use crate::app::App;
-use crate::layers::Admitted;
+use crate::middleware::AdmittedRequest;
 use crate::options::ReadOptions;
 use crate::problem::{Problem, ProblemKind};
-use crate::routes::no_route;
+use crate::routes::route_not_found;
 use crate::service::{ListRequest, Service};
 use crate::target::{self, Query};
 use crate::tree;
 use crate::view::NodeView;
 
 /// An open page is shown how things stand this often.
-const SHOWN_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest name of a member that is looked for, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 /// A page, a file that goes with it, or what an open page is told.
 pub(crate) async fn dashboard<S: Service>(
     State(app): State<Arc<App<S>>>,
-    Admitted { access, .. }: Admitted,
+    AdmittedRequest { access, .. }: AdmittedRequest,
     request: Request,
 ) -> Result<Response, Problem> {
     let (app, parts, access) = (&*app, &request.into_parts().0, &access);
     let path = parts.uri.path();
-    let (tab, made) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
+    let (tab, rendered) = match path.strip_prefix("/dashboard/").unwrap_or(path) {
         "/" => {
-            let wanted = wanted(parts)?;
-            let seen = seen(&*app.service, access).await;
-            let main = overview(&seen, &wanted);
-            return Ok(html_answer(
+            let member_filter = parse_member_filter(parts)?;
+            let data = load_overview_data(&*app.service, access).await;
+            let main = render_overview(&data, &member_filter);
+            return Ok(html_response(
                 StatusCode::OK,
-                page((&seen.cluster.node, access), Tab::Overview, true, "Overview", &main),
+                render_layout((&data.cluster.node, access), Tab::Overview, true, "Overview", &main),
             ));
         }
-        "live" => return live(app, parts, access),
-        "differences" => (Tab::Differences, differences(app, parts, access).await),
-        "keys" => (Tab::Keys, keys(app, parts, access).await),
-        "key" => (Tab::Keys, key(app, parts, access).await),
-        name => return asset(name).ok_or_else(no_route),
+        "live" => return stream_overview(app, parts, access),
+        "differences" => (Tab::Differences, differences_page(app, parts, access).await),
+        "keys" => (Tab::Keys, keys_page(app, parts, access).await),
+        "key" => (Tab::Keys, key_page(app, parts, access).await),
+        name => return asset_response(name).ok_or_else(route_not_found),
     };
     // A person is told what went wrong on a page like any other.
-    let (status, title, main) = match made {
+    let (status, title, main) = match rendered {
         Ok((title, main)) => (StatusCode::OK, title, main),
         Err(problem) => {
-            let problem = access.told(problem);
-            (problem.kind.status(), problem.kind.title().to_owned(), refusal(&problem))
+            let problem = access.redact_problem(problem);
+            (problem.kind.status(), problem.kind.title().to_owned(), render_problem(&problem))
         }
     };
-    Ok(html_answer(status, page((&app.service.cluster().await.node, access), tab, false, &title, &main)))
+    Ok(html_response(
+        status,
+        render_layout((&app.service.cluster_view().await.node, access), tab, false, &title, &main),
+    ))
 }
 
-fn refusal(problem: &Problem) -> Markup {
+fn render_problem(problem: &Problem) -> Markup {
     html! { section { h1 { (problem.kind.title()) } p { (problem.detail) } } }
 }
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-async fn seen<S: Service>(service: &S, access: &Access) -> Seen {
-    let (cluster, repairs) = (access.sees(service.cluster().await), service.repairs().await);
-    Seen {
+async fn load_overview_data<S: Service>(service: &S, access: &Access) -> OverviewData {
+    let (cluster, repairs) =
+        (access.redact_cluster_view(service.cluster_view().await), service.repairs().await);
+    OverviewData {
         cluster,
-        pairs: service.pairs(),
+        pairs: service.member_pairs(),
         repairs,
         history: service.history(),
         isolated_until_ms: service.drills().isolated_until_ms,
@@ -111,11 +115,11 @@ async fn seen<S: Service>(service: &S, access: &Access) -> Seen {
 }
 
 /// The member that is looked for.
-fn wanted(parts: &Parts) -> Result<String, Problem> {
-    name(&mut Query::parse(parts.uri.query(), &["member"])?, "member")
+fn parse_member_filter(parts: &Parts) -> Result<String, Problem> {
+    take_member_name(&mut Query::parse(parts.uri.query(), &["member"])?, "member")
 }
 
-fn name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
+fn take_member_name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
     let name = query.take(parameter).unwrap_or_default();
     if name.len() > NAME_BYTES_MAX {
         let detail = format!("A member's name has at most {NAME_BYTES_MAX} bytes. Use a shorter one.");
@@ -125,61 +129,65 @@ fn name(query: &mut Query, parameter: &str) -> Result<String, Problem> {
 }
 
 /// Shows an open page again and again how things stand, until the node stops serving.
-fn live<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
-    let (wanted, place) = (wanted(parts)?, app.place_to_stream()?);
+fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
+    let (member_filter, permit) = (parse_member_filter(parts)?, app.try_acquire_stream_permit()?);
     let service = Arc::clone(&app.service);
-    let stopping = Box::pin(service.stopping());
-    let pictures =
-        unfold((service, wanted, access.clone(), place), |(service, wanted, access, place)| async {
-            tokio::time::sleep(SHOWN_EVERY).await;
-            let picture = overview(&seen(&*service, &access).await, &wanted).into_string();
+    let shutdown = Box::pin(service.wait_for_shutdown());
+    let updates = unfold(
+        (service, member_filter, access.clone(), permit),
+        |(service, member_filter, access, permit)| async {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            let markup =
+                render_overview(&load_overview_data(&*service, &access).await, &member_filter).into_string();
             // As JSON it has no line break, which would end the event.
-            let event = format!("data: {}\n\n", serde_json::Value::String(picture));
-            Some((Ok::<_, Infallible>(event), (service, wanted, access, place)))
-        });
-    let ends = select(stopping, Box::pin(app.token_ends(parts)));
-    let body = Body::from_stream(pictures.take_until(ends));
-    Ok(answer(StatusCode::OK, body, "text/event-stream", "no-store"))
+            let event = format!("data: {}\n\n", serde_json::Value::String(markup));
+            Some((Ok::<_, Infallible>(event), (service, member_filter, access, permit)))
+        },
+    );
+    let stop = select(shutdown, Box::pin(app.wait_for_revocation(parts)));
+    let body = Body::from_stream(updates.take_until(stop));
+    Ok(build_response(StatusCode::OK, body, "text/event-stream", "no-store"))
 }
 
-type Made = Result<(String, Markup), Problem>;
+type PageResult = Result<(String, Markup), Problem>;
 
-async fn differences<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Made {
-    access.admin()?;
+async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
+    access.check_admin()?;
     let mut query = Query::parse(parts.uri.query(), &["peer", "range"])?;
-    let peer = name(&mut query, "peer")?;
-    let range = tree::parse(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
-    let view = app.service.cluster().await;
-    let compared = if peer.is_empty() { None } else { Some(app.service.compare(peer.clone(), range).await) };
-    let compared = compared.map(|compared| compared.map_err(Problem::from));
-    Ok(("Differences".to_owned(), differences::page(&view, compared.as_ref(), &peer)))
+    let peer = take_member_name(&mut query, "peer")?;
+    let range = tree::parse_path(&String::from_utf8_lossy(&query.take("range").unwrap_or_default()))?;
+    let view = app.service.cluster_view().await;
+    let comparison =
+        if peer.is_empty() { None } else { Some(app.service.compare(peer.clone(), range).await) };
+    let comparison = comparison.map(|comparison| comparison.map_err(Problem::from));
+    Ok(("Differences".to_owned(), differences::render_page(&view, comparison.as_ref(), &peer)))
 }
 
-async fn keys<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Made {
+async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
     let mut query = Query::parse(parts.uri.query(), &["prefix", "start"])?;
     let (prefix, start) = (query.take("prefix").unwrap_or_default(), query.take("start"));
     if prefix.len() > KEY_BYTES_MAX || start.as_ref().is_some_and(|start| start.len() > KEY_BYTES_MAX) {
         let detail = format!("A key has at most {KEY_BYTES_MAX} bytes, and so has what it begins with.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
-    access.range(Permission::Read, &prefix)?;
+    access.check_prefix(Permission::Read, &prefix)?;
     let request = ListRequest {
         range: KeyRange { prefix: prefix.clone(), start, end: None },
         reverse: false,
         delimiter: b"/".to_vec(),
         show: Show::Heads,
-        limit: keys::LISTED,
+        limit: keys::KEYS_PER_PAGE,
     };
     let page = app.service.list(request).await?;
-    Ok(("Keys".to_owned(), keys::listing(&page, &prefix, now_ms())))
+    Ok(("Keys".to_owned(), keys::render_listing(&page, &prefix, now_ms())))
 }
 
-async fn key<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Made {
-    let named = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
-    let key: Key = target::key(named)?;
-    access.key(Permission::Read, &key)?;
-    let read = app.service.get(key.clone(), ReadOptions::default()).await?;
-    Ok((format::key(&key), keys::key(&key, read.as_ref(), now_ms())))
+async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
+    let key_bytes = Query::parse(parts.uri.query(), &["key"])?.take("key").unwrap_or_default();
+    let key: Key = target::key_from_bytes(key_bytes)?;
+    access.check_key(Permission::Read, &key)?;
+    let entry = app.service.get(key.clone(), ReadOptions::default()).await?;
+    Ok((format::display_key(&key), keys::render_key(&key, entry.as_ref(), now_ms())))
 }
 
 // What every page has around it, the files that go with it, and what a browser may do with both.
@@ -189,7 +197,7 @@ const SCRIPT: &str = include_str!("script.js");
 const ICON: &str = include_str!("icon.svg");
 
 /// Nothing from anywhere else, nothing written into a page, and no page of another origin around this one.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const CONTENT_SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
      base-uri 'none'; frame-ancestors 'none'",
 );
@@ -209,50 +217,56 @@ const TABS: [(Tab, &str, &str); 3] = [
 ];
 
 /// What every page begins with.
-fn head(title: &str, live: bool) -> Markup {
+fn render_head(title: &str, live: bool) -> Markup {
     html! {
         head {
             meta charset="utf-8";
             meta name="viewport" content="width=device-width";
             title { (title) }
-            link rel="icon" href=(file("icon.svg", ICON));
-            link rel="stylesheet" href=(file("style.css", STYLE));
-            script src=(file("script.js", SCRIPT)) defer {}
+            link rel="icon" href=(asset_url("icon.svg", ICON));
+            link rel="stylesheet" href=(asset_url("style.css", STYLE));
+            script src=(asset_url("script.js", SCRIPT)) defer {}
             @if live { noscript { meta http-equiv="refresh" content="10"; } }
         }
     }
 }
 
 /// A page for whom the node does not know: it tells nothing of it.
-fn bare(title: &str, main: &Markup) -> Markup {
+fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
-            (head(title, false))
+            (render_head(title, false))
             body { header { p.name { "Mangrove" } } main #main { (main) } }
         }
     }
 }
 
 /// A whole page. One that is `live` goes on showing how things stand.
-fn page((node, access): (&NodeView, &Access), tab: Tab, live: bool, title: &str, main: &Markup) -> Markup {
+fn render_layout(
+    (node, access): (&NodeView, &Access),
+    tab: Tab,
+    live: bool,
+    title: &str,
+    main: &Markup,
+) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
-            (head(&format!("{title} \u{2013} {}", node.name), live))
+            (render_head(&format!("{title} \u{2013} {}", node.name), live))
             body {
                 a.skip href="#main" { "To the content" }
                 header {
                     p.name { "Mangrove on " (node.name) }
                     nav aria-label="pages" {
-                        @for (of, path, name) in TABS { a href=(path) aria-current=[(of == tab).then_some("page")] { (name) } }
+                        @for (item, path, name) in TABS { a href=(path) aria-current=[(item == tab).then_some("page")] { (name) } }
                     }
                     p #stale role="status" {}
                 }
                 main #main data-live=[live.then_some("/dashboard/live")] { (main) }
                 footer {
                     (node.name) " speaks for itself and for what it has heard of the others. Times are those of its clock."
-                    @if let Some(name) = &access.name { (sign_in::out(name)) }
+                    @if let Some(name) = &access.name { (sign_in::render_sign_out(name)) }
                 }
             }
         }
@@ -260,7 +274,7 @@ fn page((node, access): (&NodeView, &Access), tab: Tab, live: bool, title: &str,
 }
 
 /// The path of a file, which changes with what is in it.
-fn file(name: &str, content: &str) -> String {
+fn asset_url(name: &str, content: &str) -> String {
     // FNV-1a.
     let hash = content.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
@@ -269,27 +283,37 @@ fn file(name: &str, content: &str) -> String {
 }
 
 /// One of the files that go with the pages.
-fn asset(name: &str) -> Option<Response> {
-    let (content, kind) = match name {
+fn asset_response(name: &str) -> Option<Response> {
+    let (content, content_type) = match name {
         "style.css" => (STYLE, "text/css; charset=utf-8"),
         "script.js" => (SCRIPT, "text/javascript; charset=utf-8"),
         "icon.svg" => (ICON, "image/svg+xml"),
         _ => return None,
     };
-    Some(answer(StatusCode::OK, Body::from(content), kind, "public, max-age=31536000, immutable"))
+    Some(build_response(
+        StatusCode::OK,
+        Body::from(content),
+        content_type,
+        "public, max-age=31536000, immutable",
+    ))
 }
 
-fn html_answer(status: StatusCode, page: Markup) -> Response {
-    answer(status, Body::from(page.into_string()), "text/html; charset=utf-8", "no-store")
+fn html_response(status: StatusCode, page: Markup) -> Response {
+    build_response(status, Body::from(page.into_string()), "text/html; charset=utf-8", "no-store")
 }
 
-fn answer(status: StatusCode, body: Body, kind: &'static str, kept: &'static str) -> Response {
+fn build_response(
+    status: StatusCode,
+    body: Body,
+    content_type: &'static str,
+    cache_control: &'static str,
+) -> Response {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers: [(HeaderName, HeaderValue); 5] = [
-        (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
-        (header::CACHE_CONTROL, HeaderValue::from_static(kept)),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_TYPE, HeaderValue::from_static(content_type)),
+        (header::CACHE_CONTROL, HeaderValue::from_static(cache_control)),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
         (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
     ];
@@ -298,21 +322,21 @@ fn answer(status: StatusCode, body: Body, kind: &'static str, kept: &'static str
 }
 
 #[cfg(test)]
-pub(crate) mod described {
-    use crate::openapi::describe::*;
+pub(crate) mod spec {
+    use crate::openapi::builder::*;
 
-    pub(crate) fn operations() -> Vec<At> {
-        vec![At(
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![Endpoint(
             "/",
             Get,
-            Described::tool(
+            OperationSpec::tool(
                 "dashboard",
                 "The dashboard, for people",
                 "Whether the members agree, what is being done about it, and the keys.",
             )
-            .takes([take::member_shown()])
-            .answers(StatusCode::OK, "A page.", &[], [text("text/html")])
-            .refuses(&[&[Overloaded, BadParameter, DuplicateParameter]]),
+            .parameters([take::member_filter()])
+            .response(StatusCode::OK, "A page.", &[], [text("text/html")])
+            .problems(&[&[Overloaded, BadParameter, DuplicateParameter]]),
         )]
     }
 }

@@ -7,19 +7,19 @@ use std::fmt::Write;
 use api::{Brake, Liveness, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs, WaitsWhy};
 use maud::{Markup, PreEscaped, html};
 
-use super::format::{ago, bytes, clock, counted, format_count, names, span};
+use super::format::{bytes, duration, format_count, join_names, pluralize, time_ago, utc_time};
 use crate::view::{
-    ClusterView, MemberView, Moment, PairView, SAMPLED_EVERY, SAMPLES_MAX, SampleView, WaitsFor, lasts_ms,
-    may_differ,
+    ClusterView, GcBlockerView, MemberView, PairView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView, UnixMillis,
+    divergence_grace_ms, may_differ,
 };
 
 /// Characters of a root that are shown: enough to compare by eye.
 const ROOT_CHARS: usize = 12;
 /// Ended repairs that are shown.
-const REPAIRS_SHOWN: usize = 5;
+const FINISHED_REPAIRS_MAX: usize = 5;
 
 /// All that the first page is made of.
-pub(super) struct Seen {
+pub(super) struct OverviewData {
     pub cluster: ClusterView,
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
@@ -29,38 +29,38 @@ pub(super) struct Seen {
 }
 
 /// What changes while somebody looks.
-pub(super) fn overview(seen: &Seen, wanted: &str) -> Markup {
-    let (view, now) = (&seen.cluster, seen.repairs.now_ms);
-    let verdict = verdict(view, &seen.repairs);
+pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Markup {
+    let (view, now_ms) = (&data.cluster, data.repairs.now_ms);
+    let verdict = summarize_status(view, &data.repairs);
     html! {
-        section #verdict class=(verdict.tone.class()) {
+        section #verdict class=(verdict.severity.css_class()) {
             h1 { (verdict.title) }
             @for sentence in &verdict.detail { p { (sentence) } }
-            @if let Some(until) = seen.isolated_until_ms {
-                p { strong { "A drill holds " (view.node.name) " apart from the others until " (clock(until, now)) "." } }
+            @if let Some(until) = data.isolated_until_ms {
+                p { strong { "A drill holds " (view.node.name) " apart from the others until " (utc_time(until, now_ms)) "." } }
             }
-            (ribbon(&seen.history, verdict.tone, now))
+            (render_timeline(&data.history, verdict.severity, now_ms))
         }
         @if !view.members.is_empty() {
-            (members(view, now, wanted))
-            (matrix(view, &seen.pairs, now))
+            (render_members(view, now_ms, member_filter))
+            (render_sync_matrix(view, &data.pairs, now_ms))
         }
-        (repairs(&seen.repairs))
-        (rates(&seen.history))
-        (forgetting(view, now))
-        (node(view, now))
+        (render_repairs(&data.repairs))
+        (render_rates(&data.history))
+        (render_gc(view, now_ms))
+        (render_node(view, now_ms))
     }
 }
 
-fn repairs(view: &Repairs) -> Markup {
-    let (running, ended): (Vec<&RepairSession>, Vec<&RepairSession>) =
+fn render_repairs(view: &Repairs) -> Markup {
+    let (running, finished): (Vec<&RepairSession>, Vec<&RepairSession>) =
         view.repairs.iter().partition(|session| session.outcome.is_none());
     html! {
         section #repairs {
             h2 { "Repairs" }
             @for session in &running {
                 div.running {
-                    p { (done_about_it(session)) }
+                    p { (describe_running_repair(session)) }
                     @if session.estimate > 0 {
                         progress aria-label="keys exchanged" max=(session.estimate)
                             value=((session.sent + session.received).min(session.estimate)) {}
@@ -68,16 +68,16 @@ fn repairs(view: &Repairs) -> Markup {
                 }
             }
             @if running.is_empty() {
-                p.quiet { "Nothing is being repaired. " (counted(view.checks, "check", "checks")) " found equal members since the start." }
+                p.quiet { "Nothing is being repaired. " (pluralize(view.checks, "check", "checks")) " found equal members since the start." }
             }
             @if let Some(governor) = view.governor.as_ref().filter(|governor| governor.brake != Brake::None) {
                 p { "Held to " (governor.limit_bytes_per_second.map_or_else(String::new, bytes)) " a second: " (governor.reason) "." }
             }
-            @if !ended.is_empty() {
+            @if !finished.is_empty() {
                 div.scrolls {
                     table {
                         thead { tr { th { "with" } th { "when" } th { "outcome" } th.number { "keys" } th.number { "bytes" } th { "found by" } } }
-                        tbody { @for session in ended.iter().take(REPAIRS_SHOWN) { (ended_repair(session, view.now_ms)) } }
+                        tbody { @for session in finished.iter().take(FINISHED_REPAIRS_MAX) { (render_finished_repair(session, view.now_ms)) } }
                     }
                 }
             }
@@ -85,7 +85,7 @@ fn repairs(view: &Repairs) -> Markup {
     }
 }
 
-fn ended_repair(session: &RepairSession, now: u64) -> Markup {
+fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
     let (class, outcome) = match session.outcome {
         Some(RepairOutcome::Identical) => ("same", "equal"),
         Some(RepairOutcome::More) => ("differs", "went on"),
@@ -96,8 +96,8 @@ fn ended_repair(session: &RepairSession, now: u64) -> Markup {
     html! {
         tr {
             th scope="row" { (session.peer) }
-            td { (ago(session.started_ms, now)) }
-            td { span.state.(class) { (outcome) } @if let Some(why) = &session.failure { " " small { (why) } } }
+            td { (time_ago(session.started_ms, now_ms)) }
+            td { span.state.(class) { (outcome) } @if let Some(reason) = &session.failure { " " small { (reason) } } }
             td.number { (format_count(session.sent + session.received)) }
             td.number { (bytes(session.bytes_total())) }
             td { (session.method.map_or("\u{2013}", RepairMethod::name)) }
@@ -106,7 +106,7 @@ fn ended_repair(session: &RepairSession, now: u64) -> Markup {
 }
 
 /// The node that answers.
-fn node(view: &ClusterView, now: u64) -> Markup {
+fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
     let node = &view.node;
     html! {
         section #node {
@@ -114,10 +114,10 @@ fn node(view: &ClusterView, now: u64) -> Markup {
             dl {
                 div { dt { "keys" } dd { a href="/dashboard/keys" { (format_count(view.keys)) } } }
                 div { dt { "root" } dd { code { (view.root.get(..ROOT_CHARS).unwrap_or(&view.root)) } } }
-                div { dt { "up for" } dd { (span(node.uptime_ms)) } }
+                div { dt { "up for" } dd { (duration(node.uptime_ms)) } }
                 div { dt { "version" } dd { (node.version) } }
                 @if let Some(age) = view.scrub.as_ref().and_then(|scrub| scrub.oldest_unverified_age_ms) {
-                    div { dt { "disk read again within" } dd { (span(age)) } }
+                    div { dt { "disk read again within" } dd { (duration(age)) } }
                 }
                 @if view.quarantine_bytes > 0 {
                     div { dt { "in quarantine" } dd { (bytes(view.quarantine_bytes)) ": " code { "mangrove quarantine" } } }
@@ -128,7 +128,7 @@ fn node(view: &ClusterView, now: u64) -> Markup {
             }
             @if let Some(damage) = &view.damage {
                 p.note.(if damage.healed { "differs" } else { "away" }) {
-                    "Records were lost" @if let Some(at) = damage.found_at { ", " (ago(at.0, now)) } ": " (damage.what) ". "
+                    "Records were lost" @if let Some(time) = damage.found_at { ", " (time_ago(time.0, now_ms)) } ": " (damage.what) ". "
                     @if damage.healed { "They were fetched again from the other members." }
                     @else { "They are being fetched again from the other members." }
                 }
@@ -141,7 +141,7 @@ fn node(view: &ClusterView, now: u64) -> Markup {
 
 /// How things stand, as a colour shows it, from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Tone {
+enum Severity {
     /// All hold the same, but for the last moments.
     Same,
     /// They differ, and are being made equal.
@@ -150,241 +150,264 @@ enum Tone {
     Away,
 }
 
-impl Tone {
-    fn class(self) -> &'static str {
+impl Severity {
+    fn css_class(self) -> &'static str {
         match self {
-            Tone::Same => "same",
-            Tone::Differs => "differs",
-            Tone::Away => "away",
+            Severity::Same => "same",
+            Severity::Differs => "differs",
+            Severity::Away => "away",
         }
     }
 }
 
 /// What the dashboard says first.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Verdict {
-    pub tone: Tone,
+struct StatusSummary {
+    pub severity: Severity,
     pub title: String,
     /// Sentences under it.
     pub detail: Vec<String>,
 }
 
 /// The same of a moment that is past: so many members, so many of them away, so old a difference.
-fn tone(members: usize, away: usize, difference_age_ms: Option<u64>) -> Tone {
+fn sample_severity(
+    member_count: usize,
+    unreachable_count: usize,
+    difference_age_ms: Option<u64>,
+) -> Severity {
     match difference_age_ms {
-        _ if away > 0 => Tone::Away,
-        Some(age) if age > lasts_ms(members) => Tone::Differs,
-        _ => Tone::Same,
+        _ if unreachable_count > 0 => Severity::Away,
+        Some(age) if age > divergence_grace_ms(member_count) => Severity::Differs,
+        _ => Severity::Same,
     }
 }
 
-fn verdict(view: &ClusterView, repairs: &Repairs) -> Verdict {
-    let now = repairs.now_ms;
-    let own = view.own();
-    let reason: Vec<String> = view.node.reason.iter().map(|reason| first_upper(reason)).collect();
-    if own.is_none() {
-        let is = if view.cluster.is_none() { "belongs to no cluster yet" } else { "is no member any more" };
-        return Verdict { tone: Tone::Away, title: format!("{} {is}.", view.node.name), detail: reason };
+fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
+    let now_ms = repairs.now_ms;
+    let local = view.own();
+    let reason: Vec<String> = view.node.reason.iter().map(|reason| capitalize(reason)).collect();
+    if local.is_none() {
+        let state =
+            if view.cluster.is_none() { "belongs to no cluster yet" } else { "is no member any more" };
+        return StatusSummary {
+            severity: Severity::Away,
+            title: format!("{} {state}.", view.node.name),
+            detail: reason,
+        };
     }
-    let away: Vec<&MemberView> = view.members.iter().filter(|member| is_away(member)).collect();
-    let mut verdict = match away.as_slice() {
-        [] if view.members.len() == 1 => alone(view),
-        [] => together(view, now),
-        away => apart(view, away, now),
+    let unreachable: Vec<&MemberView> = view.members.iter().filter(|member| is_unreachable(member)).collect();
+    let mut summary = match unreachable.as_slice() {
+        [] if view.members.len() == 1 => summarize_single_node(view),
+        [] => summarize_all_reachable(view, now_ms),
+        unreachable => summarize_some_unreachable(view, unreachable, now_ms),
     };
     if view.node.ready != Some(true) {
         // Whoever looks at this node wants to know that first.
         let title = format!("{} does not serve its clients now.", view.node.name);
-        let others = std::mem::replace(&mut verdict.title, title);
-        verdict.detail.splice(0..0, reason.into_iter().chain([others]));
-        verdict.tone = Tone::Away;
+        let cluster_title = std::mem::replace(&mut summary.title, title);
+        summary.detail.splice(0..0, reason.into_iter().chain([cluster_title]));
+        summary.severity = Severity::Away;
     }
-    verdict.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
-    verdict
-        .detail
-        .extend(repairs.repairs.iter().find(|session| session.outcome.is_none()).map(done_about_it));
-    verdict
+    summary.detail.extend(view.node.warnings.iter().map(|warning| warning.detail.clone()));
+    summary.detail.extend(
+        repairs.repairs.iter().find(|session| session.outcome.is_none()).map(describe_running_repair),
+    );
+    summary
 }
 
-fn is_away(member: &MemberView) -> bool {
+fn is_unreachable(member: &MemberView) -> bool {
     matches!(member.liveness, Liveness::Down | Liveness::Left)
 }
 
-fn alone(view: &ClusterView) -> Verdict {
+fn summarize_single_node(view: &ClusterView) -> StatusSummary {
     let detail = format!(
         "{} is the only member: nobody holds a copy of its {}. `mangrove serve --join {}` on another machine makes one.",
         view.node.name,
-        counted(view.keys, "key", "keys"),
+        pluralize(view.keys, "key", "keys"),
         view.node.gossip
     );
-    Verdict {
-        tone: Tone::Same,
+    StatusSummary {
+        severity: Severity::Same,
         title: "One member, and nobody to agree with.".to_owned(),
         detail: vec![detail],
     }
 }
 
 /// All members answer.
-fn together(view: &ClusterView, now: u64) -> Verdict {
-    let all = view.members.len();
-    let both = if all == 2 {
+fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
+    let member_count = view.members.len();
+    let subject = if member_count == 2 {
         "Both members".to_owned()
     } else {
-        format!("All {} members", format_count(all as u64))
+        format!("All {} members", format_count(member_count as u64))
     };
-    let Some(at) = view.converged_at else {
+    let Some(converged_at) = view.converged_at else {
         let detail = "That all of them hold the same was not proven yet.".to_owned();
-        let title = format!("{both} answer, and are being compared.");
-        return Verdict { tone: Tone::Differs, title, detail: vec![detail] };
+        let title = format!("{subject} answer, and are being compared.");
+        return StatusSummary { severity: Severity::Differs, title, detail: vec![detail] };
     };
-    let (time, ago) = (clock(at.0, now), span(at.age_ms(now)));
-    let proven = format!("Everything written until {time}, {ago} ago, is proven to be on each of them.");
+    let (time, elapsed) = (utc_time(converged_at.0, now_ms), duration(converged_at.age_ms(now_ms)));
+    let verified =
+        format!("Everything written until {time}, {elapsed} ago, is proven to be on each of them.");
     match view.difference_age_ms {
-        None => {
-            Verdict { tone: Tone::Same, title: format!("{both} hold the same data."), detail: vec![proven] }
-        }
-        Some(age) if age <= lasts_ms(all) => {
-            let title = format!("{both} agree, but for the last moments.");
-            Verdict {
-                tone: Tone::Same,
+        None => StatusSummary {
+            severity: Severity::Same,
+            title: format!("{subject} hold the same data."),
+            detail: vec![verified],
+        },
+        Some(age) if age <= divergence_grace_ms(member_count) => {
+            let title = format!("{subject} agree, but for the last moments.");
+            StatusSummary {
+                severity: Severity::Same,
                 title,
-                detail: vec![proven, "What came later is on its way.".to_owned()],
+                detail: vec![verified, "What came later is on its way.".to_owned()],
             }
         }
         Some(_) => {
-            let unheard = unheard(view, now);
-            let (title, later) = if unheard.is_empty() {
-                (format!("The members have differed for {ago}."), lagging(view))
+            let stale = stale_members(view, now_ms);
+            let (title, later_writes) = if stale.is_empty() {
+                (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
-                let has = if unheard.len() == 1 { "has" } else { "have" };
-                let later = "It answers, and no session with it comes to its end: what came later may be missing there, or here.";
-                (format!("{} {has} not been compared for {ago}.", names(&unheard)), later.to_owned())
+                let verb = if stale.len() == 1 { "has" } else { "have" };
+                let later_writes = "It answers, and no session with it comes to its end: what came later may be missing there, or here.";
+                (
+                    format!("{} {verb} not been compared for {elapsed}.", join_names(&stale)),
+                    later_writes.to_owned(),
+                )
             };
-            Verdict { tone: Tone::Differs, title, detail: vec![proven, later] }
+            StatusSummary { severity: Severity::Differs, title, detail: vec![verified, later_writes] }
         }
     }
 }
 
 /// Where all roots are equal as last heard: of whom that was too long ago to say anything.
-fn unheard(view: &ClusterView, now: u64) -> Vec<&str> {
-    let all = view.members.len();
-    let Some(own) = view.own() else { return Vec::new() };
-    if view.members.iter().any(|member| member.root != own.root && member.refused.is_none()) {
+fn stale_members(view: &ClusterView, now_ms: u64) -> Vec<&str> {
+    let member_count = view.members.len();
+    let Some(local) = view.own() else { return Vec::new() };
+    if view.members.iter().any(|member| member.root != local.root && member.refused.is_none()) {
         return Vec::new();
     }
-    let unheard = view.members.iter().filter(|member| may_differ(member, own, all, now));
-    unheard.map(|member| member.name.as_str()).collect()
+    let stale = view.members.iter().filter(|member| may_differ(member, local, member_count, now_ms));
+    stale.map(|member| member.name.as_str()).collect()
 }
 
 /// Who may lack something that was written since all were equal.
-fn lagging(view: &ClusterView) -> String {
-    let least = view.members.iter().map(|member| member.holds_until).min().flatten();
-    let behind: Vec<&str> = view
+fn describe_lagging_members(view: &ClusterView) -> String {
+    let oldest = view.members.iter().map(|member| member.holds_until).min().flatten();
+    let lagging: Vec<&str> = view
         .members
         .iter()
-        .filter(|member| member.holds_until <= least)
+        .filter(|member| member.holds_until <= oldest)
         .map(|member| member.name.as_str())
         .collect();
-    format!("What came later may be missing on {}.", names(&behind))
+    format!("What came later may be missing on {}.", join_names(&lagging))
 }
 
 /// Some do not answer.
-fn apart(view: &ClusterView, away: &[&MemberView], now: u64) -> Verdict {
-    let others = view.members.len() - away.len();
-    let gone: Vec<&str> = away.iter().map(|member| member.name.as_str()).collect();
-    let one = away.len() == 1;
-    let title = match others {
+fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], now_ms: u64) -> StatusSummary {
+    let reachable_count = view.members.len() - unreachable.len();
+    let unreachable_names: Vec<&str> = unreachable.iter().map(|member| member.name.as_str()).collect();
+    let is_singular = unreachable.len() == 1;
+    let title = match reachable_count {
         1 if view.members.len() > 2 => "No other member answers.".to_owned(),
-        _ => format!("{} {} not answer.", names(&gone), if one { "does" } else { "do" }),
+        _ => format!(
+            "{} {} not answer.",
+            join_names(&unreachable_names),
+            if is_singular { "does" } else { "do" }
+        ),
     };
     let mut detail = Vec::new();
-    let here: Vec<&MemberView> = view.members.iter().filter(|member| !is_away(member)).collect();
-    let own = here.iter().find(|member| member.id == view.node.id);
-    let equal =
-        own.is_some_and(|own| !here.iter().any(|other| may_differ(other, own, view.members.len(), now)));
-    let named = names(&here.iter().map(|member| member.name.as_str()).collect::<Vec<_>>());
-    detail.push(match others {
-        1 => format!("{} goes on alone: what is written here is on no other disk.", view.node.name),
-        _ if equal => format!("{named} hold the same data."),
-        _ => format!("{named} are becoming equal."),
+    let reachable: Vec<&MemberView> = view.members.iter().filter(|member| !is_unreachable(member)).collect();
+    let local = reachable.iter().find(|member| member.id == view.node.id);
+    let in_sync = local.is_some_and(|local| {
+        !reachable.iter().any(|member| may_differ(member, local, view.members.len(), now_ms))
     });
-    let whom = if one { gone.concat() } else { "Each of them".to_owned() };
-    if let Some(at) = away.iter().map(|member| member.holds_until).min().flatten() {
-        let (time, ago) = (clock(at.0, now), span(at.age_ms(now)));
-        let it = if one { "it gets when it returns" } else { "they get when they return" };
-        detail.push(format!("{whom} has everything written until {time}, {ago} ago; what came later {it}."));
+    let reachable_names =
+        join_names(&reachable.iter().map(|member| member.name.as_str()).collect::<Vec<_>>());
+    detail.push(match reachable_count {
+        1 => format!("{} goes on alone: what is written here is on no other disk.", view.node.name),
+        _ if in_sync => format!("{reachable_names} hold the same data."),
+        _ => format!("{reachable_names} are becoming equal."),
+    });
+    let subject = if is_singular { unreachable_names.concat() } else { "Each of them".to_owned() };
+    if let Some(synced_until) = unreachable.iter().map(|member| member.holds_until).min().flatten() {
+        let (time, elapsed) = (utc_time(synced_until.0, now_ms), duration(synced_until.age_ms(now_ms)));
+        let catch_up = if is_singular { "it gets when it returns" } else { "they get when they return" };
+        detail.push(format!(
+            "{subject} has everything written until {time}, {elapsed} ago; what came later {catch_up}."
+        ));
     }
-    Verdict { tone: Tone::Away, title, detail }
+    StatusSummary { severity: Severity::Away, title, detail }
 }
 
 /// What repair does at this moment.
-fn done_about_it(session: &RepairSession) -> String {
+fn describe_running_repair(session: &RepairSession) -> String {
     let peer = &session.peer;
     match session.phase {
         RepairPhase::Opening | RepairPhase::Finding => format!("Being compared with {peer} now."),
         _ => {
-            let moved = counted(session.sent + session.received, "key", "keys");
+            let exchanged = pluralize(session.sent + session.received, "key", "keys");
             let rate = bytes(session.rate_bytes_per_second);
-            let left =
-                session.remaining_ms.map(|ms| format!(", {} left", span(ms + 999))).unwrap_or_default();
-            format!("Repairing with {peer} now: {moved} exchanged, {rate} a second{left}.")
+            let remaining =
+                session.remaining_ms.map(|ms| format!(", {} left", duration(ms + 999))).unwrap_or_default();
+            format!("Repairing with {peer} now: {exchanged} exchanged, {rate} a second{remaining}.")
         }
     }
 }
 
-fn first_upper(text: &str) -> String {
-    let mut letters = text.chars();
-    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
+fn capitalize(text: &str) -> String {
+    let mut chars = text.chars();
+    chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }
 
 // Deletes that cannot be forgotten yet, for whom they wait, and how to end that.
 
 /// A watermark that lies this far back is waited for; before that it is on its way.
-const WAITS_MS: u64 = 120_000;
+const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
-fn forgetting(view: &ClusterView, now: u64) -> Markup {
-    let forgetting = &view.forgetting;
-    let waiting = forgetting.waiting;
-    let waits = forgetting
+fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
+    let gc = &view.forgetting;
+    let backlog = gc.waiting;
+    let blocker = gc
         .waits_for
         .as_ref()
-        .filter(|_| !forgetting.is_idle() && forgetting.watermark_lag_ms.is_none_or(|lag| lag > WAITS_MS));
+        .filter(|_| !gc.is_idle() && gc.watermark_lag_ms.is_none_or(|lag| lag > WATERMARK_LAG_WARNING_MS));
     html! {
         section #deletes {
             h2 { "Deletes" }
-            @if waiting.tombstones == 0 && waiting.purged == 0 {
+            @if backlog.tombstones == 0 && backlog.purged == 0 {
                 p.quiet { "No delete waits to be forgotten." }
             } @else {
                 p {
-                    (counted(waiting.tombstones, "delete waits", "deletes wait")) " until every member is known to have "
-                    (if waiting.tombstones == 1 { "it" } else { "them" }) " (" (bytes(waiting.tombstone_bytes)) ")"
-                    @if waiting.purged > 0 {
-                        "; " (counted(waiting.purged, "more leaves", "more leave")) " the disk after the grace ("
-                        (bytes(waiting.purged_bytes)) ")"
+                    (pluralize(backlog.tombstones, "delete waits", "deletes wait")) " until every member is known to have "
+                    (if backlog.tombstones == 1 { "it" } else { "them" }) " (" (bytes(backlog.tombstone_bytes)) ")"
+                    @if backlog.purged > 0 {
+                        "; " (pluralize(backlog.purged, "more leaves", "more leave")) " the disk after the grace ("
+                        (bytes(backlog.purged_bytes)) ")"
                     }
                     "."
                 }
             }
-            @if !forgetting.on {
+            @if !gc.on {
                 p { "This node remembers deletes for ever (" code { "--forget-deletes off" } "), and so do the others." }
-            } @else if let Some(waits) = waits {
-                (whom(waits, now))
+            } @else if let Some(blocker) = blocker {
+                (render_gc_blocker(blocker, now_ms))
             }
-            @if let Some(watermark) = forgetting.watermark.filter(|_| forgetting.on) {
-                p.quiet { "All that was deleted up to " (ago(watermark.0, now)) " is forgotten." }
+            @if let Some(watermark) = gc.watermark.filter(|_| gc.on) {
+                p.quiet { "All that was deleted up to " (time_ago(watermark.0, now_ms)) " is forgotten." }
             }
         }
     }
 }
 
-fn whom(waits: &WaitsFor, now: u64) -> Markup {
-    let name = &waits.name;
+fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
+    let name = &blocker.name;
     html! {
         p.note.differs {
             "They wait for " strong { (name) }
-            @if let Some(since) = waits.since { ", last heard of " (ago(since.0, now)) }
+            @if let Some(since) = blocker.since { ", last heard of " (time_ago(since.0, now_ms)) }
             ": "
-            @match waits.why {
+            @match blocker.why {
                 Some(WaitsWhy::Down) => {
                     "it does not answer. If it never returns, " code { "mangrove evict " (name) } " ends that."
                 }
@@ -402,72 +425,76 @@ fn whom(waits: &WaitsFor, now: u64) -> Markup {
 // Who belongs, who answers, and since when each two hold the same.
 
 /// Members that are shown at once: those in trouble first.
-const SHOWN_MAX: usize = 40;
+const MEMBER_ROWS_MAX: usize = 40;
 /// Up to so many members the agreement of each two is a table that can be read.
-const TABLE_MAX: usize = 10;
+const MATRIX_TABLE_MEMBERS_MAX: usize = 10;
 /// Two that were proven identical within this time agree ...
-const FRESH_MS: u64 = 60_000;
+const IN_SYNC_BASE_MS: u64 = 60_000;
 /// ... and for so much longer for each member there is.
-const FRESH_MEMBER_MS: u64 = 10_000;
+const IN_SYNC_PER_MEMBER_MS: u64 = 10_000;
 /// Pairs that are named where there is no table.
-const WORST_SHOWN: usize = 8;
+const STALEST_PAIRS_MAX: usize = 8;
 
 /// The members; where there are many, those whose names hold `wanted`.
-fn members(view: &ClusterView, now: u64, wanted: &str) -> Markup {
-    let mut found: Vec<&MemberView> =
-        view.members.iter().filter(|member| wanted.is_empty() || member.name.contains(wanted)).collect();
-    let many = view.members.len() > SHOWN_MAX;
-    if many {
-        found
-            .sort_by_key(|member| (!is_away(member), member.liveness == Liveness::Alive, member.holds_until));
+fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Markup {
+    let mut matching: Vec<&MemberView> = view
+        .members
+        .iter()
+        .filter(|member| member_filter.is_empty() || member.name.contains(member_filter))
+        .collect();
+    let is_large_cluster = view.members.len() > MEMBER_ROWS_MAX;
+    if is_large_cluster {
+        matching.sort_by_key(|member| {
+            (!is_unreachable(member), member.liveness == Liveness::Alive, member.holds_until)
+        });
     }
-    let answer = view.members.iter().filter(|member| !is_away(member)).count();
+    let reachable_count = view.members.iter().filter(|member| !is_unreachable(member)).count();
     html! {
         section #members {
             h2 { "Members" }
-            @if many {
-                p { (format_count(answer as u64)) " of " (format_count(view.members.len() as u64)) " answer. Those in trouble come first." }
+            @if is_large_cluster {
+                p { (format_count(reachable_count as u64)) " of " (format_count(view.members.len() as u64)) " answer. Those in trouble come first." }
             }
-            @if many || !wanted.is_empty() {
+            @if is_large_cluster || !member_filter.is_empty() {
                 form role="search" {
                     label for="member" { "Find a member" }
-                    input #member name="member" value=(wanted) autocomplete="off";
+                    input #member name="member" value=(member_filter) autocomplete="off";
                     button { "Find" }
                 }
             }
-            @if found.is_empty() { p { "No member has a name with that in it." } }
+            @if matching.is_empty() { p { "No member has a name with that in it." } }
             div.scrolls {
                 table {
                     thead { tr { th { "name" } th { "state" } th { "has all that was written until" } th { "last equal to " (view.node.name) } } }
-                    tbody { @for member in found.iter().take(SHOWN_MAX) { (row(member, view, now)) } }
+                    tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, now_ms)) } }
                 }
             }
-            @if found.len() > SHOWN_MAX {
-                p.quiet { (counted((found.len() - SHOWN_MAX) as u64, "more is", "more are")) " not shown." }
+            @if matching.len() > MEMBER_ROWS_MAX {
+                p.quiet { (pluralize((matching.len() - MEMBER_ROWS_MAX) as u64, "more is", "more are")) " not shown." }
             }
         }
     }
 }
 
 /// A member that serves HTTPS says so itself.
-fn link(http: &str) -> String {
+fn dashboard_url(http: &str) -> String {
     if http.contains("://") { format!("{http}/") } else { format!("http://{http}/") }
 }
 
-fn row(member: &MemberView, view: &ClusterView, now: u64) -> Markup {
-    let own = member.id == view.node.id;
+fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Markup {
+    let is_local = member.id == view.node.id;
     let (class, state) = match member.liveness {
-        Liveness::Alive if own && view.node.ready != Some(true) => ("away", "not ready"),
+        Liveness::Alive if is_local && view.node.ready != Some(true) => ("away", "not ready"),
         Liveness::Alive => ("same", "answers"),
         Liveness::Suspect => ("differs", "silent for a moment"),
         Liveness::Down => ("away", "does not answer"),
         Liveness::Left | Liveness::Unknown => ("away", "has left"),
     };
     html! {
-        tr aria-current=[own.then_some("true")] {
+        tr aria-current=[is_local.then_some("true")] {
             th scope="row" {
-                @if own { (member.name) }
-                @else if let Some(http) = &member.http { a href=(link(http)) { (member.name) } }
+                @if is_local { (member.name) }
+                @else if let Some(http) = &member.http { a href=(dashboard_url(http)) { (member.name) } }
                 @else { (member.name) }
             }
             td {
@@ -475,12 +502,12 @@ fn row(member: &MemberView, view: &ClusterView, now: u64) -> Markup {
                 @if member.leaving { " " small { "leaving" } }
                 @if member.repair.is_some() { " " small { "being repaired" } }
                 @if let Some(refused) = &member.refused { " " small { (refused) } }
-                @if member.clock_ahead_ms > 0 { " " small { "its clock is " (span(member.clock_ahead_ms)) " ahead" } }
+                @if member.clock_ahead_ms > 0 { " " small { "its clock is " (duration(member.clock_ahead_ms)) " ahead" } }
             }
-            td { @if let Some(at) = member.holds_until { (ago(at.0, now)) } @else { "not known" } }
+            td { @if let Some(time) = member.holds_until { (time_ago(time.0, now_ms)) } @else { "not known" } }
             td {
-                @if own { span.quiet { "this node" } }
-                @else if let Some(at) = member.last_identical { (ago(at.0, now)) }
+                @if is_local { span.quiet { "this node" } }
+                @else if let Some(time) = member.last_identical { (time_ago(time.0, now_ms)) }
                 @else { "never" }
             }
         }
@@ -488,66 +515,71 @@ fn row(member: &MemberView, view: &ClusterView, now: u64) -> Markup {
 }
 
 /// The other members, to choose one from: by its name, or where there are many by typing it.
-pub(super) fn choices(view: &ClusterView, chosen: &str) -> Markup {
-    let others = || view.members.iter().filter(|member| member.id != view.node.id && !is_away(member));
+pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Markup {
+    let peers = || view.members.iter().filter(|member| member.id != view.node.id && !is_unreachable(member));
     html! {
-        @if view.members.len() > SHOWN_MAX { input #peer name="peer" value=(chosen) autocomplete="off"; }
+        @if view.members.len() > MEMBER_ROWS_MAX { input #peer name="peer" value=(selected_peer) autocomplete="off"; }
         @else {
             select #peer name="peer" {
-                @for member in others() { option selected[member.name == chosen] { (member.name) } }
+                @for member in peers() { option selected[member.name == selected_peer] { (member.name) } }
             }
         }
     }
 }
 
 /// Whether two members agree that were last proven equal then, and what to call that.
-fn class(pair: [&MemberView; 2], at: Option<Moment>, members: usize, now: u64) -> &'static str {
-    let fresh = FRESH_MS + FRESH_MEMBER_MS * members as u64;
-    match at {
-        _ if pair.into_iter().any(is_away) => "away",
-        Some(at) if at.age_ms(now) <= fresh => "same",
+fn pair_css_class(
+    pair: [&MemberView; 2],
+    verified_at: Option<UnixMillis>,
+    member_count: usize,
+    now_ms: u64,
+) -> &'static str {
+    let max_age_ms = IN_SYNC_BASE_MS + IN_SYNC_PER_MEMBER_MS * member_count as u64;
+    match verified_at {
+        _ if pair.into_iter().any(is_unreachable) => "away",
+        Some(verified_at) if verified_at.age_ms(now_ms) <= max_age_ms => "same",
         Some(_) => "differs",
         None => "away",
     }
 }
 
 /// Since when each two members hold the same.
-fn matrix(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
+fn render_sync_matrix(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
     if view.members.len() < 3 || pairs.is_empty() {
         return html! {};
     }
     html! {
         section #agreement {
             h2 { "Last proven equal, each two of them" }
-            @if view.members.len() <= TABLE_MAX { (table(view, pairs, now)) } @else { (map(view, pairs, now)) }
+            @if view.members.len() <= MATRIX_TABLE_MEMBERS_MAX { (render_matrix_table(view, pairs, now_ms)) } @else { (render_heatmap(view, pairs, now_ms)) }
         }
     }
 }
 
 /// By their names, of which no two members have the same.
-type Agreed<'a> = BTreeMap<[&'a str; 2], Option<Moment>>;
+type PairSyncTimes<'a> = BTreeMap<[&'a str; 2], Option<UnixMillis>>;
 
-fn agreed(pairs: &[PairView]) -> Agreed<'_> {
-    let both = pairs.iter().flat_map(|pair| {
-        let [one, other] = pair.names.each_ref().map(String::as_str);
-        [([one, other], pair.last_identical), ([other, one], pair.last_identical)]
+fn pair_sync_times(pairs: &[PairView]) -> PairSyncTimes<'_> {
+    let both_orders = pairs.iter().flat_map(|pair| {
+        let [first, second] = pair.names.each_ref().map(String::as_str);
+        [([first, second], pair.last_identical), ([second, first], pair.last_identical)]
     });
-    both.collect()
+    both_orders.collect()
 }
 
-fn table(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
-    let agreed = agreed(pairs);
+fn render_matrix_table(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
+    let sync_times = pair_sync_times(pairs);
     html! {
         div.scrolls {
             table.matrix {
                 thead { tr { td {} @for member in &view.members { th scope="col" { (member.name) } } } }
                 tbody {
-                    @for one in &view.members {
+                    @for first in &view.members {
                         tr {
-                            th scope="row" { (one.name) }
-                            @for other in &view.members {
-                                @if one.id == other.id { td.self { "\u{2013}" } }
-                                @else { (cell([one, other], &agreed, now)) }
+                            th scope="row" { (first.name) }
+                            @for second in &view.members {
+                                @if first.id == second.id { td.self { "\u{2013}" } }
+                                @else { (render_matrix_cell([first, second], &sync_times, now_ms)) }
                             }
                         }
                     }
@@ -557,41 +589,42 @@ fn table(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
     }
 }
 
-fn cell(pair: [&MemberView; 2], agreed: &Agreed<'_>, now: u64) -> Markup {
-    let at = agreed.get(&pair.map(|member| member.name.as_str())).copied().flatten();
+fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, now_ms: u64) -> Markup {
+    let verified_at = sync_times.get(&pair.map(|member| member.name.as_str())).copied().flatten();
     html! {
-        td.(class(pair, at, TABLE_MAX, now)) {
-            @if let Some(at) = at { (span(at.age_ms(now))) } @else { "never" }
+        td.(pair_css_class(pair, verified_at, MATRIX_TABLE_MEMBERS_MAX, now_ms)) {
+            @if let Some(verified_at) = verified_at { (duration(verified_at.age_ms(now_ms))) } @else { "never" }
         }
     }
 }
 
 /// A table of dozens as a picture, and the pairs in words that have waited longest.
-fn map(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
-    let (agreed, all) = (agreed(pairs), view.members.len());
-    let squares = |wanted: &str| {
+fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
+    let (sync_times, member_count) = (pair_sync_times(pairs), view.members.len());
+    let squares = |css_class: &str| {
         let mut path = String::new();
-        for (row, one) in view.members.iter().enumerate() {
-            for (column, other) in view.members.iter().enumerate().take(row) {
-                let at = agreed.get(&[one.name.as_str(), other.name.as_str()]).copied().flatten();
-                if class([one, other], at, all, now) == wanted {
+        for (row, first) in view.members.iter().enumerate() {
+            for (column, second) in view.members.iter().enumerate().take(row) {
+                let verified_at =
+                    sync_times.get(&[first.name.as_str(), second.name.as_str()]).copied().flatten();
+                if pair_css_class([first, second], verified_at, member_count, now_ms) == css_class {
                     path.push_str(&format!("M{column} {row}h.9v.9h-.9z"));
                 }
             }
         }
         path
     };
-    let mut worst: Vec<&PairView> = pairs.iter().collect();
-    worst.sort_by_key(|pair| pair.last_identical);
+    let mut stalest: Vec<&PairView> = pairs.iter().collect();
+    stalest.sort_by_key(|pair| pair.last_identical);
     html! {
         div.map {
-            svg viewBox={ "0 1 " (all) " " (all - 1) } role="img" aria-label="each two members as a square, in the order of their names" {
+            svg viewBox={ "0 1 " (member_count) " " (member_count - 1) } role="img" aria-label="each two members as a square, in the order of their names" {
                 @for class in ["same", "differs", "away"] { path class=(class) d=(PreEscaped(squares(class))) {} }
             }
             div {
                 p { "Each square is two members. These have waited longest:" }
-                ul { @for pair in worst.iter().take(WORST_SHOWN) {
-                    li { (pair.names.join(" and ")) ": " @if let Some(at) = pair.last_identical { (ago(at.0, now)) } @else { "never" } }
+                ul { @for pair in stalest.iter().take(STALEST_PAIRS_MAX) {
+                    li { (pair.names.join(" and ")) ": " @if let Some(verified_at) = pair.last_identical { (time_ago(verified_at.0, now_ms)) } @else { "never" } }
                 } }
             }
         }
@@ -604,81 +637,88 @@ fn map(view: &ClusterView, pairs: &[PairView], now: u64) -> Markup {
 const WIDTH: u64 = SAMPLES_MAX as u64;
 const HEIGHT: u64 = 60;
 /// Trouble is drawn at least this wide. On a phone one unit is less than a pixel.
-const TROUBLE_WIDTH_MIN: u64 = 8;
+const INCIDENT_WIDTH_MIN: u64 = 8;
 
 /// How things stood in each part of the last hour, and how they stand now, at the right.
-fn ribbon(history: &[SampleView], tone_now: Tone, now: u64) -> Markup {
-    let every = SAMPLED_EVERY.as_millis() as u64;
+fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Markup {
+    let interval_ms = SAMPLE_INTERVAL.as_millis() as u64;
     let past = history.iter().filter_map(|sample| {
-        let right = WIDTH.checked_sub(now.saturating_sub(sample.at_ms) / every + 1)?;
-        Some((tone(sample.members, sample.away, sample.difference_age_ms), right))
+        let right = WIDTH.checked_sub(now_ms.saturating_sub(sample.at_ms) / interval_ms + 1)?;
+        Some((sample_severity(sample.member_count, sample.unreachable, sample.difference_age_ms), right))
     });
-    let mut parts: Vec<(Tone, u64, u64)> = Vec::new();
-    for (tone, right) in past.chain([(tone_now, WIDTH)]) {
-        match parts.last_mut() {
+    let mut segments: Vec<(Severity, u64, u64)> = Vec::new();
+    for (severity, right) in past.chain([(current_severity, WIDTH)]) {
+        match segments.last_mut() {
             // A sample that is late leaves no gap.
-            Some((last, _, end)) if *last == tone && right <= *end + 3 => *end = right,
-            _ => parts.push((tone, right.saturating_sub(1), right)),
+            Some((last, _, end)) if *last == severity && right <= *end + 3 => *end = right,
+            _ => segments.push((severity, right.saturating_sub(1), right)),
         }
     }
-    let bad: u64 = parts.iter().filter(|(tone, ..)| *tone != Tone::Same).map(|(_, from, to)| to - from).sum();
-    let seen = parts.first().map_or(0, |(_, from, _)| WIDTH - from);
-    let looked = if seen >= WIDTH - 1 { "hour".to_owned() } else { span(seen * every) };
-    let said = match bad {
-        0 => format!("No trouble in the last {looked}."),
-        bad => format!("Trouble for {} of the last {looked}.", span(bad * every)),
+    let unhealthy_width: u64 = segments
+        .iter()
+        .filter(|(severity, ..)| *severity != Severity::Same)
+        .map(|(_, from, to)| to - from)
+        .sum();
+    let covered_width = segments.first().map_or(0, |(_, from, _)| WIDTH - from);
+    let period =
+        if covered_width >= WIDTH - 1 { "hour".to_owned() } else { duration(covered_width * interval_ms) };
+    let caption = match unhealthy_width {
+        0 => format!("No trouble in the last {period}."),
+        unhealthy_width => {
+            format!("Trouble for {} of the last {period}.", duration(unhealthy_width * interval_ms))
+        }
     };
-    for (_, from, to) in parts.iter_mut().filter(|(tone, ..)| *tone != Tone::Same) {
-        *from = (*from).min(to.saturating_sub(TROUBLE_WIDTH_MIN));
+    for (_, from, to) in segments.iter_mut().filter(|(severity, ..)| *severity != Severity::Same) {
+        *from = (*from).min(to.saturating_sub(INCIDENT_WIDTH_MIN));
     }
     // Where widened parts overlap, the worse one is on top.
-    parts.sort_by_key(|(tone, ..)| *tone);
+    segments.sort_by_key(|(severity, ..)| *severity);
     html! {
         figure.ribbon {
-            svg viewBox={ "0 0 " (WIDTH) " 8" } preserveAspectRatio="none" role="img" aria-label=(said) {
+            svg viewBox={ "0 0 " (WIDTH) " 8" } preserveAspectRatio="none" role="img" aria-label=(caption) {
                 rect.none width=(WIDTH) height="8" {}
-                @for (tone, from, to) in &parts {
-                    rect class=(tone.class()) x=(from) width=(to - from) height="8" {}
+                @for (severity, from, to) in &segments {
+                    rect class=(severity.css_class()) x=(from) width=(to - from) height="8" {}
                 }
             }
-            figcaption { span { "an hour ago" } span { (said) } span { "now" } }
+            figcaption { span { "an hour ago" } span { (caption) } span { "now" } }
         }
     }
 }
 
 /// What clients asked and what repair moved.
-fn rates(history: &[SampleView]) -> Markup {
+fn render_rates(history: &[SampleView]) -> Markup {
     let requests = |sample: &SampleView| sample.requests_per_second;
     let repair = |sample: &SampleView| sample.repair_bytes_per_second;
     html! {
         section #rates {
             h2 { "The last hour" }
             div.charts {
-                (chart(history, "Clients' reads and writes here", &requests, &|rate| format!("{} a second", format_count(rate))))
-                (chart(history, "Sessions, both directions", &repair, &|rate| format!("{} a second", bytes(rate))))
+                (render_chart(history, "Clients' reads and writes here", &requests, &|rate| format!("{} a second", format_count(rate))))
+                (render_chart(history, "Sessions, both directions", &repair, &|rate| format!("{} a second", bytes(rate))))
             }
         }
     }
 }
 
-fn chart(
+fn render_chart(
     history: &[SampleView],
     title: &str,
     rate: &dyn Fn(&SampleView) -> u64,
-    shown: &dyn Fn(u64) -> String,
+    format_rate: &dyn Fn(u64) -> String,
 ) -> Markup {
-    let most = history.iter().map(rate).max().unwrap_or(0);
-    let now = history.last().map_or(0, rate);
-    let first = WIDTH.saturating_sub(history.len() as u64);
-    let mut path = format!("M{first} {HEIGHT}");
-    for (place, sample) in (first..).zip(history) {
-        let height = HEIGHT - (rate(sample).saturating_mul(HEIGHT - 2) / most.max(1));
-        let _ = write!(path, "L{place} {height}L{} {height}", place + 1);
+    let peak = history.iter().map(rate).max().unwrap_or(0);
+    let current = history.last().map_or(0, rate);
+    let start_x = WIDTH.saturating_sub(history.len() as u64);
+    let mut path = format!("M{start_x} {HEIGHT}");
+    for (position, sample) in (start_x..).zip(history) {
+        let height = HEIGHT - (rate(sample).saturating_mul(HEIGHT - 2) / peak.max(1));
+        let _ = write!(path, "L{position} {height}L{} {height}", position + 1);
     }
     let _ = write!(path, "V{HEIGHT}z");
     html! {
         figure.chart {
-            figcaption { (title) ": " strong { (shown(now)) } " now, " (shown(most)) " at most" }
+            figcaption { (title) ": " strong { (format_rate(current)) } " now, " (format_rate(peak)) " at most" }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
                 path d=(PreEscaped(path)) {}
             }
@@ -691,32 +731,43 @@ pub(crate) mod tests {
     use model::{ClusterId, NodeId};
 
     use super::*;
-    use crate::view::{Forgetting, NodeView};
+    use crate::view::{GcView, NodeView};
 
-    const SAMPLED_AT: u64 = 1_700_003_600_000;
+    const SAMPLE_TIME_MS: u64 = 1_700_003_600_000;
 
-    fn sample(ago: u64, away: usize) -> SampleView {
-        SampleView { at_ms: SAMPLED_AT - ago * 10_000, members: 3, away, ..SampleView::default() }
+    fn sample(intervals_ago: u64, unreachable: usize) -> SampleView {
+        SampleView {
+            at_ms: SAMPLE_TIME_MS - intervals_ago * 10_000,
+            member_count: 3,
+            unreachable,
+            ..SampleView::default()
+        }
     }
 
     #[test]
-    fn a_ribbon_joins_what_is_alike_and_says_how_much_was_trouble() {
-        let history: Vec<SampleView> =
-            (0..400).rev().map(|ago| sample(ago, usize::from((60..90).contains(&ago)))).collect();
-        let said = |history: &[SampleView], now| ribbon(history, now, SAMPLED_AT).into_string();
-        let markup = said(&history, Tone::Same);
+    fn timeline_merges_equal_segments_and_reports_incident_duration() {
+        let history: Vec<SampleView> = (0..400)
+            .rev()
+            .map(|intervals_ago| sample(intervals_ago, usize::from((60..90).contains(&intervals_ago))))
+            .collect();
+        let render = |history: &[SampleView], current_severity| {
+            render_timeline(history, current_severity, SAMPLE_TIME_MS).into_string()
+        };
+        let markup = render(&history, Severity::Same);
         assert_eq!(markup.matches("<rect").count(), 4, "{markup}");
         assert!(markup.contains("Trouble for 5 min of the last hour."), "{markup}");
-        assert!(said(&history[394..], Tone::Same).contains("No trouble in the last 1 min."));
-        assert!(said(&history[394..], Tone::Away).contains("Trouble for 10 s of the last 1 min."));
-        assert!(said(&[], Tone::Same).contains("No trouble in the last 10 s."));
+        assert!(render(&history[394..], Severity::Same).contains("No trouble in the last 1 min."));
+        assert!(render(&history[394..], Severity::Away).contains("Trouble for 10 s of the last 1 min."));
+        assert!(render(&[], Severity::Same).contains("No trouble in the last 10 s."));
     }
 
     #[test]
-    fn short_trouble_is_drawn_wide_enough_to_see_and_on_top() {
-        let history: Vec<SampleView> =
-            (0..100).rev().map(|ago| sample(ago, usize::from(ago == 50))).collect();
-        let markup = ribbon(&history, Tone::Away, SAMPLED_AT).into_string();
+    fn timeline_widens_short_incidents_and_draws_them_on_top() {
+        let history: Vec<SampleView> = (0..100)
+            .rev()
+            .map(|intervals_ago| sample(intervals_ago, usize::from(intervals_ago == 50)))
+            .collect();
+        let markup = render_timeline(&history, Severity::Away, SAMPLE_TIME_MS).into_string();
         let (_, on_top) = markup.rsplit_once(r#"class="same""#).unwrap();
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
             assert!(on_top.contains(part), "{markup}");
@@ -725,9 +776,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_chart_of_an_hour_is_small_and_within_its_frame() {
-        let sample = |at: u64| SampleView { requests_per_second: at % 7_919, ..SampleView::default() };
-        let markup = rates(&(0..360).map(sample).collect::<Vec<_>>()).into_string();
+    fn one_hour_chart_is_small_and_stays_in_bounds() {
+        let sample = |index: u64| SampleView { requests_per_second: index % 7_919, ..SampleView::default() };
+        let markup = render_rates(&(0..360).map(sample).collect::<Vec<_>>()).into_string();
         assert!(markup.len() < 16_000, "{} bytes", markup.len());
         let paths: Vec<&str> = markup.split(" d=\"M").skip(1).collect();
         assert_eq!(paths.len(), 2);
@@ -744,7 +795,7 @@ pub(crate) mod tests {
 
     pub(crate) const NOW: u64 = 1_700_000_000_000;
 
-    pub(crate) fn member(id: u64, liveness: Liveness, holds_ago_ms: u64) -> MemberView {
+    pub(crate) fn member(id: u64, liveness: Liveness, sync_age_ms: u64) -> MemberView {
         MemberView {
             id: NodeId(id),
             name: format!("n{id}"),
@@ -752,8 +803,8 @@ pub(crate) mod tests {
             leaving: false,
             joined: None,
             root: Some("aa".into()),
-            last_identical: Some(Moment(NOW - holds_ago_ms)),
-            holds_until: Some(Moment(NOW - holds_ago_ms)),
+            last_identical: Some(UnixMillis(NOW - sync_age_ms)),
+            holds_until: Some(UnixMillis(NOW - sync_age_ms)),
             clock_ahead_ms: 0,
             repair: None,
             refused: None,
@@ -762,7 +813,11 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn view(members: Vec<MemberView>, converged_ago_ms: u64, differs: bool) -> ClusterView {
+    pub(crate) fn cluster_view(
+        members: Vec<MemberView>,
+        converged_age_ms: u64,
+        differs: bool,
+    ) -> ClusterView {
         ClusterView {
             cluster: Some(ClusterId([7; 16])),
             node: NodeView {
@@ -778,12 +833,12 @@ pub(crate) mod tests {
                 gossip: "127.0.0.1:7711".into(),
             },
             root: "aa".into(),
-            converged_at: Some(Moment(NOW - converged_ago_ms)),
-            difference_age_ms: differs.then_some(converged_ago_ms),
+            converged_at: Some(UnixMillis(NOW - converged_age_ms)),
+            difference_age_ms: differs.then_some(converged_age_ms),
             keys: 7,
             tombstones: 0,
             tree_bytes: 0,
-            forgetting: Forgetting::default(),
+            forgetting: GcView::default(),
             scrub: None,
             damage: None,
             quarantine_bytes: 0,
@@ -793,7 +848,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn repairs(running: Option<RepairSession>) -> Repairs {
+    pub(crate) fn repairs_view(running: Option<RepairSession>) -> Repairs {
         Repairs {
             node: "n1".into(),
             node_id: NodeId(1),
@@ -807,7 +862,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn running() -> RepairSession {
+    fn running_session() -> RepairSession {
         RepairSession {
             id: "a-1".into(),
             peer: "n3".into(),
@@ -837,80 +892,87 @@ pub(crate) mod tests {
         }
     }
 
-    fn said(view: &ClusterView, session: Option<RepairSession>) -> String {
-        let verdict = verdict(view, &repairs(session));
-        format!("{:?}: {}\n{}", verdict.tone, verdict.title, verdict.detail.join("\n"))
+    fn summary_text(view: &ClusterView, session: Option<RepairSession>) -> String {
+        let summary = summarize_status(view, &repairs_view(session));
+        format!("{:?}: {}\n{}", summary.severity, summary.title, summary.detail.join("\n"))
     }
 
     #[test]
-    fn the_first_sentence_says_whether_members_agree_and_since_when() {
+    fn status_summary_reports_convergence() {
         use Liveness::{Alive, Down};
-        let all = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
-        let cut = vec![member(1, Alive, 9_000), member(2, Down, 60_000), member(3, Down, 61_000)];
-        let mut behind = view(all(member(3, Alive, 9_000)), 9_000, false);
+        let with_third = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
+        let partitioned = vec![member(1, Alive, 9_000), member(2, Down, 60_000), member(3, Down, 61_000)];
+        let mut behind = cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false);
         (behind.node.ready, behind.node.reason) = (Some(false), Some("joined, and behind.".into()));
-        let mut looking = view(Vec::new(), 0, false);
-        (looking.cluster, looking.converged_at) = (None, None);
-        (looking.node.ready, looking.node.reason) = (Some(false), Some("no seed answers.".into()));
+        let mut unjoined = cluster_view(Vec::new(), 0, false);
+        (unjoined.cluster, unjoined.converged_at) = (None, None);
+        (unjoined.node.ready, unjoined.node.reason) = (Some(false), Some("no seed answers.".into()));
         let other_root = MemberView { root: Some("bb".into()), ..member(3, Alive, 600_000) };
         let refused = MemberView { refused: Some("no common version".into()), ..member(3, Alive, 600_000) };
-        let mut unproven = view(all(member(3, Alive, 9_000)), 0, true);
-        unproven.converged_at = None;
-        let mut cut_beside = view(all(member(3, Down, 600_000)), 600_000, true);
-        cut_beside.members[1] = member(2, Alive, 500_000);
-        let said_of = [
-            said(&view(all(member(3, Alive, 9_000)), 9_000, false), None),
-            said(&view(all(member(3, Alive, 30_000)), 30_000, true), None),
-            said(&view(all(other_root), 600_000, true), Some(running())),
+        let mut never_converged = cluster_view(with_third(member(3, Alive, 9_000)), 0, true);
+        never_converged.converged_at = None;
+        let mut down_and_lagging = cluster_view(with_third(member(3, Down, 600_000)), 600_000, true);
+        down_and_lagging.members[1] = member(2, Alive, 500_000);
+        let summaries = [
+            summary_text(&cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false), None),
+            summary_text(&cluster_view(with_third(member(3, Alive, 30_000)), 30_000, true), None),
+            summary_text(&cluster_view(with_third(other_root), 600_000, true), Some(running_session())),
             // Heartbeats go on, and sessions do not: the root that was heard last is no sign of agreement.
-            said(&view(all(member(3, Alive, 600_000)), 600_000, true), None),
-            said(&view(all(refused), 600_000, true), None),
-            said(&unproven, None),
-            said(&cut_beside, None),
-            said(&view(all(member(3, Down, 600_000)), 600_000, true), None),
-            said(&view(cut, 61_000, false), None),
-            said(&view(vec![member(1, Alive, 0)], 0, false), None),
-            said(&behind, None),
-            said(&looking, None),
+            summary_text(&cluster_view(with_third(member(3, Alive, 600_000)), 600_000, true), None),
+            summary_text(&cluster_view(with_third(refused), 600_000, true), None),
+            summary_text(&never_converged, None),
+            summary_text(&down_and_lagging, None),
+            summary_text(&cluster_view(with_third(member(3, Down, 600_000)), 600_000, true), None),
+            summary_text(&cluster_view(partitioned, 61_000, false), None),
+            summary_text(&cluster_view(vec![member(1, Alive, 0)], 0, false), None),
+            summary_text(&behind, None),
+            summary_text(&unjoined, None),
         ];
-        insta::assert_snapshot!(said_of.join("\n\n"));
+        insta::assert_snapshot!(summaries.join("\n\n"));
     }
 
     /// Page weight is what a person waits for, most of all in a large cluster in trouble.
     #[test]
-    fn the_page_of_a_large_cluster_is_light_and_shows_who_is_in_trouble() {
-        for members in [3, 10, 50, 1_000] {
-            let liveness = |id| if id == members / 2 + 1 { Liveness::Down } else { Liveness::Alive };
-            let all: Vec<MemberView> = (1..=members).map(|id| member(id, liveness(id), 9_000 + id)).collect();
-            let pairs = if members <= 50 {
-                let pair = |one: u64, other: u64| PairView {
-                    ids: [NodeId(one).to_string(), NodeId(other).to_string()],
-                    names: [format!("n{one}"), format!("n{other}")],
-                    last_identical: Some(Moment(NOW - one * other * 1_000)),
+    fn large_cluster_page_is_small_and_shows_unhealthy_members() {
+        for member_count in [3, 10, 50, 1_000] {
+            let liveness = |id| if id == member_count / 2 + 1 { Liveness::Down } else { Liveness::Alive };
+            let members: Vec<MemberView> =
+                (1..=member_count).map(|id| member(id, liveness(id), 9_000 + id)).collect();
+            let pairs = if member_count <= 50 {
+                let pair = |first: u64, second: u64| PairView {
+                    ids: [NodeId(first).to_string(), NodeId(second).to_string()],
+                    names: [format!("n{first}"), format!("n{second}")],
+                    last_identical: Some(UnixMillis(NOW - first * second * 1_000)),
                 };
-                (1..=members).flat_map(|one| (one + 1..=members).map(move |other| pair(one, other))).collect()
+                (1..=member_count)
+                    .flat_map(|first| (first + 1..=member_count).map(move |second| pair(first, second)))
+                    .collect()
             } else {
                 Vec::new()
             };
-            let sample = |at: u64| SampleView {
-                at_ms: NOW - (360 - at) * 10_000,
-                requests_per_second: at * 7_919 % 1_000,
-                repair_bytes_per_second: at * 104_729 % 10_000_000,
-                away: usize::from(at.is_multiple_of(2)),
+            let sample = |index: u64| SampleView {
+                at_ms: NOW - (360 - index) * 10_000,
+                requests_per_second: index * 7_919 % 1_000,
+                repair_bytes_per_second: index * 104_729 % 10_000_000,
+                unreachable: usize::from(index.is_multiple_of(2)),
                 ..SampleView::default()
             };
             let history = (0..360).map(sample).collect();
-            let seen = Seen {
-                cluster: view(all, 90_000, true),
+            let data = OverviewData {
+                cluster: cluster_view(members, 90_000, true),
                 pairs,
-                repairs: repairs(Some(running())),
+                repairs: repairs_view(Some(running_session())),
                 history,
                 isolated_until_ms: None,
             };
-            let page = overview(&seen, "").into_string();
-            assert!(page.len() < 100_000, "{members} members: {} bytes", page.len());
-            assert!(page.contains("does not answer"), "{members} members");
-            assert!(overview(&seen, &format!("n{members}")).into_string().contains(&format!(">n{members}<")));
+            let page = render_overview(&data, "").into_string();
+            assert!(page.len() < 100_000, "{member_count} members: {} bytes", page.len());
+            assert!(page.contains("does not answer"), "{member_count} members");
+            assert!(
+                render_overview(&data, &format!("n{member_count}"))
+                    .into_string()
+                    .contains(&format!(">n{member_count}<"))
+            );
         }
     }
 }

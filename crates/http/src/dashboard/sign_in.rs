@@ -10,48 +10,51 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use maud::{Markup, html};
 
-use crate::access::{CHALLENGE, set_cookie};
+use crate::access::{CHALLENGE, set_cookie_header};
 use crate::app::App;
-use crate::body::{BodyLimits, Upload};
+use crate::body::{BodyGuard, BodyLimits};
 use crate::problem::{Problem, ProblemKind};
-use crate::routes::no_route;
+use crate::routes::route_not_found;
 use crate::service::Service;
 use crate::target::{NoQuery, Query};
 
-use super::{asset, bare, html_answer};
+use super::{asset_response, html_response, render_anonymous_page};
 
 /// Longest form, in bytes: many times that of a token.
 const FORM_BYTES_MAX: usize = 1_024;
 
 /// Longest time for it: whoever sends one is a stranger.
-const FORM_TIME_MAX: Duration = Duration::from_secs(5);
+const FORM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shows the form.
 pub(crate) async fn sign_in_page(_: NoQuery) -> Response {
-    html_answer(StatusCode::OK, bare("Sign in", &form(None)))
+    html_response(StatusCode::OK, render_anonymous_page("Sign in", &render_form(None)))
 }
 
 /// Takes what was written into the form. An empty token signs out.
 pub(crate) async fn sign_in<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
-    mut body: Upload,
+    mut body: BodyGuard,
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    if !is_of_this_site(&headers) {
+    if !is_same_origin(&headers) {
         let detail = "Another site has sent this form. Open the node's own page to sign in or out.";
         return Err(Problem::new(ProblemKind::Forbidden, detail));
     }
-    let limits = BodyLimits { bytes_max: FORM_BYTES_MAX, idle_max: FORM_TIME_MAX, time_max: FORM_TIME_MAX };
-    let sent = body.read(&limits).await?;
-    let sent = std::str::from_utf8(&sent).unwrap_or_default();
-    let token = Query::parse(Some(sent), &["token"])?.take("token").unwrap_or_default();
-    let token = String::from_utf8_lossy(&token).trim().to_owned();
-    if !token.is_empty() {
-        match app.service.access(&token).await.map_err(Problem::from) {
+    let limits =
+        BodyLimits { bytes_max: FORM_BYTES_MAX, idle_timeout: FORM_TIMEOUT, total_timeout: FORM_TIMEOUT };
+    let form_data = body.read(&limits).await?;
+    let form_data = std::str::from_utf8(&form_data).unwrap_or_default();
+    let access_token = Query::parse(Some(form_data), &["token"])?.take("token").unwrap_or_default();
+    let access_token = String::from_utf8_lossy(&access_token).trim().to_owned();
+    if !access_token.is_empty() {
+        match app.service.authenticate(&access_token).await.map_err(Problem::from) {
             Ok(_) => {}
             Err(problem) if problem.kind == ProblemKind::Unauthorized => {
-                return Ok(asked(Some("That is no access token of this cluster, or it was revoked.")));
+                return Ok(sign_in_prompt(Some(
+                    "That is no access token of this cluster, or it was revoked.",
+                )));
             }
             Err(problem) => return Err(problem),
         }
@@ -59,41 +62,42 @@ pub(crate) async fn sign_in<S: Service>(
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;
     let headers = response.headers_mut();
-    headers.insert(header::SET_COOKIE, set_cookie(&token, app.options.secure)?);
+    headers.insert(header::SET_COOKIE, set_cookie_header(&access_token, app.options.https)?);
     headers.insert(header::LOCATION, HeaderValue::from_static("/"));
     Ok(response)
 }
 
 /// Whether a page of this node sent a form, as browsers tell: another one could sign its reader out, or in as somebody else.
-fn is_of_this_site(headers: &HeaderMap) -> bool {
-    let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    match (text("sec-fetch-site"), text("origin")) {
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let header_text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
+    match (header_text("sec-fetch-site"), header_text("origin")) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) == text("host"),
+        (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) == header_text("host"),
         (None, None) => true,
     }
 }
 
 /// What is shown to whom the node does not know: the form in place of each page.
-pub(crate) fn closed(path: &str, problem: Problem) -> Result<Response, Problem> {
+pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Response, Problem> {
     let name = path.strip_prefix("/dashboard/").unwrap_or_default();
     match (name, problem.kind) {
         (_, kind) if kind != ProblemKind::Unauthorized => Err(problem),
         ("live", _) => Err(problem),
-        ("" | "differences" | "keys" | "key", _) => Ok(asked(None)),
-        _ => asset(name).ok_or_else(no_route),
+        ("" | "differences" | "keys" | "key", _) => Ok(sign_in_prompt(None)),
+        _ => asset_response(name).ok_or_else(route_not_found),
     }
 }
 
 /// The form in place of what was asked for.
-fn asked(wrong: Option<&str>) -> Response {
-    let mut response = html_answer(StatusCode::UNAUTHORIZED, bare("Sign in", &form(wrong)));
+fn sign_in_prompt(error: Option<&str>) -> Response {
+    let mut response =
+        html_response(StatusCode::UNAUTHORIZED, render_anonymous_page("Sign in", &render_form(error)));
     response.headers_mut().insert(header::WWW_AUTHENTICATE, CHALLENGE);
     response
 }
 
 /// What of a page ends it.
-pub(super) fn out(name: &str) -> Markup {
+pub(super) fn render_sign_out(name: &str) -> Markup {
     html! {
         form method="post" action="/dashboard/sign-in" {
             input type="hidden" name="token" value="";
@@ -103,12 +107,12 @@ pub(super) fn out(name: &str) -> Markup {
     }
 }
 
-fn form(wrong: Option<&str>) -> Markup {
+fn render_form(error: Option<&str>) -> Markup {
     html! {
         section #sign-in {
             h1 { "Sign in" }
             p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, " code { "mangrove token new" } " makes others." }
-            @if let Some(wrong) = wrong { p.note.differs role="alert" { (wrong) } }
+            @if let Some(error) = error { p.note.differs role="alert" { (error) } }
             form.write method="post" action="/dashboard/sign-in" {
                 label for="token" { "Access token" }
                 input #token name="token" type="password" required autofocus autocomplete="current-password" spellcheck="false";

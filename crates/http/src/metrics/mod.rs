@@ -1,6 +1,6 @@
 //! `/metrics`: what a node counts and measures, for Prometheus.
 //!
-//! `table` has every metric, with its help. What the node measures of itself it writes on the page itself: [`Service::measure`].
+//! `table` has every metric, with its help. What the node measures of itself it writes on the page itself: [`Service::write_metrics`].
 //!
 //! But for requests and flushes nothing is kept here: each scrape asks the service and writes down what is so then. So no
 //! label of a member that is gone outlives it, and what Prometheus is told never disagrees with what people are.
@@ -24,29 +24,31 @@ use axum::response::Response;
 
 use self::table::*;
 pub use self::table::{METRICS, Metric, MetricGroup, MetricKind};
-use self::table::{PLACES, PROBLEMS, REQUEST_DURATION, REQUESTS, UNDER_WAY};
+use self::table::{PROBLEMS, REQUEST_DURATION, REQUESTS, REQUESTS_IN_FLIGHT, REQUESTS_MAX};
 use crate::app::App;
 use crate::problem::{Problem, ProblemKind};
 use crate::service::Service;
 use crate::target::NoQuery;
-use crate::view::{ClusterView, DamageView, MemberView, Moment, agrees_until, lasts_ms, may_differ};
+use crate::view::{
+    ClusterView, DamageView, MemberView, UnixMillis, divergence_grace_ms, in_sync_until, may_differ,
+};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Everything of this moment.
-pub(crate) async fn metrics<S: Service>(
+pub(crate) async fn all_metrics<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
 ) -> Result<Response, Problem> {
-    let (cluster, repairs) = (app.service.cluster().await, app.service.repairs().await);
-    let mut page = Encoder::default();
-    show_state(&mut page, &cluster, &repairs);
-    app.metrics.show(&mut page);
-    let (taken, places) = app.places();
-    page.one(&UNDER_WAY, taken);
-    page.one(&PLACES, places);
-    app.service.measure(&mut page).await;
-    let mut response = Response::new(Body::from(page.text()));
+    let (cluster, repairs) = (app.service.cluster_view().await, app.service.repairs().await);
+    let mut encoder = Encoder::default();
+    encode_state(&mut encoder, &cluster, &repairs);
+    app.metrics.encode(&mut encoder);
+    let (in_flight, requests_max) = app.permit_usage();
+    encoder.write_value(&REQUESTS_IN_FLIGHT, in_flight);
+    encoder.write_value(&REQUESTS_MAX, requests_max);
+    app.service.write_metrics(&mut encoder).await;
+    let mut response = Response::new(Body::from(encoder.into_text()));
     response.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
     Ok(response)
 }
@@ -87,87 +89,91 @@ kinds! {
 }
 
 /// Classes of status, and requests whose clients had no answer.
-const STATUSES: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "gone"];
-const GONE: usize = STATUSES.len() - 1;
+const STATUS_LABELS: [&str; 5] = ["2xx", "3xx", "4xx", "5xx", "gone"];
+const CLIENT_GONE_INDEX: usize = STATUS_LABELS.len() - 1;
 
 /// All requests since the router was made.
 #[derive(Debug)]
 pub(crate) struct RequestMetrics {
-    kinds: [OfKind; Kind::LABELS.len()],
+    by_kind: [KindMetrics; Kind::LABELS.len()],
     problems: [AtomicU64; ProblemKind::ALL.len()],
 }
 
 impl Default for RequestMetrics {
     fn default() -> Self {
         let problems = [const { AtomicU64::new(0) }; ProblemKind::ALL.len()];
-        RequestMetrics { kinds: Default::default(), problems }
+        RequestMetrics { by_kind: Default::default(), problems }
     }
 }
 
 #[derive(Debug, Default)]
-struct OfKind {
-    times: Histogram,
-    ended: [AtomicU64; STATUSES.len()],
+struct KindMetrics {
+    durations: Histogram,
+    by_status: [AtomicU64; STATUS_LABELS.len()],
 }
 
 /// A request under way. One that is dropped has lost its client: it counts, too, else a node that lets all of them wait in
 /// vain would look idle.
-pub(crate) struct Measured<'a> {
-    of: Option<&'a OfKind>,
-    began: Instant,
+pub(crate) struct RequestTimer<'a> {
+    metrics: Option<&'a KindMetrics>,
+    started_at: Instant,
 }
 
 impl RequestMetrics {
-    pub fn begin(&self, kind: Kind) -> Measured<'_> {
-        Measured { of: self.kinds.get(kind as usize), began: Instant::now() }
+    pub fn start_timer(&self, kind: Kind) -> RequestTimer<'_> {
+        RequestTimer { metrics: self.by_kind.get(kind as usize), started_at: Instant::now() }
     }
 
     /// A request is answered with this problem.
-    pub fn problem(&self, kind: ProblemKind) {
+    pub fn record_problem(&self, kind: ProblemKind) {
         if let Some(count) = self.problems.get(kind as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn show(&self, page: &mut Encoder) {
-        let kinds = || Kind::LABELS.iter().copied().zip(&self.kinds);
-        let by_status = kinds().flat_map(|(kind, of)| {
-            STATUSES.iter().zip(&of.ended).map(move |(status, count)| ([kind, *status], read(count)))
+    fn encode(&self, encoder: &mut Encoder) {
+        let kinds = || Kind::LABELS.iter().copied().zip(&self.by_kind);
+        let by_status = kinds().flat_map(|(kind, metrics)| {
+            STATUS_LABELS
+                .iter()
+                .zip(&metrics.by_status)
+                .map(move |(status, count)| ([kind, *status], load_counter(count)))
         });
-        page.each(&REQUESTS, by_status);
-        page.times(&REQUEST_DURATION, kinds().map(|(kind, of)| ([kind], &of.times)));
+        encoder.write_series(&REQUESTS, by_status);
+        encoder
+            .write_histogram(&REQUEST_DURATION, kinds().map(|(kind, metrics)| ([kind], &metrics.durations)));
         let problems = ProblemKind::ALL.iter().zip(&self.problems);
-        page.each(&PROBLEMS, problems.map(|(kind, count)| ([kind.slug()], read(count))));
+        encoder.write_series(&PROBLEMS, problems.map(|(kind, count)| ([kind.slug()], load_counter(count))));
     }
 }
 
-fn read(count: &AtomicU64) -> u64 {
-    count.load(Ordering::Relaxed)
+fn load_counter(counter: &AtomicU64) -> u64 {
+    counter.load(Ordering::Relaxed)
 }
 
-impl Measured<'_> {
+impl RequestTimer<'_> {
     /// The answer begins. Says how long that took.
-    pub fn answered(mut self, status: StatusCode) -> Duration {
+    pub fn finish(mut self, status: StatusCode) -> Duration {
         let class = usize::from(status.as_u16() / 100).saturating_sub(2);
-        self.count(class.min(GONE - 1))
+        self.record(class.min(CLIENT_GONE_INDEX - 1))
     }
 
-    fn count(&mut self, status: usize) -> Duration {
-        let took = self.began.elapsed();
-        if let Some(of) = self.of.take() {
-            of.times.took(took);
-            if let Some(count) = of.ended.get(status) {
+    fn record(&mut self, status_index: usize) -> Duration {
+        let elapsed = self.started_at.elapsed();
+        if let Some(metrics) = self.metrics.take() {
+            metrics.durations.observe(elapsed);
+            if let Some(count) = metrics.by_status.get(status_index) {
                 count.fetch_add(1, Ordering::Relaxed);
             }
         }
-        took
+        elapsed
     }
 }
 
-impl Drop for Measured<'_> {
+impl Drop for RequestTimer<'_> {
     fn drop(&mut self) {
-        if self.of.is_some() {
-            self.count(GONE);
+        if self.metrics.is_some() {
+            self.record(CLIENT_GONE_INDEX);
         }
     }
 }
@@ -180,70 +186,70 @@ pub struct Encoder(String);
 
 impl Encoder {
     /// The whole text.
-    pub fn text(self) -> String {
+    pub fn into_text(self) -> String {
         self.0
     }
 
     /// A metric without labels.
-    pub fn one(&mut self, metric: &Metric, value: impl Into<Number>) {
-        self.each(metric, [([""; 0], value)]);
+    pub fn write_value(&mut self, metric: &Metric, value: impl Into<MetricValue>) {
+        self.write_series(metric, [([""; 0], value)]);
     }
 
     /// The same where the value is known; else it has no series.
-    pub fn known(&mut self, metric: &Metric, value: Option<impl Into<Number>>) {
-        self.each(metric, value.map(|value| ([""; 0], value)));
+    pub fn write_optional(&mut self, metric: &Metric, value: Option<impl Into<MetricValue>>) {
+        self.write_series(metric, value.map(|value| ([""; 0], value)));
     }
 
     /// A metric's series, with the values of its labels in the order of the table.
-    pub fn each<const N: usize, V: Into<Number>>(
+    pub fn write_series<const N: usize, V: Into<MetricValue>>(
         &mut self,
         metric: &Metric,
         series: impl IntoIterator<Item = ([impl AsRef<str>; N], V)>,
     ) {
-        self.head(metric);
+        self.write_header(metric);
         for (labels, value) in series {
-            self.sample(metric, "", &labels, None, value.into());
+            self.write_sample(metric, "", &labels, None, value.into());
         }
     }
 
     /// A histogram's series.
-    pub fn times<'a, const N: usize>(
+    pub fn write_histogram<'a, const N: usize>(
         &mut self,
         metric: &Metric,
         series: impl IntoIterator<Item = ([&'a str; N], &'a Histogram)>,
     ) {
-        self.head(metric);
-        for (labels, times) in series {
-            let (mut count, seen) = (0, times.seen());
-            for (least, ended) in seen.buckets {
-                count += ended;
-                let bound = least.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string());
-                self.sample(metric, "_bucket", &labels, Some(&bound), count.into());
+        self.write_header(metric);
+        for (labels, histogram) in series {
+            let (mut count, snapshot) = (0, histogram.snapshot());
+            for (upper_bound, bucket_count) in snapshot.buckets {
+                count += bucket_count;
+                let bound = upper_bound.map_or_else(|| "+Inf".to_owned(), |seconds| seconds.to_string());
+                self.write_sample(metric, "_bucket", &labels, Some(&bound), count.into());
             }
-            self.sample(metric, "_sum", &labels, None, seen.sum_seconds.into());
-            self.sample(metric, "_count", &labels, None, count.into());
+            self.write_sample(metric, "_sum", &labels, None, snapshot.sum_seconds.into());
+            self.write_sample(metric, "_count", &labels, None, count.into());
         }
     }
 
-    fn head(&mut self, metric: &Metric) {
+    fn write_header(&mut self, metric: &Metric) {
         let Metric { name, kind, help, .. } = metric;
         self.write(format_args!("# HELP {name} {help}\n# TYPE {name} {}\n", kind.name()));
     }
 
-    fn sample(
+    fn write_sample(
         &mut self,
         metric: &Metric,
-        part: &str,
+        suffix: &str,
         labels: &[impl AsRef<str>],
         bound: Option<&str>,
-        value: Number,
+        value: MetricValue,
     ) {
         debug_assert_eq!(metric.labels.len(), labels.len(), "{}", metric.name);
-        self.write(format_args!("{}{part}", metric.name));
+        self.write(format_args!("{}{suffix}", metric.name));
         let labels = metric.labels.iter().copied().zip(labels.iter().map(AsRef::as_ref));
-        let mut before = '{';
+        let mut separator = '{';
         for (name, text) in labels.chain(bound.map(|bound| ("le", bound))) {
-            self.write(format_args!("{before}{name}=\""));
+            self.write(format_args!("{separator}{name}=\""));
             for character in text.chars() {
                 match character {
                     '\n' => self.0.push_str("\\n"),
@@ -252,9 +258,9 @@ impl Encoder {
                 }
             }
             self.0.push('"');
-            before = ',';
+            separator = ',';
         }
-        let end = if before == ',' { "}" } else { "" };
+        let end = if separator == ',' { "}" } else { "" };
         self.write(format_args!("{end} {value}\n"));
     }
 
@@ -266,50 +272,50 @@ impl Encoder {
 
 /// The value of a series.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Number {
+pub enum MetricValue {
     /// A count, exact however great.
-    Whole(u64),
+    Integer(u64),
     /// A measure.
-    Real(f64),
+    Float(f64),
 }
 
-impl Display for Number {
+impl Display for MetricValue {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Number::Whole(value) => value.fmt(formatter),
-            Number::Real(value) => value.fmt(formatter),
+            MetricValue::Integer(value) => value.fmt(formatter),
+            MetricValue::Float(value) => value.fmt(formatter),
         }
     }
 }
 
-impl From<u64> for Number {
+impl From<u64> for MetricValue {
     fn from(value: u64) -> Self {
-        Number::Whole(value)
+        MetricValue::Integer(value)
     }
 }
 
-impl From<usize> for Number {
+impl From<usize> for MetricValue {
     fn from(value: usize) -> Self {
-        Number::Whole(value as u64)
+        MetricValue::Integer(value as u64)
     }
 }
 
-impl From<bool> for Number {
+impl From<bool> for MetricValue {
     fn from(value: bool) -> Self {
-        Number::Whole(value.into())
+        MetricValue::Integer(value.into())
     }
 }
 
-impl From<f64> for Number {
+impl From<f64> for MetricValue {
     fn from(value: f64) -> Self {
-        Number::Real(value)
+        MetricValue::Float(value)
     }
 }
 
 // How long things took, counted by atomics alone.
 
 /// Greatest time of each bucket in microseconds; one more takes what is beyond.
-const BOUNDS: [u64; 17] = [
+const BUCKET_BOUNDS_MICROS: [u64; 17] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000, 30_000_000,
 ];
@@ -317,13 +323,13 @@ const BOUNDS: [u64; 17] = [
 /// A histogram of times from 100 µs to 30 s. To count one takes two additions and no lock.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    ended: [AtomicU64; BOUNDS.len()],
-    beyond: AtomicU64,
+    buckets: [AtomicU64; BUCKET_BOUNDS_MICROS.len()],
+    overflow: AtomicU64,
     sum_nanos: AtomicU64,
 }
 
 /// What was counted.
-struct Seen {
+struct HistogramSnapshot {
     /// Greatest time in seconds, none in the last one, and how many ended in this bucket alone.
     pub buckets: Vec<(Option<f64>, u64)>,
     pub sum_seconds: f64,
@@ -331,19 +337,19 @@ struct Seen {
 
 impl Histogram {
     /// Something took this long.
-    pub fn took(&self, time: Duration) {
-        let nanos = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let bucket = BOUNDS.partition_point(|bound| bound * 1_000 < nanos);
-        self.ended.get(bucket).unwrap_or(&self.beyond).fetch_add(1, Ordering::Relaxed);
+    pub fn observe(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        let bucket = BUCKET_BOUNDS_MICROS.partition_point(|bound| bound * 1_000 < nanos);
+        self.buckets.get(bucket).unwrap_or(&self.overflow).fetch_add(1, Ordering::Relaxed);
         self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    fn seen(&self) -> Seen {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        let bounds = BOUNDS.iter().map(|micros| Some(*micros as f64 / 1e6)).chain([None]);
-        Seen {
-            buckets: bounds.zip(self.ended.iter().chain([&self.beyond]).map(read)).collect(),
-            sum_seconds: read(&self.sum_nanos) as f64 / 1e9,
+    fn snapshot(&self) -> HistogramSnapshot {
+        let load_counter = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let bounds = BUCKET_BOUNDS_MICROS.iter().map(|micros| Some(*micros as f64 / 1e6)).chain([None]);
+        HistogramSnapshot {
+            buckets: bounds.zip(self.buckets.iter().chain([&self.overflow]).map(load_counter)).collect(),
+            sum_seconds: load_counter(&self.sum_nanos) as f64 / 1e9,
         }
     }
 }
@@ -352,129 +358,145 @@ impl Histogram {
 
 /// In a cluster of more members only so many have series of their own, those with which something is wrong: each node says it
 /// of each other one, and that grows with their square.
-const NAMED_MAX: usize = 50;
+const LABELED_MEMBERS_MAX: usize = 50;
 
-const OUTCOMES: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
+const OUTCOME_LABELS: [&str; 5] = ["identical", "more", "busy", "aborted", "failed"];
 
-fn show_state(page: &mut Encoder, cluster: &ClusterView, repairs: &Repairs) {
-    agreement(page, cluster, repairs.now_ms);
-    node(page, cluster);
-    members(page, cluster, repairs.now_ms);
-    damage(page, cluster);
-    sessions(page, repairs);
-    governor(page, repairs);
-    forgetting(page, cluster, repairs.now_ms);
+fn encode_state(encoder: &mut Encoder, cluster: &ClusterView, repairs: &Repairs) {
+    encode_convergence(encoder, cluster, repairs.now_ms);
+    encode_node(encoder, cluster);
+    encode_members(encoder, cluster, repairs.now_ms);
+    encode_damage(encoder, cluster);
+    encode_sessions(encoder, repairs);
+    encode_governor(encoder, repairs);
+    encode_gc(encoder, cluster, repairs.now_ms);
 }
 
-fn agreement(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
-    let age = cluster.cluster.map(|_| difference_ms(cluster, now_ms));
-    page.known(&CONVERGED, age.map(|age| age.is_none()));
-    page.known(&CONVERGED_TIME, cluster.converged_at.map(|at| seconds(at.0)));
-    page.known(&DIFFERENCE_AGE, age.map(|age| seconds(age.unwrap_or(0))));
-    let identical =
+fn encode_convergence(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
+    let age = cluster.cluster.map(|_| divergence_age_ms(cluster, now_ms));
+    encoder.write_optional(&CONVERGED, age.map(|age| age.is_none()));
+    encoder.write_optional(&CONVERGED_TIME, cluster.converged_at.map(|time| seconds(time.0)));
+    encoder.write_optional(&DIFFERENCE_AGE, age.map(|age| seconds(age.unwrap_or(0))));
+    let in_sync_age =
         |member: &MemberView| Some(([member.name.clone()], seconds(member.last_identical?.age_ms(now_ms))));
-    page.each(&IDENTICAL_AGE, named(cluster, now_ms).into_iter().filter_map(identical));
+    encoder.write_series(
+        &MEMBER_IN_SYNC_AGE,
+        labeled_members(cluster, now_ms).into_iter().filter_map(in_sync_age),
+    );
 }
 
 /// For how long, at most, this node has differed from a member that answers; none where its root is that of each as last
 /// heard, and that is not long ago. One that it was never found identical to may have differed since it joined.
-fn difference_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
-    let own = cluster.own()?;
-    others(cluster)
-        .filter(|member| answers(member) && may_differ(member, own, cluster.members.len(), now_ms))
-        .map(|member| agrees_until(member, own).or(member.joined).map_or(0, |at| at.age_ms(now_ms)))
+fn divergence_age_ms(cluster: &ClusterView, now_ms: u64) -> Option<u64> {
+    let local = cluster.own()?;
+    peers(cluster)
+        .filter(|member| is_reachable(member) && may_differ(member, local, cluster.members.len(), now_ms))
+        .map(|member| in_sync_until(member, local).or(member.joined).map_or(0, |time| time.age_ms(now_ms)))
         .max()
 }
 
 /// The other members that have series of their own.
-fn named(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
-    let all = cluster.members.len();
-    if all <= NAMED_MAX {
-        return others(cluster).collect();
+fn labeled_members(cluster: &ClusterView, now_ms: u64) -> Vec<&MemberView> {
+    let member_count = cluster.members.len();
+    if member_count <= LABELED_MEMBERS_MAX {
+        return peers(cluster).collect();
     }
-    let own = cluster.own();
+    let local = cluster.own();
     // Not by the root: under writes it would be others at each look, and each has a series for ever.
-    let is_apart = |member: &MemberView| {
-        let until = own.and_then(|own| agrees_until(member, own)).or(member.joined);
-        member.refused.is_some() || until.is_some_and(|at| at.age_ms(now_ms) > lasts_ms(all))
+    let has_diverged = |member: &MemberView| {
+        let in_sync_at = local.and_then(|local| in_sync_until(member, local)).or(member.joined);
+        member.refused.is_some()
+            || in_sync_at.is_some_and(|time| time.age_ms(now_ms) > divergence_grace_ms(member_count))
     };
-    let is_wrong = |member: &&MemberView| !answers(member) || member.clock_ahead_ms > 0 || is_apart(member);
-    others(cluster).filter(is_wrong).take(NAMED_MAX).collect()
+    let is_unhealthy =
+        |member: &&MemberView| !is_reachable(member) || member.clock_ahead_ms > 0 || has_diverged(member);
+    peers(cluster).filter(is_unhealthy).take(LABELED_MEMBERS_MAX).collect()
 }
 
-fn node(page: &mut Encoder, cluster: &ClusterView) {
-    page.one(&SERVING, cluster.node.ready == Some(true));
-    let warns = |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
-    page.each(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], warns(kind))));
-    page.one(&BEHIND, cluster.forgetting.behind.is_some());
-    page.each(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
-    page.one(&KEYS, cluster.keys);
-    page.one(&TOMBSTONES, cluster.tombstones);
-    page.one(&TREE_BYTES, cluster.tree_bytes);
+fn encode_node(encoder: &mut Encoder, cluster: &ClusterView) {
+    encoder.write_value(&SERVING, cluster.node.ready == Some(true));
+    let has_warning =
+        |kind: WarningType| cluster.node.warnings.iter().any(|warning| warning.kind == kind.name());
+    encoder.write_series(&WARNING, WarningType::ALL.map(|kind| ([kind.name()], has_warning(kind))));
+    encoder.write_value(&BEHIND, cluster.forgetting.behind.is_some());
+    encoder.write_series(&BUILD_INFO, [([&cluster.node.version], 1_u64)]);
+    encoder.write_value(&KEYS, cluster.keys);
+    encoder.write_value(&TOMBSTONES, cluster.tombstones);
+    encoder.write_value(&TREE_BYTES, cluster.tree_bytes);
 }
 
-fn members(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
-    page.each(&MEMBERS, by_state(cluster));
-    let named = named(cluster, now_ms);
-    page.each(&MEMBER_UP, named.iter().map(|member| ([&member.name], answers(member))));
-    page.each(&CLOCK_AHEAD, named.iter().map(|member| ([&member.name], seconds(member.clock_ahead_ms))));
+fn encode_members(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
+    encoder.write_series(&MEMBERS, member_counts_by_state(cluster));
+    let labeled = labeled_members(cluster, now_ms);
+    encoder.write_series(&MEMBER_UP, labeled.iter().map(|member| ([&member.name], is_reachable(member))));
+    encoder.write_series(
+        &CLOCK_AHEAD,
+        labeled.iter().map(|member| ([&member.name], seconds(member.clock_ahead_ms))),
+    );
 }
 
-fn others(cluster: &ClusterView) -> impl Iterator<Item = &MemberView> {
+fn peers(cluster: &ClusterView) -> impl Iterator<Item = &MemberView> {
     cluster.members.iter().filter(|member| member.id != cluster.node.id)
 }
 
-fn answers(member: &MemberView) -> bool {
+fn is_reachable(member: &MemberView) -> bool {
     matches!(member.liveness, Liveness::Alive | Liveness::Suspect)
 }
 
 /// A member that is leaving counts as that, whether it answers or not.
-fn by_state(cluster: &ClusterView) -> [([&'static str; 1], usize); 5] {
-    let count = |is: &dyn Fn(&MemberView) -> bool| cluster.members.iter().filter(|member| is(member)).count();
-    let stays = |liveness: Liveness| count(&|member| !member.leaving && member.liveness == liveness);
+fn member_counts_by_state(cluster: &ClusterView) -> [([&'static str; 1], usize); 5] {
+    let count = |predicate: &dyn Fn(&MemberView) -> bool| {
+        cluster.members.iter().filter(|member| predicate(member)).count()
+    };
+    let count_not_leaving =
+        |liveness: Liveness| count(&|member| !member.leaving && member.liveness == liveness);
     [
-        (["alive"], stays(Liveness::Alive)),
-        (["suspect"], stays(Liveness::Suspect)),
-        (["down"], stays(Liveness::Down)),
+        (["alive"], count_not_leaving(Liveness::Alive)),
+        (["suspect"], count_not_leaving(Liveness::Suspect)),
+        (["down"], count_not_leaving(Liveness::Down)),
         (["leaving"], count(&|member| member.leaving)),
         (["removed"], cluster.removed.len()),
     ]
 }
 
-fn damage(page: &mut Encoder, cluster: &ClusterView) {
+fn encode_damage(encoder: &mut Encoder, cluster: &ClusterView) {
     let scrub = cluster.scrub.as_ref();
-    page.known(&UNVERIFIED_AGE, scrub.and_then(|scrub| scrub.oldest_unverified_age_ms).map(seconds));
-    page.known(&SCRUB_ENTRIES, scrub.map(|scrub| scrub.entries));
-    page.known(&SCRUB_BYTES, scrub.map(|scrub| scrub.bytes));
-    page.known(&SCRUB_PASSES, scrub.map(|scrub| scrub.passes));
+    encoder
+        .write_optional(&UNVERIFIED_AGE, scrub.and_then(|scrub| scrub.oldest_unverified_age_ms).map(seconds));
+    encoder.write_optional(&SCRUB_ENTRIES, scrub.map(|scrub| scrub.entries));
+    encoder.write_optional(&SCRUB_BYTES, scrub.map(|scrub| scrub.bytes));
+    encoder.write_optional(&SCRUB_PASSES, scrub.map(|scrub| scrub.passes));
     let damage = cluster.damage.as_ref();
-    let count = |of: fn(&DamageView) -> u64| damage.map_or(0, of);
-    page.one(&DAMAGED, count(|damage| damage.records));
-    page.one(&HELD_AGAIN, count(|damage| damage.held_again));
-    page.one(&HELD_BY_NONE, count(|damage| damage.held_by_none));
-    page.one(&UNHEALED, damage.is_some_and(|damage| !damage.healed));
+    let count = |field: fn(&DamageView) -> u64| damage.map_or(0, field);
+    encoder.write_value(&RECORDS_DAMAGED, count(|damage| damage.records));
+    encoder.write_value(&RECORDS_RECOVERED, count(|damage| damage.held_again));
+    encoder.write_value(&RECORDS_UNRECOVERABLE, count(|damage| damage.held_by_none));
+    encoder.write_value(&DAMAGE_UNRECOVERED, damage.is_some_and(|damage| !damage.healed));
 }
 
-fn sessions(page: &mut Encoder, repairs: &Repairs) {
+fn encode_sessions(encoder: &mut Encoder, repairs: &Repairs) {
     let running = || repairs.repairs.iter().filter(|session| session.outcome.is_none());
-    page.one(&REPAIR_RUNNING, running().count());
-    page.known(&REPAIR_REMAINING, running().filter_map(|session| session.remaining_ms).max().map(seconds));
-    let ended = |outcome| ([outcome], repairs.outcomes.get(outcome).copied().unwrap_or(0));
-    page.each(&SESSIONS, OUTCOMES.map(ended));
-    page.one(&CHECKS, repairs.checks);
-    page.each(&FAILURES, repairs.failures.iter().map(|(reason, count)| ([reason], *count)));
+    encoder.write_value(&REPAIR_RUNNING, running().count());
+    encoder.write_optional(
+        &REPAIR_REMAINING,
+        running().filter_map(|session| session.remaining_ms).max().map(seconds),
+    );
+    let outcome_series = |outcome| ([outcome], repairs.outcomes.get(outcome).copied().unwrap_or(0));
+    encoder.write_series(&REPAIR_SESSIONS, OUTCOME_LABELS.map(outcome_series));
+    encoder.write_value(&REPAIR_CHECKS, repairs.checks);
+    encoder.write_series(&REPAIR_FAILURES, repairs.failures.iter().map(|(reason, count)| ([reason], *count)));
     let totals = repairs.totals;
-    page.one(&REPAIR_KEYS, totals.found);
-    page.one(&REPAIR_SENT, totals.sent);
-    page.one(&REPAIR_RECEIVED, totals.received);
-    page.one(&REPAIR_BYTES_SENT, totals.bytes_sent);
-    page.one(&REPAIR_BYTES_RECEIVED, totals.bytes_received);
+    encoder.write_value(&REPAIR_KEYS, totals.found);
+    encoder.write_value(&REPAIR_SENT, totals.sent);
+    encoder.write_value(&REPAIR_RECEIVED, totals.received);
+    encoder.write_value(&REPAIR_BYTES_SENT, totals.bytes_sent);
+    encoder.write_value(&REPAIR_BYTES_RECEIVED, totals.bytes_received);
 }
 
-fn governor(page: &mut Encoder, repairs: &Repairs) {
+fn encode_governor(encoder: &mut Encoder, repairs: &Repairs) {
     let governor = repairs.governor.as_ref();
-    page.known(&REPAIR_RATE, governor.map(|governor| governor.rate_bytes_per_second));
-    page.known(&REPAIR_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
+    encoder.write_optional(&REPAIR_RATE, governor.map(|governor| governor.rate_bytes_per_second));
+    encoder.write_optional(&REPAIR_LIMIT, governor.and_then(|governor| governor.limit_bytes_per_second));
     let brakes = [
         ("none", Brake::None),
         ("cap", Brake::Cap),
@@ -482,29 +504,35 @@ fn governor(page: &mut Encoder, repairs: &Repairs) {
         ("recovering", Brake::Recovering),
         ("floor", Brake::Floor),
     ];
-    let holds = |governor: &Governor| brakes.map(|(name, brake)| ([name], governor.brake == brake));
-    page.each(&REPAIR_BRAKE, governor.into_iter().flat_map(holds));
+    let brake_series = |governor: &Governor| brakes.map(|(name, brake)| ([name], governor.brake == brake));
+    encoder.write_series(&REPAIR_THROTTLE, governor.into_iter().flat_map(brake_series));
 }
 
-fn forgetting(page: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
-    let forgetting = &cluster.forgetting;
-    page.one(&FORGETS, forgetting.on);
-    page.known(&LAG, forgetting.watermark_lag_ms.map(seconds));
-    let waits = forgetting.waits_for.iter().map(|waits| {
-        let since = waited_seconds(waits.since, now_ms, cluster.node.uptime_ms);
-        ([&waits.name], since)
+fn encode_gc(encoder: &mut Encoder, cluster: &ClusterView, now_ms: u64) {
+    let gc = &cluster.forgetting;
+    encoder.write_value(&GC_ENABLED, gc.on);
+    encoder.write_optional(&WATERMARK_LAG, gc.watermark_lag_ms.map(seconds));
+    let blocker = gc.waits_for.iter().map(|blocker| {
+        let waited = waited_seconds(blocker.since, now_ms, cluster.node.uptime_ms);
+        ([&blocker.name], waited)
     });
-    page.each(&WAITS, waits);
-    let waiting = forgetting.waiting;
-    page.each(&WAITING, [(["watermark"], waiting.tombstones), (["grace"], waiting.purged)]);
-    page.each(&WAITING_BYTES, [(["watermark"], waiting.tombstone_bytes), (["grace"], waiting.purged_bytes)]);
-    page.one(&BLOCKED, forgetting.resurrections_blocked);
-    page.one(&QUARANTINED, forgetting.quarantined);
-    page.one(&QUARANTINE_BYTES, cluster.quarantine_bytes);
+    encoder.write_series(&WATERMARK_WAIT, blocker);
+    let backlog = gc.waiting;
+    encoder.write_series(
+        &TOMBSTONES_WAITING,
+        [(["watermark"], backlog.tombstones), (["grace"], backlog.purged)],
+    );
+    encoder.write_series(
+        &TOMBSTONE_WAITING_BYTES,
+        [(["watermark"], backlog.tombstone_bytes), (["grace"], backlog.purged_bytes)],
+    );
+    encoder.write_value(&RESURRECTIONS_BLOCKED, gc.resurrections_blocked);
+    encoder.write_value(&QUARANTINED, gc.quarantined);
+    encoder.write_value(&QUARANTINE_BYTES, cluster.quarantine_bytes);
 }
 
 /// Where nothing is known of a member it has said nothing since the process began.
-fn waited_seconds(since: Option<Moment>, now_ms: u64, uptime_ms: u64) -> f64 {
+fn waited_seconds(since: Option<UnixMillis>, now_ms: u64, uptime_ms: u64) -> f64 {
     seconds(since.map_or(uptime_ms, |since| since.age_ms(now_ms)))
 }
 
@@ -513,31 +541,31 @@ fn seconds(millis: u64) -> f64 {
 }
 
 #[cfg(test)]
-pub(crate) mod described {
-    use crate::openapi::describe::*;
+pub(crate) mod spec {
+    use crate::openapi::builder::*;
 
-    pub(crate) fn operations() -> Vec<At> {
-        vec![At(
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![Endpoint(
             "/metrics",
             Get,
-            Described::tool("metrics", "Counters and gauges for Prometheus", "")
-                .answers(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
-                .refuses(&[&[Overloaded]]),
+            OperationSpec::tool("metrics", "Counters and gauges for Prometheus", "")
+                .response(StatusCode::OK, "The metrics.", &[], [text("text/plain")])
+                .problems(&[&[Overloaded]]),
         )]
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::table::{FLUSH_DURATION, KEYS, LAG, MEMBER_UP};
+    use super::table::{FLUSH_DURATION, KEYS, MEMBER_UP, WATERMARK_LAG};
     use super::*;
-    use crate::dashboard::overview::tests::{NOW, member, repairs, view};
+    use crate::dashboard::overview::tests::{NOW, cluster_view, member, repairs_view};
 
     #[test]
-    fn labels_may_hold_anything() {
-        let mut page = Encoder::default();
-        page.each(&MEMBER_UP, [(["a\"b\\c\nd"], true), (["é"], false)]);
-        let text = page.text();
+    fn escapes_label_values() {
+        let mut encoder = Encoder::default();
+        encoder.write_series(&MEMBER_UP, [(["a\"b\\c\nd"], true), (["é"], false)]);
+        let text = encoder.into_text();
         let series: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(
             series,
@@ -546,24 +574,24 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_exact_and_what_is_not_known_has_no_series() {
-        let mut page = Encoder::default();
-        page.one(&KEYS, u64::MAX);
-        page.known(&LAG, None::<f64>);
-        let text = page.text();
+    fn writes_exact_integers_and_omits_unknown_values() {
+        let mut encoder = Encoder::default();
+        encoder.write_value(&KEYS, u64::MAX);
+        encoder.write_optional(&WATERMARK_LAG, None::<f64>);
+        let text = encoder.into_text();
         assert!(text.contains("\nmangrove_keys 18446744073709551615\n"), "{text}");
         assert!(text.ends_with("# TYPE mangrove_watermark_lag_seconds gauge\n"), "{text}");
     }
 
     #[test]
-    fn a_histogram_counts_up_to_its_end() {
-        let times = Histogram::default();
+    fn histogram_buckets_are_cumulative() {
+        let histogram = Histogram::default();
         for millis in [0, 1, 40, 90_000] {
-            times.took(Duration::from_millis(millis));
+            histogram.observe(Duration::from_millis(millis));
         }
-        let mut page = Encoder::default();
-        page.times(&FLUSH_DURATION, [([], &times)]);
-        let text = page.text();
+        let mut encoder = Encoder::default();
+        encoder.write_histogram(&FLUSH_DURATION, [([], &histogram)]);
+        let text = encoder.into_text();
         for line in [
             r#"_bucket{le="0.0001"} 1"#,
             r#"_bucket{le="0.001"} 2"#,
@@ -578,57 +606,65 @@ mod tests {
         }
     }
 
-    fn served(cluster: &ClusterView) -> Vec<String> {
-        let mut page = Encoder::default();
-        show_state(&mut page, cluster, &repairs(None));
-        page.text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    fn sample_lines(cluster: &ClusterView) -> Vec<String> {
+        let mut encoder = Encoder::default();
+        encode_state(&mut encoder, cluster, &repairs_view(None));
+        encoder.into_text().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }
 
     #[test]
-    fn a_member_whose_sessions_have_stopped_has_differed_since_whatever_its_root_was() {
-        let age = |ago| {
-            let all = vec![member(1, Liveness::Alive, 0), member(2, Liveness::Alive, ago)];
-            let served = served(&view(all, ago, true));
-            served
+    fn stale_session_counts_as_divergence_despite_equal_roots() {
+        let convergence_lines = |age_ms| {
+            let members = vec![member(1, Liveness::Alive, 0), member(2, Liveness::Alive, age_ms)];
+            let lines = sample_lines(&cluster_view(members, age_ms, true));
+            lines
                 .into_iter()
                 .filter(|line| line.starts_with("mangrove_converged ") || line.contains("difference"))
                 .collect()
         };
-        let said = |age: Vec<String>| age.join(", ");
-        assert_eq!(said(age(9_000)), "mangrove_converged 1, mangrove_difference_age_seconds 0");
-        assert_eq!(said(age(400_000)), "mangrove_converged 0, mangrove_difference_age_seconds 400");
+        let join = |lines: Vec<String>| lines.join(", ");
+        assert_eq!(join(convergence_lines(9_000)), "mangrove_converged 1, mangrove_difference_age_seconds 0");
+        assert_eq!(
+            join(convergence_lines(400_000)),
+            "mangrove_converged 0, mangrove_difference_age_seconds 400"
+        );
     }
 
     /// Each of a thousand nodes would have three series for each other one.
     #[test]
-    fn in_a_large_cluster_only_members_in_trouble_have_series() {
-        let named = |cluster: &ClusterView| {
-            let served = served(cluster);
-            served.into_iter().filter(|line| line.contains("{member=")).collect::<Vec<_>>()
+    fn large_cluster_labels_only_unhealthy_members() {
+        let member_series = |cluster: &ClusterView| {
+            let lines = sample_lines(cluster);
+            lines.into_iter().filter(|line| line.contains("{member=")).collect::<Vec<_>>()
         };
-        let all = |members| (1..=members).map(|id| member(id, Liveness::Alive, 9_000)).collect::<Vec<_>>();
-        assert_eq!(named(&view(all(50), 9_000, false)).len(), 3 * 49);
-        let mut large = view(all(1_000), 9_000, false);
+        let alive_members =
+            |count| (1..=count).map(|id| member(id, Liveness::Alive, 9_000)).collect::<Vec<_>>();
+        assert_eq!(member_series(&cluster_view(alive_members(50), 9_000, false)).len(), 3 * 49);
+        let mut large = cluster_view(alive_members(1_000), 9_000, false);
         // Under writes roots differ, and that is no trouble.
         large.members[500].root = Some("bb".into());
-        assert_eq!(named(&large), [""; 0]);
+        assert_eq!(member_series(&large), [""; 0]);
         large.members[6].liveness = Liveness::Down;
         large.members[7].clock_ahead_ms = 7_000;
         (large.members[8].last_identical, large.members[8].holds_until) =
-            (None, Some(Moment(NOW - 2_000_000)));
-        let named_now = named(&large);
-        for (name, series) in [("n7", 3), ("n8", 3), ("n9", 2)] {
-            let of = format!("{{member=\"{name}\"}}");
-            assert_eq!(named_now.iter().filter(|line| line.contains(&of)).count(), series, "{named_now:?}");
+            (None, Some(UnixMillis(NOW - 2_000_000)));
+        let lines = member_series(&large);
+        for (name, expected_count) in [("n7", 3), ("n8", 3), ("n9", 2)] {
+            let label = format!("{{member=\"{name}\"}}");
+            assert_eq!(
+                lines.iter().filter(|line| line.contains(&label)).count(),
+                expected_count,
+                "{lines:?}"
+            );
         }
-        assert_eq!(named_now.len(), 8);
+        assert_eq!(lines.len(), 8);
         large.members.iter_mut().for_each(|member| member.liveness = Liveness::Down);
-        assert_eq!(named(&large).len(), 2 * 50 + 49, "a node that is cut off says no more than that");
+        assert_eq!(member_series(&large).len(), 2 * 50 + 49, "a node that is cut off says no more than that");
     }
 
     #[test]
-    fn a_member_that_was_never_heard_is_waited_for_since_the_process_began() {
-        assert_eq!(waited_seconds(Some(Moment(4_000)), 9_000, 60_000), 5.0);
+    fn wait_time_falls_back_to_uptime_for_unseen_member() {
+        assert_eq!(waited_seconds(Some(UnixMillis(4_000)), 9_000, 60_000), 5.0);
         assert_eq!(waited_seconds(None, 9_000, 60_000), 60.0);
     }
 }

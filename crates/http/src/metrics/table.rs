@@ -70,7 +70,7 @@ table! {
             "The latest time, since 1970, up to which every member is known to hold all writes; absent if there is none.";
         DIFFERENCE_AGE Gauge "mangrove_difference_age_seconds" []
             "For how long, at most, this node has differed from a member that answers: the age of the last proof that the two hold the same, the oldest of those whose roots differ or were not heard lately; 0 where there are none.";
-        IDENTICAL_AGE Gauge "mangrove_member_identical_age_seconds" ["member"]
+        MEMBER_IN_SYNC_AGE Gauge "mangrove_member_identical_age_seconds" ["member"]
             "How long ago the session began that last proved the two identical; absent if none did. With more than 50 members, this metric, mangrove_member_up and mangrove_member_clock_ahead_seconds cover at most 50: those that are down, ahead or have not agreed for long.";
     }
     "Who answers?" {
@@ -94,19 +94,19 @@ table! {
             "How long requests took until their answer began, or their client went away.";
         PROBLEMS Counter "mangrove_http_problems_total" ["type"]
             "Requests that were refused or failed, by the last part of the problem's type.";
-        UNDER_WAY Gauge "mangrove_http_requests_under_way" []
+        REQUESTS_IN_FLIGHT Gauge "mangrove_http_requests_under_way" []
             "Requests being answered now, without watches and waiting reads.";
-        PLACES Gauge "mangrove_http_requests_max" [] "The most requests that are answered at once; further ones get 503.";
+        REQUESTS_MAX Gauge "mangrove_http_requests_max" [] "The most requests that are answered at once; further ones get 503.";
         WATCHES Gauge "mangrove_watches" [] "Watches and waiting reads that are open.";
         WATCHES_MAX Gauge "mangrove_watches_max" [] "The most watches and waiting reads that may be open.";
-        WATCH_WAITING Gauge "mangrove_watch_waiting_bytes" [] "Bytes of events that watches have not read yet.";
+        WATCH_QUEUED_BYTES Gauge "mangrove_watch_waiting_bytes" [] "Bytes of events that watches have not read yet.";
     }
     "Is the disk all right?" {
         DISK_FREE Gauge "mangrove_disk_free_bytes" [] "Space that is left to the node on the disk of its data directory.";
         DISK_NEARLY_FULL Gauge "mangrove_disk_nearly_full" []
             "1 while free space is below disk_kept_free plus the engine's headroom: clients can delete, but not write.";
         DISK_SIZE Gauge "mangrove_disk_size_bytes" [] "How large that disk is.";
-        DATA Gauge "mangrove_data_bytes" ["part"]
+        DATA_BYTES Gauge "mangrove_data_bytes" ["part"]
             "What the data directory takes: the engine's folder, and what was put aside (damaged folders and records, quarantine).";
         FLUSH_DURATION Histogram "mangrove_flush_duration_seconds" []
             "How long it took to make writes durable. One flush serves all writes that wait.";
@@ -118,12 +118,12 @@ table! {
         SCRUB_ENTRIES Counter "mangrove_scrub_entries_total" [] "Entries verified by the scrub.";
         SCRUB_BYTES Counter "mangrove_scrub_bytes_total" [] "Bytes read by the scrub.";
         SCRUB_PASSES Counter "mangrove_scrub_passes_total" [] "Completed passes of the scrub.";
-        DAMAGED Counter "mangrove_records_damaged_total" [] "Damaged records taken out of the store.";
-        HELD_AGAIN Counter "mangrove_records_held_again_total" []
+        RECORDS_DAMAGED Counter "mangrove_records_damaged_total" [] "Damaged records taken out of the store.";
+        RECORDS_RECOVERED Counter "mangrove_records_held_again_total" []
             "Of these, those whose keys hold something again, from other members.";
-        HELD_BY_NONE Counter "mangrove_records_held_by_none_total" []
+        RECORDS_UNRECOVERABLE Counter "mangrove_records_held_by_none_total" []
             "Of these, those under whose keys no other member held anything.";
-        UNHEALED Gauge "mangrove_damage_unhealed" [] "1 while records were lost and are not healed yet.";
+        DAMAGE_UNRECOVERED Gauge "mangrove_damage_unhealed" [] "1 while records were lost and are not healed yet.";
     }
     "What does repair do?" {
         REPAIR_RUNNING Gauge "mangrove_repair_running" [] "Sessions that are open now.";
@@ -135,12 +135,12 @@ table! {
             "Bytes a second of repair lately, all sessions together, both directions.";
         REPAIR_LIMIT Gauge "mangrove_repair_limit_bytes_per_second" []
             "What repair is held to now; absent while it may go as fast as it can.";
-        REPAIR_BRAKE Gauge "mangrove_repair_brake" ["brake"]
+        REPAIR_THROTTLE Gauge "mangrove_repair_brake" ["brake"]
             "1 for what holds repair back now: none, the cap of the settings, the foreground (clients wait longer than usual), recovering from that, or the floor below which it never goes.";
-        SESSIONS Counter "mangrove_repair_sessions_total" ["outcome"]
+        REPAIR_SESSIONS Counter "mangrove_repair_sessions_total" ["outcome"]
             "Sessions that have ended: identical, more (the next goes on), busy (the peer had no time), aborted by the peer, or failed.";
-        CHECKS Counter "mangrove_repair_checks_total" [] "Of the identical ones, those that found equal roots at once.";
-        FAILURES Counter "mangrove_repair_failures_total" ["reason"] "Sessions that were aborted or failed, by reason.";
+        REPAIR_CHECKS Counter "mangrove_repair_checks_total" [] "Of the identical ones, those that found equal roots at once.";
+        REPAIR_FAILURES Counter "mangrove_repair_failures_total" ["reason"] "Sessions that were aborted or failed, by reason.";
         REPAIR_KEYS Counter "mangrove_repair_keys_total" [] "Keys that ended sessions named as differing.";
         REPAIR_SENT Counter "mangrove_repair_entries_sent_total" [] "Entries that they sent.";
         REPAIR_RECEIVED Counter "mangrove_repair_entries_received_total" [] "Entries that they received.";
@@ -152,16 +152,16 @@ table! {
         KEYS Gauge "mangrove_keys" [] "Keys with one value or more.";
         TOMBSTONES Gauge "mangrove_tombstones" [] "Tombstones in the tree.";
         TREE_BYTES Gauge "mangrove_tree_bytes" [] "Memory that the tree and the sketch take.";
-        FORGETS Gauge "mangrove_forgets_deletes" []
+        GC_ENABLED Gauge "mangrove_forgets_deletes" []
             "1 if the node forgets deletes. While one member does not, no watermark passes the time when that member last started.";
-        LAG Gauge "mangrove_watermark_lag_seconds" []
+        WATERMARK_LAG Gauge "mangrove_watermark_lag_seconds" []
             "The age of the watermark: deletes older than that are forgotten. It reaches five minutes in an idle cluster. Absent before there is one, and where the node does not forget deletes.";
-        WAITS Gauge "mangrove_watermark_waits_seconds" ["member"]
+        WATERMARK_WAIT Gauge "mangrove_watermark_waits_seconds" ["member"]
             "The member that holds the watermark back, and the age of what is known of it; the uptime of this process if nothing is known.";
-        WAITING Gauge "mangrove_tombstones_waiting" ["for"]
+        TOMBSTONES_WAITING Gauge "mangrove_tombstones_waiting" ["for"]
             "Tombstones that wait: for the watermark to pass them, then for the grace to end.";
-        WAITING_BYTES Gauge "mangrove_tombstone_waiting_bytes" ["for"] "Bytes of their keys and records.";
-        BLOCKED Counter "mangrove_resurrections_blocked_total" []
+        TOMBSTONE_WAITING_BYTES Gauge "mangrove_tombstone_waiting_bytes" ["for"] "Bytes of their keys and records.";
+        RESURRECTIONS_BLOCKED Counter "mangrove_resurrections_blocked_total" []
             "Values not taken from other members, because they had been replaced or deleted long ago.";
         QUARANTINED Counter "mangrove_quarantined_total" [] "Values put into the quarantine file.";
         QUARANTINE_BYTES Gauge "mangrove_quarantine_bytes" [] "Bytes of the values in the quarantine file.";
@@ -179,13 +179,13 @@ table! {
         HEARTBEATS_DROPPED Counter "mangrove_heartbeats_dropped_total" [] "Datagrams that could not be sent.";
     }
     "How is the process?" {
-        CPU Counter "process_cpu_seconds_total" [] "Processor time that the process has used.";
-        RESIDENT Gauge "process_resident_memory_bytes" [] "Memory that it has now.";
-        VIRTUAL Gauge "process_virtual_memory_bytes" [] "Memory that it has asked for.";
-        STARTED Gauge "process_start_time_seconds" [] "When it began, in seconds since 1970.";
-        FILES Gauge "process_open_fds" [] "Files and connections that it has open.";
-        FILES_MAX Gauge "process_max_fds" [] "How many it may have open.";
-        CERTIFICATE_ENDS Gauge "mangrove_certificate_expiry_timestamp_seconds" ["shown_to"]
+        CPU_SECONDS Counter "process_cpu_seconds_total" [] "Processor time that the process has used.";
+        RESIDENT_MEMORY Gauge "process_resident_memory_bytes" [] "Memory that it has now.";
+        VIRTUAL_MEMORY Gauge "process_virtual_memory_bytes" [] "Memory that it has asked for.";
+        START_TIME Gauge "process_start_time_seconds" [] "When it began, in seconds since 1970.";
+        OPEN_FDS Gauge "process_open_fds" [] "Files and connections that it has open.";
+        OPEN_FDS_MAX Gauge "process_max_fds" [] "How many it may have open.";
+        CERTIFICATE_EXPIRY Gauge "mangrove_certificate_expiry_timestamp_seconds" ["shown_to"]
             "When the certificate expires, since 1970, that clients or other members are shown; absent for those made from the cluster secret, which do not.";
         LOG_DROPPED Counter "mangrove_log_lines_dropped_total" []
             "Log lines dropped because the reader of the log was too slow.";

@@ -2,7 +2,7 @@
 //! it from the module `described` beside each handler. So the program carries the document, and not what makes it.
 
 #[cfg(test)]
-pub(crate) mod describe;
+pub(crate) mod builder;
 #[cfg(test)]
 pub(crate) mod parameters;
 
@@ -16,7 +16,7 @@ use crate::target::NoQuery;
 const DOCUMENT: &str = include_str!("openapi.json");
 
 /// Answers with the document.
-pub(crate) async fn document(_: NoQuery) -> Result<Response, Problem> {
+pub(crate) async fn fetch_spec(_: NoQuery) -> Result<Response, Problem> {
     let mut response = Response::new(Body::from(DOCUMENT));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)
@@ -26,11 +26,11 @@ pub(crate) async fn document(_: NoQuery) -> Result<Response, Problem> {
 // release that they load, and what begins it.
 
 /// The pages load nothing from elsewhere, and nobody puts them into a frame. They set styles by script.
-const POLICY: &str =
+const CONTENT_SECURITY_POLICY: &str =
     "default-src 'self'; img-src 'self' data:; style-src 'self' 'unsafe-inline'; frame-ancestors 'none'";
 
 /// The pages' files: name, type, and what is in them.
-const FILES: [(&str, &str, &str); 4] = [
+const DOCS_FILES: [(&str, &str, &str); 4] = [
     ("index.html", "text/html", include_str!("pages/index.html")),
     ("swagger-initializer.js", "text/javascript", include_str!("pages/swagger-initializer.js")),
     ("swagger-ui-bundle.js", "text/javascript", include_str!("pages/swagger-ui-bundle.js")),
@@ -38,24 +38,24 @@ const FILES: [(&str, &str, &str); 4] = [
 ];
 
 /// Answers with a file of the pages, or with the way to them.
-pub(crate) async fn page(_: NoQuery, uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn serve_docs(_: NoQuery, uri: Uri) -> Result<Response, Problem> {
     let path = uri.path().strip_prefix("/docs").unwrap_or_default();
-    let Some(file) = path.strip_prefix('/') else { return Ok(moved()) };
+    let Some(file) = path.strip_prefix('/') else { return Ok(redirect_to_docs()) };
     let name = if file.is_empty() { "index.html" } else { file };
-    let found = FILES.iter().find(|(other, ..)| *other == name);
-    let (_, kind, text) = found.ok_or_else(|| {
+    let entry = DOCS_FILES.iter().find(|(file_name, ..)| *file_name == name);
+    let (_, content_type, content) = entry.ok_or_else(|| {
         Problem::new(ProblemKind::NoSuchRoute, "There is no such page of the documentation. Begin at /docs/.")
     })?;
-    let mut response = Response::new(Body::from(*text));
+    let mut response = Response::new(Body::from(*content));
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     Ok(response)
 }
 
-fn moved() -> Response {
+fn redirect_to_docs() -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
     response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("docs/"));
@@ -63,24 +63,34 @@ fn moved() -> Response {
 }
 
 #[cfg(test)]
-mod described {
-    use super::describe::*;
+mod spec {
+    use super::builder::*;
 
-    pub(crate) fn operations() -> Vec<At> {
+    pub(crate) fn operations() -> Vec<Endpoint> {
         vec![
-            At(
+            Endpoint(
                 "/openapi.json",
                 Get,
-                Described::tool("openapi", "This description", "")
-                    .answers(StatusCode::OK, "An OpenAPI 3.1 document.", &[], [json_like(take::any_object())])
-                    .refuses(&[&[Overloaded]]),
+                OperationSpec::tool("openapi", "This description", "")
+                    .response(
+                        StatusCode::OK,
+                        "An OpenAPI 3.1 document.",
+                        &[],
+                        [json_with_schema(take::any_object())],
+                    )
+                    .problems(&[&[Overloaded]]),
             ),
-            At(
+            Endpoint(
                 "/docs",
                 Get,
-                Described::tool("docs", "This description as pages, to read and to try", "")
-                    .answers(StatusCode::PERMANENT_REDIRECT, "To `/docs/`.", &[("Location", "`/docs/`.")], [])
-                    .refuses(&[&[Overloaded]]),
+                OperationSpec::tool("docs", "This description as pages, to read and to try", "")
+                    .response(
+                        StatusCode::PERMANENT_REDIRECT,
+                        "To `/docs/`.",
+                        &[("Location", "`/docs/`.")],
+                        [],
+                    )
+                    .problems(&[&[Overloaded]]),
             ),
         ]
     }
@@ -98,9 +108,9 @@ mod tests {
         ComponentsBuilder, HttpMethod, Info, Object, OpenApi, OpenApiBuilder, PathsBuilder, RefOr, Schema,
     };
 
-    use super::describe::{At, tag};
+    use super::builder::{Endpoint, tag};
     use super::*;
-    use crate::access::Required;
+    use crate::access::AuthRequirement;
     use crate::routes::ROUTES;
 
     // The description, made from the types that answers are written from: `openapi.json` is written by it, and held to it.
@@ -109,9 +119,9 @@ mod tests {
     // problem is described, and that each operation takes exactly the parameters that its description names.
 
     /// The name of the way in which a request shows an access token.
-    const TOKEN: &str = "token";
+    const SECURITY_SCHEME: &str = "token";
 
-    const TEXT: &str = "A replicated key-value store that any node reads and writes. All nodes hold the same and answer alike.\n\n\
+    const API_DESCRIPTION: &str = "A replicated key-value store that any node reads and writes. All nodes hold the same and answer alike.\n\n\
         Keys may hold any byte, percent-encoded, slashes as they are; `/v1/kv?key=` is a second form for every request on one key, \
         for keys that a URL library would fold away, such as `..`. In JSON keys are percent-encoded and values base64, unless they \
         are asked for as text. A program that encodes paths and parameters by itself, as generated clients do, decodes such keys \
@@ -119,134 +129,140 @@ mod tests {
         Every refusal and failure is a problem document (RFC 9457) whose `detail` says what to do. Any path may also answer:\n\n";
 
     /// The whole API.
-    fn described() -> OpenApi {
+    fn build_document() -> OpenApi {
         let operations = [
-            crate::kv::described::operations(),
-            crate::list::described::operations(),
-            crate::batch::described::operations(),
-            crate::watch::described::operations(),
-            crate::transfer::described::operations(),
-            crate::cluster::described::operations(),
-            crate::tree::described::operations(),
-            crate::tokens::described::operations(),
-            crate::dashboard::described::operations(),
-            crate::metrics::described::operations(),
-            crate::openapi::described::operations(),
+            crate::kv::spec::operations(),
+            crate::list::spec::operations(),
+            crate::batch::spec::operations(),
+            crate::watch::spec::operations(),
+            crate::transfer::spec::operations(),
+            crate::cluster::spec::operations(),
+            crate::tree::spec::operations(),
+            crate::access_tokens::spec::operations(),
+            crate::dashboard::spec::operations(),
+            crate::metrics::spec::operations(),
+            crate::openapi::spec::operations(),
         ];
-        let mut schemas = describe::schemas_of::<api::Problem>();
+        let mut schemas = builder::collect_schemas::<api::Problem>();
         let mut paths = PathsBuilder::new();
-        for At(path, method, operation) in operations.into_iter().flatten() {
-            let (operation, used) = operation.refuses(&[refused_to_strangers(path, &method)]).finish(&method);
-            schemas.extend(used);
+        for Endpoint(path, method, operation) in operations.into_iter().flatten() {
+            let (operation, referenced_schemas) =
+                operation.problems(&[auth_problems(path, &method)]).build(&method);
+            schemas.extend(referenced_schemas);
             paths = paths.path(path, utoipa::openapi::PathItem::new(method, operation));
         }
-        schemas.iter_mut().for_each(|(_, schema)| only_known_words(schema));
-        schemas.iter_mut().for_each(|(_, schema)| as_one_object(schema));
+        schemas.iter_mut().for_each(|(_, schema)| remove_unknown_variant(schema));
+        schemas.iter_mut().for_each(|(_, schema)| flatten_all_of(schema));
         let bearer = HttpBuilder::new().scheme(HttpAuthScheme::Bearer);
         let scheme = SecurityScheme::Http(
             bearer.description(Some("An access token, where the node asks for one.")).build(),
         );
         let mut info = Info::new("Mangrove", env!("CARGO_PKG_VERSION"));
-        info.description = Some(format!("{TEXT}{}", describe::kinds(&ANYWHERE)));
+        info.description =
+            Some(format!("{API_DESCRIPTION}{}", builder::format_problem_list(&ROUTING_PROBLEMS)));
         // Pages show them in this order.
-        let tags = [tag::KEYS, tag::MANY, tag::CLUSTER, tag::TOKENS, tag::TOOLS];
+        let tags = [tag::KEYS, tag::BULK, tag::CLUSTER, tag::ACCESS_TOKENS, tag::TOOLS];
         OpenApiBuilder::new()
             .info(info)
             .tags(Some(tags.map(|name| TagBuilder::new().name(name).build())))
             .paths(paths)
             .components(Some(
-                ComponentsBuilder::new().schemas_from_iter(schemas).security_scheme(TOKEN, scheme).build(),
+                ComponentsBuilder::new()
+                    .schemas_from_iter(schemas)
+                    .security_scheme(SECURITY_SCHEME, scheme)
+                    .build(),
             ))
             // Only some nodes ask for them.
             .security(Some([
                 SecurityRequirement::default(),
-                SecurityRequirement::new::<_, [&str; 0], _>(TOKEN, []),
+                SecurityRequirement::new::<_, [&str; 0], _>(SECURITY_SCHEME, []),
             ]))
             .build()
     }
 
     /// Only clients read a word as unknown, one of a later version. No node says it.
-    fn only_known_words(schema: &mut RefOr<Schema>) {
-        if let RefOr::T(Schema::Object(Object { enum_values: Some(words), .. })) = schema {
-            words.retain(|word| word != "unknown");
+    fn remove_unknown_variant(schema: &mut RefOr<Schema>) {
+        if let RefOr::T(Schema::Object(Object { enum_values: Some(variants), .. })) = schema {
+            variants.retain(|variant| variant != "unknown");
         }
     }
 
     /// The parts of a flattened type, where none of them is a reference: generators of clients cope best with a plain object.
-    fn as_one_object(schema: &mut RefOr<Schema>) {
-        let RefOr::T(Schema::AllOf(all)) = schema else { return };
-        let mut whole = Object::new();
-        whole.description.clone_from(&all.description);
-        for part in &mut all.items {
-            as_one_object(part);
+    fn flatten_all_of(schema: &mut RefOr<Schema>) {
+        let RefOr::T(Schema::AllOf(all_of)) = schema else { return };
+        let mut merged = Object::new();
+        merged.description.clone_from(&all_of.description);
+        for part in &mut all_of.items {
+            flatten_all_of(part);
             let RefOr::T(Schema::Object(part)) = part else { return };
-            whole.properties.extend(part.properties.clone());
-            whole.required.extend(part.required.clone());
+            merged.properties.extend(part.properties.clone());
+            merged.required.extend(part.required.clone());
         }
-        *schema = whole.into();
+        *schema = merged.into();
     }
 
     /// What is answered to whom a node does not know, where it asks for access tokens.
-    fn refused_to_strangers(path: &str, method: &HttpMethod) -> &'static [ProblemKind] {
+    fn auth_problems(path: &str, method: &HttpMethod) -> &'static [ProblemKind] {
         let method = match method {
             HttpMethod::Put => "PUT",
             HttpMethod::Post => "POST",
             HttpMethod::Delete => "DELETE",
             _ => "GET",
         };
-        let route = ROUTES.iter().find(|route| route.shown == Some(path) && route.method == method);
-        match route.map(|route| route.required) {
-            None | Some(Required::Nothing | Required::Probe | Required::SignIn) => &[],
-            Some(Required::Token) => &[ProblemKind::Unauthorized],
-            Some(Required::Keys | Required::Page) => {
+        let route = ROUTES.iter().find(|route| route.documented_path == Some(path) && route.method == method);
+        match route.map(|route| route.auth) {
+            None | Some(AuthRequirement::Public | AuthRequirement::Probe | AuthRequirement::SignIn) => &[],
+            Some(AuthRequirement::AnyAccessToken) => &[ProblemKind::Unauthorized],
+            Some(AuthRequirement::KeyAccess | AuthRequirement::DashboardPage) => {
                 &[ProblemKind::Unauthorized, ProblemKind::Forbidden, ProblemKind::ReservedKey]
             }
-            Some(Required::Admin) => &[ProblemKind::Unauthorized, ProblemKind::Forbidden],
+            Some(AuthRequirement::Admin) => &[ProblemKind::Unauthorized, ProblemKind::Forbidden],
         }
     }
 
     /// What is answered where there is no operation.
-    const ANYWHERE: [ProblemKind; 2] = [ProblemKind::NoSuchRoute, ProblemKind::MethodNotAllowed];
+    const ROUTING_PROBLEMS: [ProblemKind; 2] = [ProblemKind::NoSuchRoute, ProblemKind::MethodNotAllowed];
 
-    fn json() -> Value {
+    fn parse_document() -> Value {
         serde_json::from_str(super::DOCUMENT).unwrap()
     }
 
     /// `UPDATE_DOCS=1` writes it instead.
     #[test]
-    fn the_page_of_the_description_is_as_the_types_say() {
+    fn openapi_page_matches_generated_document() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/openapi/openapi.json");
-        let described = described().to_pretty_json().unwrap() + "\n";
+        let generated = build_document().to_pretty_json().unwrap() + "\n";
         if std::env::var_os("UPDATE_DOCS").is_some() {
-            return std::fs::write(path, described).unwrap();
+            return std::fs::write(path, generated).unwrap();
         }
         assert!(
-            described == super::DOCUMENT,
+            generated == super::DOCUMENT,
             "{} says something else: run UPDATE_DOCS=1 cargo test -p mangrove-http --lib page, and read the difference",
             path.display()
         );
     }
 
     #[test]
-    fn every_route_is_described_and_nothing_else() {
-        let json = json();
-        assert!(json["openapi"].as_str().unwrap().starts_with("3.1"));
-        let mut described = BTreeSet::new();
-        for (path, item) in json["paths"].as_object().unwrap() {
-            described.extend(
+    fn documents_exactly_the_existing_routes() {
+        let document = parse_document();
+        assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
+        let mut documented = BTreeSet::new();
+        for (path, item) in document["paths"].as_object().unwrap() {
+            documented.extend(
                 item.as_object().unwrap().keys().map(|method| format!("{} {path}", method.to_uppercase())),
             );
         }
         // HEAD is described where it has a use of its own.
-        described.remove("HEAD /v1/kv/{key}");
-        let there =
-            ROUTES.iter().filter_map(|route| route.shown.map(|path| format!("{} {path}", route.method)));
-        assert_eq!(described, there.collect());
+        documented.remove("HEAD /v1/kv/{key}");
+        let routes = ROUTES
+            .iter()
+            .filter_map(|route| route.documented_path.map(|path| format!("{} {path}", route.method)));
+        assert_eq!(documented, routes.collect());
     }
 
     #[test]
-    fn every_kind_of_problem_is_described() {
-        let text = json().to_string();
+    fn documents_every_problem_kind() {
+        let text = parse_document().to_string();
         for kind in ProblemKind::ALL {
             assert!(text.contains(&format!("`{}`", kind.slug())), "{kind:?}");
         }

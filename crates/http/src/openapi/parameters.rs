@@ -4,8 +4,8 @@ use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
 use utoipa::openapi::schema::{AnyOfBuilder, ObjectBuilder, Type};
 use utoipa::openapi::{RefOr, Required, Schema, SchemaFormat};
 
-use crate::options::HOW_MANY_MAX;
-use crate::{CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX, TOKEN_NAME_BYTES_MAX};
+use crate::options::REPLICA_COUNT_MAX;
+use crate::{ACCESS_TOKEN_NAME_BYTES_MAX, CONTENT_TYPE_BYTES_MAX, LIST_LIMIT_MAX};
 use model::KEY_BYTES_MAX;
 
 /// A duration with its unit, such as `30s`; the format's name is our own.
@@ -33,56 +33,61 @@ pub(crate) fn content_type() -> ObjectBuilder {
     string().max_length(Some(CONTENT_TYPE_BYTES_MAX)).pattern(Some("^[ -~]*$"))
 }
 
-fn new(place: ParameterIn, name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> ParameterBuilder {
-    let builder = ParameterBuilder::new().name(name).parameter_in(place).required(Required::False);
-    builder.schema(Some(schema)).description(Some(about))
+fn parameter(
+    location: ParameterIn,
+    name: &str,
+    schema: impl Into<RefOr<Schema>>,
+    description: &str,
+) -> ParameterBuilder {
+    let builder = ParameterBuilder::new().name(name).parameter_in(location).required(Required::False);
+    builder.schema(Some(schema)).description(Some(description))
 }
 
-fn query(name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> Parameter {
-    new(ParameterIn::Query, name, schema, about).build()
+fn query(name: &str, schema: impl Into<RefOr<Schema>>, description: &str) -> Parameter {
+    parameter(ParameterIn::Query, name, schema, description).build()
 }
 
-fn header(name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> Parameter {
-    new(ParameterIn::Header, name, schema, about).build()
+fn header(name: &str, schema: impl Into<RefOr<Schema>>, description: &str) -> Parameter {
+    parameter(ParameterIn::Header, name, schema, description).build()
 }
 
-fn bytes_of_a_key() -> ObjectBuilder {
+fn key_string() -> ObjectBuilder {
     string().max_length(Some(KEY_BYTES_MAX))
 }
 
 /// The key behind `/v1/kv/`.
 pub(crate) fn key_in_path() -> Parameter {
-    let schema = bytes_of_a_key().min_length(Some(1));
-    let about = "1 to 1,024 bytes of any kind, percent-encoded; slashes may stand as they are.";
-    new(ParameterIn::Path, "key", schema, about).required(Required::True).build()
+    let schema = key_string().min_length(Some(1));
+    let description = "1 to 1,024 bytes of any kind, percent-encoded; slashes may stand as they are.";
+    parameter(ParameterIn::Path, "key", schema, description).required(Required::True).build()
 }
 
 /// `?key=`.
 pub(crate) fn key_in_query(required: Required) -> Parameter {
-    let schema = bytes_of_a_key().min_length(Some(1));
-    let about = "The key, for those that a URL library would fold away. A plus sign is a space here.";
-    new(ParameterIn::Query, "key", schema, about).required(required).build()
+    let schema = key_string().min_length(Some(1));
+    let description = "The key, for those that a URL library would fold away. A plus sign is a space here.";
+    parameter(ParameterIn::Query, "key", schema, description).required(required).build()
 }
 
 /// The digits behind `/v1/tree/`.
 pub(crate) fn tree_path() -> Parameter {
-    let about = "What the tokens of a range begin with: up to 16 hexadecimal digits.";
+    let description = "What the tokens of a range begin with: up to 16 hexadecimal digits.";
     let schema = string().pattern(Some("^[0-9a-fA-F]{1,16}$"));
-    new(ParameterIn::Path, "path", schema, about).required(Required::True).build()
+    parameter(ParameterIn::Path, "path", schema, description).required(Required::True).build()
 }
 
 /// The name of an access token.
-pub(crate) fn token_name() -> ObjectBuilder {
-    string().pattern(Some(format!("^[A-Za-z0-9_-][A-Za-z0-9._-]{{0,{}}}$", TOKEN_NAME_BYTES_MAX - 1)))
+pub(crate) fn access_token_name() -> ObjectBuilder {
+    string().pattern(Some(format!("^[A-Za-z0-9_-][A-Za-z0-9._-]{{0,{}}}$", ACCESS_TOKEN_NAME_BYTES_MAX - 1)))
 }
 
 /// The name behind `/v1/tokens/`.
-pub(crate) fn token_in_path() -> Parameter {
-    new(ParameterIn::Path, "name", token_name(), "Its name.").required(Required::True).build()
+pub(crate) fn access_token_name_in_path() -> Parameter {
+    parameter(ParameterIn::Path, "name", access_token_name(), "Its name.").required(Required::True).build()
 }
 
 /// `member` of the dashboard.
-pub(crate) fn member_shown() -> Parameter {
+pub(crate) fn member_filter() -> Parameter {
     query(
         "member",
         string().max_length(Some(256)),
@@ -91,20 +96,21 @@ pub(crate) fn member_shown() -> Parameter {
 }
 
 /// `Mangrove-Context`.
-pub(crate) fn context(about: &str) -> Parameter {
+pub(crate) fn context(description: &str) -> Parameter {
     let schema = string().format(Some(SchemaFormat::Custom("context-token".to_owned())));
-    header("Mangrove-Context", schema, about)
+    header("Mangrove-Context", schema, description)
 }
 
 /// `Content-Type`, kept with a value.
-pub(crate) fn kept_type() -> Parameter {
+pub(crate) fn content_type_header() -> Parameter {
     header("Content-Type", content_type(), "What the value is. It is kept and given back.")
 }
 
-fn how_many(name: &str, about: &str) -> Parameter {
-    let number = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(HOW_MANY_MAX));
+fn replica_count(name: &str, description: &str) -> Parameter {
+    let number =
+        ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(REPLICA_COUNT_MAX));
     let schema = AnyOfBuilder::new().item(number).item(string().enum_values(Some(["quorum", "all"])));
-    query(name, schema, about)
+    query(name, schema, description)
 }
 
 fn timeout() -> Parameter {
@@ -113,48 +119,48 @@ fn timeout() -> Parameter {
 
 /// `w` and `timeout`.
 pub(crate) fn write_options() -> [Parameter; 2] {
-    let about = "How many members must have it on disk before the answer: a number, `quorum` or `all`; 1 if not given.";
-    [how_many("w", about), timeout()]
+    let description = "How many members must have it on disk before the answer: a number, `quorum` or `all`; 1 if not given.";
+    [replica_count("w", description), timeout()]
 }
 
 /// `r` and `timeout`.
 pub(crate) fn read_options() -> [Parameter; 2] {
-    let about = "How many members must say what they hold before the answer: a number, `quorum` or `all`; 1 if not given.";
-    [how_many("r", about), timeout()]
+    let description = "How many members must say what they hold before the answer: a number, `quorum` or `all`; 1 if not given.";
+    [replica_count("r", description), timeout()]
 }
 
 /// `If-Match` and `If-None-Match` of a write.
-pub(crate) fn conditions() -> [Parameter; 2] {
+pub(crate) fn write_conditions() -> [Parameter; 2] {
     [
         header(
             "If-Match",
-            tags(),
+            etag_list(),
             "Write only if the value is still one of these versions; `*`: if there is one.",
         ),
         header(
             "If-None-Match",
-            tags(),
+            etag_list(),
             "Write only if the value is none of these versions; `*`: if there is none.",
         ),
     ]
 }
 
 /// `If-None-Match` of a read.
-pub(crate) fn known_version() -> Parameter {
+pub(crate) fn read_if_none_match() -> Parameter {
     header("If-None-Match", string(), "The version that the client holds: 304 if it is still the latest.")
 }
 
 /// `If-Match` of a read.
-pub(crate) fn wanted_version() -> Parameter {
-    header("If-Match", tags(), "Answer only if the latest version is one of these; else 412.")
+pub(crate) fn read_if_match() -> Parameter {
+    header("If-Match", etag_list(), "Answer only if the latest version is one of these; else 412.")
 }
 
-fn tags() -> ObjectBuilder {
+fn etag_list() -> ObjectBuilder {
     string().pattern(Some("^(\\*|(W/)?\"[!#-~]*\"(, ?(W/)?\"[!#-~]*\")*)$"))
 }
 
 /// `ttl` and `add` of a PUT.
-pub(crate) fn of_a_put() -> [Parameter; 2] {
+pub(crate) fn put_params() -> [Parameter; 2] {
     [
         query(
             "ttl",
@@ -170,28 +176,31 @@ pub(crate) fn of_a_put() -> [Parameter; 2] {
 }
 
 /// `siblings` and `wait` of a GET.
-pub(crate) fn of_a_get() -> [Parameter; 2] {
-    let about = "Answer once the value is another than `If-None-Match` says, or after this time, 10 min at most; not with \
+pub(crate) fn get_params() -> [Parameter; 2] {
+    let description = "Answer once the value is another than `If-None-Match` says, or after this time, 10 min at most; not with \
                  `siblings`.";
-    [query("siblings", boolean(), "Show every sibling, the latest first."), query("wait", duration(), about)]
+    [
+        query("siblings", boolean(), "Show every sibling, the latest first."),
+        query("wait", duration(), description),
+    ]
 }
 
 /// `prefix`, `start` and `end`.
 pub(crate) fn range() -> [Parameter; 3] {
     [
         prefix(),
-        query("start", bytes_of_a_key(), "Only keys from these bytes on, themselves included."),
-        query("end", bytes_of_a_key(), "Only keys before these bytes."),
+        query("start", key_string(), "Only keys from these bytes on, themselves included."),
+        query("end", key_string(), "Only keys before these bytes."),
     ]
 }
 
 /// `prefix`.
 pub(crate) fn prefix() -> Parameter {
-    query("prefix", bytes_of_a_key(), "Only keys that begin with these bytes.")
+    query("prefix", key_string(), "Only keys that begin with these bytes.")
 }
 
 /// How a listing looks.
-pub(crate) fn of_a_listing() -> [Parameter; 6] {
+pub(crate) fn list_params() -> [Parameter; 6] {
     let number =
         ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(LIST_LIMIT_MAX as u64));
     let values = AnyOfBuilder::new().item(boolean()).item(string().enum_values(Some(["text"])));
@@ -204,7 +213,7 @@ pub(crate) fn of_a_listing() -> [Parameter; 6] {
         query("reverse", boolean(), "From the last key to the first."),
         query(
             "delimiter",
-            bytes_of_a_key(),
+            key_string(),
             "Fold keys in which these bytes follow behind the prefix, as folders.",
         ),
         query("keys", boolean(), "Keys alone, which costs least; not with `values`."),
@@ -214,7 +223,7 @@ pub(crate) fn of_a_listing() -> [Parameter; 6] {
 }
 
 /// What a deletion of many keys takes beside its range.
-pub(crate) fn of_a_range_delete() -> [Parameter; 3] {
+pub(crate) fn range_delete_params() -> [Parameter; 3] {
     let number = ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1));
     [
         query("limit", number, "How many keys at most."),
@@ -224,7 +233,7 @@ pub(crate) fn of_a_range_delete() -> [Parameter; 3] {
 }
 
 /// What a watch takes beside its prefix.
-pub(crate) fn of_a_watch() -> [Parameter; 4] {
+pub(crate) fn watch_params() -> [Parameter; 4] {
     let id = || string().pattern(Some("^[0-9a-f]{16}-[0-9]{1,19}$"));
     [
         query("values", boolean(), "Events carry values, in base64."),
@@ -239,7 +248,7 @@ pub(crate) fn of_a_watch() -> [Parameter; 4] {
 }
 
 /// What an import takes.
-pub(crate) fn of_an_import() -> [Parameter; 3] {
+pub(crate) fn import_params() -> [Parameter; 3] {
     [
         query("bring_back", boolean(), "Values come back whose keys were deleted since."),
         query(

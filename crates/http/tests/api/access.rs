@@ -11,54 +11,60 @@ use futures_util::stream::pending;
 use http_api::RouterOptions;
 use tower::ServiceExt;
 
-use crate::support::{Answer, Api};
+use crate::support::{TestApi, TestResponse};
 
-fn asking() -> Api {
-    Api::with(RouterOptions { tokens: true, ..RouterOptions::default() })
+fn api_with_auth() -> TestApi {
+    TestApi::with_options(RouterOptions { require_access_token: true, ..RouterOptions::default() })
 }
 
-impl Api {
-    async fn by(&self, token: &str, method: &str, target: &str, body: &'static str) -> Answer {
-        let bearer = format!("Bearer {token}");
+impl TestApi {
+    async fn call_as(
+        &self,
+        access_token: &str,
+        method: &str,
+        target: &str,
+        body: &'static str,
+    ) -> TestResponse {
+        let bearer = format!("Bearer {access_token}");
         let headers = [("authorization", bearer.as_str()), ("content-type", "application/json")];
-        self.call(method, target, if token.is_empty() { &headers[1..] } else { &headers }, body).await
+        self.call(method, target, if access_token.is_empty() { &headers[1..] } else { &headers }, body).await
     }
 }
 
 /// Every operation that the API describes, as a request.
-async fn operations(api: &Api) -> Vec<(String, String)> {
-    let described = api.get("/openapi.json").await.json();
-    let mut all = Vec::new();
-    for (path, item) in described["paths"].as_object().unwrap() {
+async fn documented_operations(api: &TestApi) -> Vec<(String, String)> {
+    let spec = api.get("/openapi.json").await.json();
+    let mut operations = Vec::new();
+    for (path, item) in spec["paths"].as_object().unwrap() {
         let path = path.replace("{key}", "other").replace("{path}", "0").replace("{name}", "web");
         for method in item.as_object().unwrap().keys().filter(|method| *method != "head") {
-            let names_no_key = path == "/v1/kv" && method != "get";
-            let path = if names_no_key { "/v1/kv?key=other".to_owned() } else { path.clone() };
-            all.push((method.to_uppercase(), path));
+            let needs_key_param = path == "/v1/kv" && method != "get";
+            let path = if needs_key_param { "/v1/kv?key=other".to_owned() } else { path.clone() };
+            operations.push((method.to_uppercase(), path));
         }
     }
-    assert!(all.len() > 25, "{all:?}");
-    all
+    assert!(operations.len() > 25, "{operations:?}");
+    operations
 }
 
 #[tokio::test]
-async fn whoever_shows_no_token_gets_nothing_but_what_is_for_everybody() {
-    let api = asking();
-    let open = ["/healthz", "/readyz", "/openapi.json", "/docs"];
-    for (method, path) in operations(&api).await {
-        for token in ["", "guessed"] {
-            let answer = api.by(token, &method, &path, "{}").await;
-            if open.contains(&path.as_str()) {
-                assert!(answer.status.as_u16() < 400, "{method} {path}: {}", answer.text());
+async fn unauthenticated_client_reaches_only_public_routes() {
+    let api = api_with_auth();
+    let public_paths = ["/healthz", "/readyz", "/openapi.json", "/docs"];
+    for (method, path) in documented_operations(&api).await {
+        for access_token in ["", "guessed"] {
+            let response = api.call_as(access_token, &method, &path, "{}").await;
+            if public_paths.contains(&path.as_str()) {
+                assert!(response.status.as_u16() < 400, "{method} {path}: {}", response.text());
                 continue;
             }
-            assert_eq!(answer.status, StatusCode::UNAUTHORIZED, "{method} {path}: {}", answer.text());
+            assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{method} {path}: {}", response.text());
             // For a scheme that a browser knows it would open a window in front of the page.
-            assert_eq!(answer.header("www-authenticate"), Some("Bearer realm=\"mangrove\""));
+            assert_eq!(response.header("www-authenticate"), Some("Bearer realm=\"mangrove\""));
             if path == "/" {
-                assert!(answer.text().contains("<form") && !answer.text().contains("members"));
+                assert!(response.text().contains("<form") && !response.text().contains("members"));
             } else {
-                answer.is_problem(401, "unauthorized");
+                response.assert_problem(401, "unauthorized");
             }
         }
     }
@@ -66,27 +72,28 @@ async fn whoever_shows_no_token_gets_nothing_but_what_is_for_everybody() {
 }
 
 #[tokio::test]
-async fn a_token_that_allows_nothing_sees_the_cluster_alone() {
-    let api = asking();
-    let seen = ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement"];
-    let read_only = ["/v1/repairs", "/v1/drills"];
-    for (method, path) in operations(&api).await {
+async fn access_token_without_rights_sees_only_cluster_status() {
+    let api = api_with_auth();
+    let status_paths = ["/", "/metrics", "/v1/cluster", "/v1/cluster/agreement"];
+    let read_only_paths = ["/v1/repairs", "/v1/drills"];
+    for (method, path) in documented_operations(&api).await {
         if ["/healthz", "/readyz", "/openapi.json", "/docs"].contains(&path.as_str()) {
             continue;
         }
         let body = if path == "/v1/batch" { r#"{"operations":[{"op":"get","key":"a"}]}"# } else { "{}" };
-        let answer = api.by("none", &method, &path, body).await;
-        let sees = seen.contains(&path.as_str()) || (method == "GET" && read_only.contains(&path.as_str()));
-        let wanted = if sees { 200 } else { 403 };
-        assert_eq!(answer.status.as_u16(), wanted, "{method} {path}: {}", answer.text());
+        let response = api.call_as("none", &method, &path, body).await;
+        let is_allowed = status_paths.contains(&path.as_str())
+            || (method == "GET" && read_only_paths.contains(&path.as_str()));
+        let expected_status = if is_allowed { 200 } else { 403 };
+        assert_eq!(response.status.as_u16(), expected_status, "{method} {path}: {}", response.text());
     }
 }
 
 #[tokio::test]
-async fn a_token_reaches_its_own_keys_by_every_way() {
-    let api = asking();
+async fn access_token_prefixes_apply_to_every_route() {
+    let api = api_with_auth();
     for key in ["app/web/1", "app/db/1", "etc"] {
-        assert_eq!(api.by("root", "PUT", &format!("/v1/kv/{key}"), "v").await.status, 201);
+        assert_eq!(api.call_as("root", "PUT", &format!("/v1/kv/{key}"), "v").await.status, 201);
     }
     for (method, target, status) in [
         ("GET", "/v1/kv/app/db/1", 200),
@@ -114,19 +121,24 @@ async fn a_token_reaches_its_own_keys_by_every_way() {
         ("GET", "/dashboard/differences", 403),
         ("GET", "/v1/export?prefix=app/", 403),
     ] {
-        let answer = api.by("web", method, target, "v").await;
-        assert_eq!(answer.status.as_u16(), status, "{method} {target}: {}", answer.text());
+        let response = api.call_as("web", method, target, "v").await;
+        assert_eq!(response.status.as_u16(), status, "{method} {target}: {}", response.text());
     }
-    let batch = r#"{"operations":[{"op":"put","key":"app/web/3","text":"v"},{"op":"put","key":"app/db/3","text":"v"}]}"#;
-    api.by("web", "POST", "/v1/batch", batch).await.is_problem(403, "forbidden");
-    assert_eq!(api.by("root", "GET", "/v1/kv/app/web/3", "").await.status, 404, "nothing of it was done");
-    let reads = r#"{"operations":[{"op":"get","key":"app/db/1"},{"op":"put","key":"app/web/3","text":"v"}]}"#;
-    assert_eq!(api.by("web", "POST", "/v1/batch", reads).await.status, 200);
+    let forbidden_batch = r#"{"operations":[{"op":"put","key":"app/web/3","text":"v"},{"op":"put","key":"app/db/3","text":"v"}]}"#;
+    api.call_as("web", "POST", "/v1/batch", forbidden_batch).await.assert_problem(403, "forbidden");
+    assert_eq!(
+        api.call_as("root", "GET", "/v1/kv/app/web/3", "").await.status,
+        404,
+        "nothing of it was done"
+    );
+    let allowed_batch =
+        r#"{"operations":[{"op":"get","key":"app/db/1"},{"op":"put","key":"app/web/3","text":"v"}]}"#;
+    assert_eq!(api.call_as("web", "POST", "/v1/batch", allowed_batch).await.status, 200);
 }
 
 #[tokio::test]
-async fn the_clusters_own_keys_are_out_of_reach_for_everybody() {
-    for api in [Api::new(), asking()] {
+async fn reserved_keys_are_forbidden_even_for_admins() {
+    for api in [TestApi::new(), api_with_auth()] {
         let key = "%00mangrove/token/web";
         for (method, target) in [
             ("PUT", format!("/v1/kv/{key}")),
@@ -134,83 +146,97 @@ async fn the_clusters_own_keys_are_out_of_reach_for_everybody() {
             ("DELETE", format!("/v1/kv?key={key}")),
             ("GET", format!("/dashboard/key?key={key}")),
         ] {
-            let answer = api.by("root", method, &target, "v").await;
-            assert_eq!(answer.status, StatusCode::FORBIDDEN, "{method} {target}");
+            let response = api.call_as("root", method, &target, "v").await;
+            assert_eq!(response.status, StatusCode::FORBIDDEN, "{method} {target}");
         }
         let batch = r#"{"operations":[{"op":"delete","key":"%00mangrove/token/web"}]}"#;
-        api.by("root", "POST", "/v1/batch", batch).await.is_problem(403, "reserved-key");
+        api.call_as("root", "POST", "/v1/batch", batch).await.assert_problem(403, "reserved-key");
     }
 }
 
 #[tokio::test]
-async fn why_a_node_does_not_serve_is_for_those_who_may_do_everything() {
-    let api = asking();
-    api.fake.warns.store(true, Ordering::SeqCst);
-    for (token, told) in [("", false), ("web", false), ("root", true)] {
-        for warned in
-            [api.by(token, "GET", "/readyz", "").await, api.by(token, "GET", "/v1/cluster", "").await]
-        {
-            assert_eq!(warned.text().contains("b does not answer"), told, "{token}");
+async fn only_admins_see_warning_and_not_ready_details() {
+    let api = api_with_auth();
+    api.fake.has_warning.store(true, Ordering::SeqCst);
+    for (access_token, sees_detail) in [("", false), ("web", false), ("root", true)] {
+        for response in [
+            api.call_as(access_token, "GET", "/readyz", "").await,
+            api.call_as(access_token, "GET", "/v1/cluster", "").await,
+        ] {
+            assert_eq!(response.text().contains("b does not answer"), sees_detail, "{access_token}");
         }
     }
     api.fake.not_ready.store(true, Ordering::SeqCst);
-    for (token, told) in [("", false), ("web", false), ("root", true)] {
-        let ready = api.by(token, "GET", "/readyz", "").await;
-        assert_eq!((ready.status.as_u16(), ready.text().contains("joined")), (503, told), "{token}");
-        let damage = &api.by(token, "GET", "/v1/cluster", "").await.text();
-        assert_eq!(damage.contains("the record of a"), told, "{token}");
+    for (access_token, sees_detail) in [("", false), ("web", false), ("root", true)] {
+        let readiness = api.call_as(access_token, "GET", "/readyz", "").await;
+        assert_eq!(
+            (readiness.status.as_u16(), readiness.text().contains("joined")),
+            (503, sees_detail),
+            "{access_token}"
+        );
+        let cluster_json = &api.call_as(access_token, "GET", "/v1/cluster", "").await.text();
+        assert_eq!(cluster_json.contains("the record of a"), sees_detail, "{access_token}");
     }
     for target in ["/v1/kv/app/a", "/dashboard/keys?prefix=app/", "/dashboard/key?key=app/a"] {
-        let refused = api.by("web", "GET", target, "").await;
-        assert!(refused.status == 503 && !refused.text().contains("joined"), "{}", refused.text());
+        let rejection = api.call_as("web", "GET", target, "").await;
+        assert!(rejection.status == 503 && !rejection.text().contains("joined"), "{}", rejection.text());
     }
     let batch = r#"{"operations":[{"op":"get","key":"app/a"}]}"#;
-    let refused = api.by("web", "POST", "/v1/batch", batch).await.text();
-    assert!(refused.contains("not-ready") && !refused.contains("joined"), "{refused}");
-    assert!(Api::new().get("/v1/cluster").await.text().contains("the record of a"));
+    let rejection = api.call_as("web", "POST", "/v1/batch", batch).await.text();
+    assert!(rejection.contains("not-ready") && !rejection.contains("joined"), "{rejection}");
+    assert!(TestApi::new().get("/v1/cluster").await.text().contains("the record of a"));
 }
 
 #[tokio::test]
-async fn why_a_listing_breaks_off_is_for_those_who_may_do_everything() {
-    for (token, told) in [("web", false), ("root", true)] {
-        let api = asking();
+async fn only_admins_see_why_listing_was_interrupted() {
+    for (access_token, sees_detail) in [("web", false), ("root", true)] {
+        let api = api_with_auth();
         (0..9_999).for_each(|number| api.fake.add_sibling(format!("app/{number}").as_bytes(), b"v", None));
         let request =
             Request::get("/v1/kv?prefix=app/").header("host", "a").header("accept", "application/x-ndjson");
-        let request = request.header("authorization", format!("Bearer {token}")).body(Body::empty()).unwrap();
+        let request =
+            request.header("authorization", format!("Bearer {access_token}")).body(Body::empty()).unwrap();
         let listing = api.router.clone().oneshot(request).await.unwrap();
         api.fake.not_ready.store(true, Ordering::SeqCst);
-        let text = to_bytes(listing.into_body(), usize::MAX).await.unwrap();
-        let end = String::from_utf8_lossy(&text).lines().last().unwrap().to_owned();
-        assert!(end.contains("\"complete\":false") && end.contains("joined") == told, "{token}: {end}");
+        let body = to_bytes(listing.into_body(), usize::MAX).await.unwrap();
+        let last_line = String::from_utf8_lossy(&body).lines().last().unwrap().to_owned();
+        assert!(
+            last_line.contains("\"complete\":false") && last_line.contains("joined") == sees_detail,
+            "{access_token}: {last_line}"
+        );
     }
 }
 
 #[tokio::test]
-async fn a_read_that_waits_tells_nothing_once_its_token_is_revoked() {
-    let api = asking();
-    assert_eq!(api.by("root", "PUT", "/v1/kv/app/a", "v").await.status, 201);
+async fn long_poll_returns_401_after_access_token_is_revoked() {
+    let api = api_with_auth();
+    assert_eq!(api.call_as("root", "PUT", "/v1/kv/app/a", "v").await.status, 201);
     let bearer = [("authorization", "Bearer web"), ("if-none-match", "\"e1\"")];
-    let waits = api.call("GET", "/v1/kv/app/a?w%61it=1m", &bearer, "");
-    let writes = async {
+    let long_poll = api.call("GET", "/v1/kv/app/a?w%61it=1m", &bearer, "");
+    let revoke_and_write = async {
         tokio::time::sleep(Duration::from_millis(50)).await;
-        api.fake.revoked.store(true, Ordering::SeqCst);
-        api.by("root", "PUT", "/v1/kv/app/a", "secret").await
+        api.fake.web_token_revoked.store(true, Ordering::SeqCst);
+        api.call_as("root", "PUT", "/v1/kv/app/a", "secret").await
     };
-    let (answer, written) = tokio::join!(waits, writes);
-    assert_eq!(written.status, 204);
-    answer.is_problem(401, "unauthorized");
+    let (response, put_response) = tokio::join!(long_poll, revoke_and_write);
+    assert_eq!(put_response.status, 204);
+    response.assert_problem(401, "unauthorized");
 }
 
 #[tokio::test]
-async fn strangers_who_sign_in_take_no_place_of_others_and_no_other_site_signs_anybody_in() {
-    let api = Api::with(RouterOptions { tokens: true, requests_max: 1, ..RouterOptions::default() });
-    let slow = || Body::from_stream(pending::<Result<&str, Infallible>>());
-    let form = [("content-type", "application/x-www-form-urlencoded")];
-    let held = join_all((0..20).map(|_| api.call("POST", "/dashboard/sign-in", &form, slow())));
-    let served = api.by("root", "GET", "/v1/kv?prefix=app/", "");
-    match select(Box::pin(held), Box::pin(served)).await {
-        Either::Right((served, _)) => assert_eq!(served.status, 200),
+async fn slow_sign_ins_hold_no_request_permits_and_cross_site_sign_in_is_forbidden() {
+    let api = TestApi::with_options(RouterOptions {
+        require_access_token: true,
+        requests_max: 1,
+        ..RouterOptions::default()
+    });
+    let stalled_body = || Body::from_stream(pending::<Result<&str, Infallible>>());
+    let form_headers = [("content-type", "application/x-www-form-urlencoded")];
+    let stalled_sign_ins =
+        join_all((0..20).map(|_| api.call("POST", "/dashboard/sign-in", &form_headers, stalled_body())));
+    let request = api.call_as("root", "GET", "/v1/kv?prefix=app/", "");
+    match select(Box::pin(stalled_sign_ins), Box::pin(request)).await {
+        Either::Right((response, _)) => assert_eq!(response.status, 200),
         Either::Left(_) => panic!("they were answered first"),
     }
     for (name, value, status) in [
@@ -219,49 +245,54 @@ async fn strangers_who_sign_in_take_no_place_of_others_and_no_other_site_signs_a
         ("origin", "https://evil.example", 403),
         ("origin", "http://n1.example:7710", 303),
     ] {
-        let headers = [form[0], (name, value), ("host", "n1.example:7710")];
-        let answer = api.call("POST", "/dashboard/sign-in", &headers, "token=web").await;
-        assert_eq!(answer.status.as_u16(), status, "{name}: {value}");
+        let headers = [form_headers[0], (name, value), ("host", "n1.example:7710")];
+        let response = api.call("POST", "/dashboard/sign-in", &headers, "token=web").await;
+        assert_eq!(response.status.as_u16(), status, "{name}: {value}");
     }
 }
 
 #[tokio::test]
-async fn tokens_are_listed_made_once_and_revoked() {
-    let api = asking();
-    let listed = api.by("root", "GET", "/v1/tokens", "").await.json();
-    assert_eq!(listed["tokens"][0]["name"], "web");
-    assert_eq!(listed["tokens"][0]["read"], serde_json::json!(["app/"]));
-    let made = api.by("root", "POST", "/v1/tokens", r#"{"name":"new","read":["app/"],"ttl":"1h"}"#).await;
-    assert_eq!((made.status.as_u16(), made.header("cache-control")), (201, Some("no-store")));
-    assert_eq!((&made.json()["token"], &made.json()["name"]), (&"the-secret".into(), &"new".into()));
-    let again = api.by("root", "POST", "/v1/tokens", r#"{"name":"web","admin":true}"#).await;
-    again.is_problem(409, "token-exists");
-    api.by("root", "POST", "/v1/tokens", r#"{"name":"a b"}"#).await.is_problem(400, "bad-field");
-    assert_eq!(api.by("root", "DELETE", "/v1/tokens/web", "").await.status, 204);
-    api.by("root", "DELETE", "/v1/tokens/nobody", "").await.is_problem(404, "no-such-token");
+async fn lists_creates_and_revokes_access_tokens() {
+    let api = api_with_auth();
+    let list = api.call_as("root", "GET", "/v1/tokens", "").await.json();
+    assert_eq!(list["tokens"][0]["name"], "web");
+    assert_eq!(list["tokens"][0]["read"], serde_json::json!(["app/"]));
+    let created =
+        api.call_as("root", "POST", "/v1/tokens", r#"{"name":"new","read":["app/"],"ttl":"1h"}"#).await;
+    assert_eq!((created.status.as_u16(), created.header("cache-control")), (201, Some("no-store")));
+    assert_eq!((&created.json()["token"], &created.json()["name"]), (&"the-secret".into(), &"new".into()));
+    let duplicate = api.call_as("root", "POST", "/v1/tokens", r#"{"name":"web","admin":true}"#).await;
+    duplicate.assert_problem(409, "token-exists");
+    api.call_as("root", "POST", "/v1/tokens", r#"{"name":"a b"}"#).await.assert_problem(400, "bad-field");
+    assert_eq!(api.call_as("root", "DELETE", "/v1/tokens/web", "").await.status, 204);
+    api.call_as("root", "DELETE", "/v1/tokens/nobody", "").await.assert_problem(404, "no-such-token");
 }
 
 #[tokio::test]
-async fn a_browser_keeps_its_token_where_no_script_and_no_other_site_can_use_it() {
-    let api = asking();
-    let form = [("content-type", "application/x-www-form-urlencoded")];
+async fn sign_in_sets_http_only_same_site_cookie() {
+    let api = api_with_auth();
+    let form_headers = [("content-type", "application/x-www-form-urlencoded")];
     assert!(api.get("/dashboard/sign-in").await.text().contains("type=\"password\""));
-    let wrong = api.call("POST", "/dashboard/sign-in", &form, "token=guessed").await;
-    assert_eq!((wrong.status.as_u16(), wrong.header("set-cookie")), (401, None));
-    assert!(wrong.header("www-authenticate").unwrap().starts_with("Bearer"));
-    assert!(!wrong.text().contains("guessed"), "{}", wrong.text());
-    let signed = api.call("POST", "/dashboard/sign-in", &form, "token=web").await;
-    assert_eq!((signed.status.as_u16(), signed.header("location")), (303, Some("/")));
-    let cookie = signed.header("set-cookie").unwrap().to_owned();
+    let rejected = api.call("POST", "/dashboard/sign-in", &form_headers, "token=guessed").await;
+    assert_eq!((rejected.status.as_u16(), rejected.header("set-cookie")), (401, None));
+    assert!(rejected.header("www-authenticate").unwrap().starts_with("Bearer"));
+    assert!(!rejected.text().contains("guessed"), "{}", rejected.text());
+    let signed_in = api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
+    assert_eq!((signed_in.status.as_u16(), signed_in.header("location")), (303, Some("/")));
+    let cookie = signed_in.header("set-cookie").unwrap().to_owned();
     assert_eq!(cookie, "mangrove-token=web; Path=/; HttpOnly; SameSite=Strict");
     let cookie = cookie.split(';').next().unwrap();
     let page = api.call("GET", "/", &[("cookie", cookie)], "").await;
     assert!(page.status == 200 && page.text().contains("Sign out"), "{}", page.text());
     assert_eq!(api.call("GET", "/v1/kv?prefix=app/", &[("cookie", cookie)], "").await.status, 200);
-    let out = api.call("POST", "/dashboard/sign-in", &form, "token=").await;
-    assert!(out.header("set-cookie").unwrap().contains("Max-Age=0"));
-    let secure = Api::with(RouterOptions { tokens: true, secure: true, ..RouterOptions::default() });
-    let signed = secure.call("POST", "/dashboard/sign-in", &form, "token=web").await;
-    let cookie = signed.header("set-cookie").unwrap();
+    let signed_out = api.call("POST", "/dashboard/sign-in", &form_headers, "token=").await;
+    assert!(signed_out.header("set-cookie").unwrap().contains("Max-Age=0"));
+    let https_api = TestApi::with_options(RouterOptions {
+        require_access_token: true,
+        https: true,
+        ..RouterOptions::default()
+    });
+    let signed_in = https_api.call("POST", "/dashboard/sign-in", &form_headers, "token=web").await;
+    let cookie = signed_in.header("set-cookie").unwrap();
     assert!(cookie.starts_with("__Host-mangrove-token=web; Path=/;") && cookie.ends_with("; Secure"));
 }

@@ -7,19 +7,19 @@ use http_api::{BATCH_BYTES_MAX, ServiceError};
 use model::HowMany;
 use serde_json::{Value, json};
 
-use crate::support::{Answer, Api, Failure};
+use crate::support::{InjectedFailure, TestApi, TestResponse};
 
-const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
-const LINES: &[(&str, &str)] = &[("content-type", "application/x-ndjson")];
+const JSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/json")];
+const NDJSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/x-ndjson")];
 
-async fn batch(api: &Api, operations: Value) -> Answer {
-    api.call("POST", "/v1/batch", JSON, json!({ "operations": operations }).to_string()).await
+async fn send_batch(api: &TestApi, operations: Value) -> TestResponse {
+    api.call("POST", "/v1/batch", JSON_HEADERS, json!({ "operations": operations }).to_string()).await
 }
 
 #[tokio::test]
-async fn each_operation_has_its_own_answer_and_sees_those_before_it() {
-    let api = Api::new();
-    let answer = batch(
+async fn operations_run_in_order_with_individual_results() {
+    let api = TestApi::new();
+    let response = send_batch(
         &api,
         json!([
             {"op": "put", "key": "a/%FF", "value": "/w==", "content_type": "x/y", "ttl": "30s"},
@@ -33,15 +33,15 @@ async fn each_operation_has_its_own_answer_and_sees_those_before_it() {
         ]),
     )
     .await;
-    assert_eq!(answer.status, 200);
-    let body = answer.json();
+    assert_eq!(response.status, 200);
+    let body = response.json();
     let results = body["results"].as_array().unwrap();
     let statuses: Vec<u64> = results.iter().map(|result| result["status"].as_u64().unwrap()).collect();
     assert_eq!(statuses, [201, 200, 204, 200, 400, 204, 404, 201]);
     assert_eq!(results[0]["key"], "a/%FF");
     assert!(results[0]["etag"] == "e1" && results[0]["expires"].is_string(), "{}", results[0]);
-    let shown = ["value", "content_type", "siblings"].map(|name| results[1][name].clone());
-    assert_eq!(shown, [json!("/w=="), json!("x/y"), json!(1)]);
+    let fields = ["value", "content_type", "siblings"].map(|name| results[1][name].clone());
+    assert_eq!(fields, [json!("/w=="), json!("x/y"), json!(1)]);
     assert_eq!((&results[3]["text"], &results[3]["value"]), (&json!("h\u{fc}"), &Value::Null));
     assert_eq!(results[4]["problem"]["type"], "urn:mangrove:problem:bad-context");
     assert_eq!(results[6]["problem"]["type"], "urn:mangrove:problem:key-not-found");
@@ -49,9 +49,9 @@ async fn each_operation_has_its_own_answer_and_sees_those_before_it() {
 }
 
 #[tokio::test]
-async fn each_write_has_its_own_conditions() {
-    let api = Api::new();
-    let answer = batch(
+async fn preconditions_apply_per_operation() {
+    let api = TestApi::new();
+    let response = send_batch(
         &api,
         json!([
             {"op": "put", "key": "a", "text": "1", "if_none_match": "*"},
@@ -63,90 +63,102 @@ async fn each_write_has_its_own_conditions() {
         ]),
     )
     .await;
-    let results = answer.json()["results"].clone();
+    let results = response.json()["results"].clone();
     let statuses: Vec<&Value> = results.as_array().unwrap().iter().map(|result| &result["status"]).collect();
     assert_eq!(statuses, [201, 412, 204, 412, 204, 412]);
     // As a PUT of its own has it in its headers.
-    let shown = |at: usize| ["etag", "siblings"].map(|name| results[at][name].clone());
-    assert_eq!((shown(1), shown(3)), ([json!("e1"), json!(1)], [json!("e2"), json!(1)]));
-    assert_eq!((shown(5), results[5]["context"].is_string()), ([Value::Null, json!(0)], true));
+    let etag_and_siblings = |index: usize| ["etag", "siblings"].map(|name| results[index][name].clone());
+    assert_eq!(
+        (etag_and_siblings(1), etag_and_siblings(3)),
+        ([json!("e1"), json!(1)], [json!("e2"), json!(1)])
+    );
+    assert_eq!((etag_and_siblings(5), results[5]["context"].is_string()), ([Value::Null, json!(0)], true));
     assert_eq!(results[1]["problem"]["type"], "urn:mangrove:problem:condition-failed");
 }
 
 /// Base64 of a few bytes may look like a word. It goes on being taken for what it says it is, and is not stored without a word.
 #[tokio::test]
-async fn whoever_may_have_meant_a_text_is_told_that_it_was_taken_for_base64() {
-    let api = Api::new();
+async fn hints_when_base64_value_looks_like_plain_text() {
+    let api = TestApi::new();
     let put = |value: &str| json!({"op": "put", "key": "a", "value": value});
     let words = ["test", "Test", "true", "1234", "hello123"];
-    let no_words = ["", "dGVzdA==", "/w==", "3q2+7w==", "AAEC"];
-    let operations: Vec<Value> = words.into_iter().chain(no_words).map(put).collect();
-    let results = batch(&api, operations.into()).await.json()["results"].clone();
-    for (result, at) in results.as_array().unwrap().iter().zip(0..) {
+    let non_words = ["", "dGVzdA==", "/w==", "3q2+7w==", "AAEC"];
+    let operations: Vec<Value> = words.into_iter().chain(non_words).map(put).collect();
+    let results = send_batch(&api, operations.into()).await.json()["results"].clone();
+    for (result, index) in results.as_array().unwrap().iter().zip(0..) {
         assert!(result["status"].as_u64().unwrap() < 300, "{result}");
         let hint = result["hint"].as_str();
-        assert_eq!(hint.is_some_and(|hint| hint.contains("'text'")), at < words.len(), "{result}");
+        assert_eq!(hint.is_some_and(|hint| hint.contains("'text'")), index < words.len(), "{result}");
     }
     assert_eq!(api.fake.values(b"a"), [[0, 1, 2]]);
 }
 
 #[tokio::test]
-async fn how_many_members_take_part_is_said_for_all_and_answered_for_each() {
-    let api = Api::new();
+async fn w_applies_to_whole_batch_and_is_reported_per_operation() {
+    let api = TestApi::new();
     let operations =
         json!({"operations": [{"op": "put", "key": "a", "text": "1"}, {"op": "get", "key": "a"}]});
-    let call = async |query: &str| {
-        api.call("POST", &format!("/v1/batch{query}"), JSON, operations.to_string()).await
+    let send_with_query = async |query: &str| {
+        api.call("POST", &format!("/v1/batch{query}"), JSON_HEADERS, operations.to_string()).await
     };
-    assert_eq!(call("").await.status, 200);
-    assert_eq!(api.fake.state.lock().unwrap().batch, (HowMany::default(), None));
-    api.fake.state.lock().unwrap().batch_fails = Some(ServiceError::TooFewCopies { stored: 2, wanted: 3 });
-    let results = call("?w=all&timeout=2s").await.json()["results"].clone();
-    assert_eq!(api.fake.state.lock().unwrap().batch, (HowMany::All, Some(Duration::from_secs(2))));
+    assert_eq!(send_with_query("").await.status, 200);
+    assert_eq!(api.fake.state.lock().unwrap().last_batch_options, (HowMany::default(), None));
+    api.fake.state.lock().unwrap().batch_write_error =
+        Some(ServiceError::TooFewCopies { stored: 2, required: 3 });
+    let results = send_with_query("?w=all&timeout=2s").await.json()["results"].clone();
+    assert_eq!(
+        api.fake.state.lock().unwrap().last_batch_options,
+        (HowMany::All, Some(Duration::from_secs(2)))
+    );
     assert_eq!((&results[0]["status"], &results[0]["copies"]), (&json!(503), &json!(2)));
     assert_eq!(results[0]["problem"]["type"], "urn:mangrove:problem:too-few-copies");
     assert_eq!((&results[1]["status"], &results[1]["copies"]), (&json!(200), &Value::Null));
-    for wrong in ["?w=0", "?w=1025", "?timeout=21s"] {
-        call(wrong).await.is_problem(400, "bad-parameter");
+    for invalid_query in ["?w=0", "?w=1025", "?timeout=21s"] {
+        send_with_query(invalid_query).await.assert_problem(400, "bad-parameter");
     }
-    api.fake.fail(Failure::Error(ServiceError::TooFewMembers { wanted: 2, live: 1, members: 3 }));
-    call("?w=2").await.is_problem(503, "too-few-members");
+    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewMembers {
+        required: 2,
+        live: 1,
+        members: 3,
+    }));
+    send_with_query("?w=2").await.assert_problem(503, "too-few-members");
 }
 
 #[tokio::test]
-async fn operations_on_lines_are_answered_on_lines() {
-    let api = Api::new();
+async fn ndjson_batch_gets_ndjson_response() {
+    let api = TestApi::new();
     let body = "{\"op\":\"put\",\"key\":\"a\",\"text\":\"1\"}\r\n\n{\"op\":\"get\",\"key\":\"a\"}";
-    let answer = api.call("POST", "/v1/batch", LINES, body).await;
-    assert_eq!(answer.header("content-type"), Some("application/x-ndjson"));
-    let text = String::from_utf8(answer.body.to_vec()).unwrap();
+    let response = api.call("POST", "/v1/batch", NDJSON_HEADERS, body).await;
+    assert_eq!(response.header("content-type"), Some("application/x-ndjson"));
+    let text = String::from_utf8(response.body.to_vec()).unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(lines.len(), 2);
     assert_eq!((&lines[0]["status"], &lines[1]["value"]), (&json!(201), &json!("MQ==")));
-    let nothing = api.call("POST", "/v1/batch", LINES, "").await;
-    assert!(nothing.status == 200 && nothing.body.is_empty());
-    assert_eq!(batch(&api, json!([])).await.json(), json!({"results": []}));
+    let empty_response = api.call("POST", "/v1/batch", NDJSON_HEADERS, "").await;
+    assert!(empty_response.status == 200 && empty_response.body.is_empty());
+    assert_eq!(send_batch(&api, json!([])).await.json(), json!({"results": []}));
 }
 
 #[tokio::test]
-async fn of_a_batch_that_cannot_be_read_nothing_is_done() {
-    let api = Api::new();
-    let good = "{\"op\":\"put\",\"key\":\"a\",\"text\":\"1\"}\n";
+async fn malformed_batch_applies_no_operations() {
+    let api = TestApi::new();
+    let valid_line = "{\"op\":\"put\",\"key\":\"a\",\"text\":\"1\"}\n";
     for (headers, body, status, slug) in [
-        (LINES, format!("{good}{good}{{\"op\":"), 400, "bad-json"),
-        (LINES, format!("{good}{{\"op\":\"put\",\"key\":\"b\"}}"), 400, "bad-field"),
+        (NDJSON_HEADERS, format!("{valid_line}{valid_line}{{\"op\":"), 400, "bad-json"),
+        (NDJSON_HEADERS, format!("{valid_line}{{\"op\":\"put\",\"key\":\"b\"}}"), 400, "bad-field"),
         (
-            JSON,
-            format!("{{\"operations\":[{good},{{\"op\":\"get\",\"key\":\"a\",\"x\":1}}]}}"),
+            JSON_HEADERS,
+            format!("{{\"operations\":[{valid_line},{{\"op\":\"get\",\"key\":\"a\",\"x\":1}}]}}"),
             400,
             "unknown-field",
         ),
-        (JSON, good.to_owned(), 400, "unknown-field"),
-        (JSON, String::new(), 400, "bad-json"),
-        (&[], good.to_owned(), 415, "unsupported-media-type"),
-        (LINES, "\n".repeat(BATCH_BYTES_MAX + 1), 413, "body-too-large"),
+        (JSON_HEADERS, valid_line.to_owned(), 400, "unknown-field"),
+        (JSON_HEADERS, String::new(), 400, "bad-json"),
+        (&[], valid_line.to_owned(), 415, "unsupported-media-type"),
+        (NDJSON_HEADERS, "\n".repeat(BATCH_BYTES_MAX + 1), 413, "body-too-large"),
     ] {
-        let document = api.call("POST", "/v1/batch", headers, body.clone()).await.is_problem(status, slug);
+        let document =
+            api.call("POST", "/v1/batch", headers, body.clone()).await.assert_problem(status, slug);
         if status == 400 {
             let detail = document["detail"].as_str().unwrap();
             assert!(
@@ -155,11 +167,13 @@ async fn of_a_batch_that_cannot_be_read_nothing_is_done() {
             );
         }
     }
-    api.call("POST", "/v1/batch?sync=true", JSON, "{}").await.is_problem(400, "unknown-parameter");
-    let get = api.get("/v1/batch").await;
-    get.is_problem(405, "method-not-allowed");
-    assert_eq!(get.header("allow"), Some("POST, OPTIONS"));
-    assert!(api.fake.is_empty() && api.fake.calls.load(Ordering::SeqCst) == 0);
+    api.call("POST", "/v1/batch?sync=true", JSON_HEADERS, "{}")
+        .await
+        .assert_problem(400, "unknown-parameter");
+    let get_response = api.get("/v1/batch").await;
+    get_response.assert_problem(405, "method-not-allowed");
+    assert_eq!(get_response.header("allow"), Some("POST, OPTIONS"));
+    assert!(api.fake.is_empty() && api.fake.call_count.load(Ordering::SeqCst) == 0);
     api.fake.not_ready.store(true, Ordering::SeqCst);
-    batch(&api, json!([])).await.is_problem(503, "not-ready");
+    send_batch(&api, json!([])).await.assert_problem(503, "not-ready");
 }

@@ -1,19 +1,19 @@
 //! The dashboard's pages: what a browser may do with them, and that nothing in a key or a value is more than text.
 
-use crate::support::Api;
+use crate::support::TestApi;
 
-const HOSTILE: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
+const XSS_PAYLOAD: &str = "\"'><script>alert(1)</script><img src=x onerror=alert(1)>";
 
 /// As a link's query has it.
-fn encoded(text: &str) -> String {
+fn percent_encode(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
 #[tokio::test]
-async fn every_page_lets_a_browser_run_nothing_but_the_nodes_own_script() {
-    let api = Api::new();
+async fn every_page_has_strict_content_security_policy() {
+    let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
-    for (path, has) in [
+    for (path, expected_text) in [
         ("/", "<h1>"),
         ("/?member=b", ">b<"),
         ("/dashboard/keys", ">a<"),
@@ -22,42 +22,45 @@ async fn every_page_lets_a_browser_run_nothing_but_the_nodes_own_script() {
         ("/dashboard/differences", "Compare"),
         ("/dashboard/differences?peer=b", "lacks it"),
     ] {
-        let answer = api.get(path).await;
+        let response = api.get(path).await;
         assert_eq!(
-            (answer.status.as_u16(), answer.header("content-type")),
+            (response.status.as_u16(), response.header("content-type")),
             (200, Some("text/html; charset=utf-8")),
             "{path}"
         );
-        assert!(answer.text().contains(has), "{path}: {}", answer.text());
-        let policy = answer.header("content-security-policy").unwrap();
+        assert!(response.text().contains(expected_text), "{path}: {}", response.text());
+        let policy = response.header("content-security-policy").unwrap();
         assert!(
             policy.contains("default-src 'none'") && policy.contains("frame-ancestors 'none'"),
             "{policy}"
         );
         assert!(!policy.contains("unsafe"), "{policy}");
         // What the policy would refuse, or would have to be loosened for.
-        for never in [" style=", "<style", " onclick", "javascript:", "src=\"http"] {
-            assert!(!answer.text().contains(never), "{path} has {never}");
+        for forbidden in [" style=", "<style", " onclick", "javascript:", "src=\"http"] {
+            assert!(!response.text().contains(forbidden), "{path} has {forbidden}");
         }
-        for file in
-            answer.text().split('"').filter(|text| text.starts_with("/dashboard/") && text.contains("."))
+        for asset_path in
+            response.text().split('"').filter(|text| text.starts_with("/dashboard/") && text.contains("."))
         {
-            let file = api.get(file).await;
-            assert_eq!((file.status.as_u16(), file.header("x-content-type-options")), (200, Some("nosniff")));
+            let asset = api.get(asset_path).await;
+            assert_eq!(
+                (asset.status.as_u16(), asset.header("x-content-type-options")),
+                (200, Some("nosniff"))
+            );
         }
     }
-    api.get("/dashboard/nothing").await.is_problem(404, "no-such-route");
-    api.get("/?x=1").await.is_problem(400, "unknown-parameter");
-    api.call("POST", "/", &[], "").await.is_problem(405, "method-not-allowed");
+    api.get("/dashboard/nothing").await.assert_problem(404, "no-such-route");
+    api.get("/?x=1").await.assert_problem(400, "unknown-parameter");
+    api.call("POST", "/", &[], "").await.assert_problem(405, "method-not-allowed");
 }
 
 #[tokio::test]
-async fn keys_values_and_types_are_text_whatever_is_in_them() {
-    let api = Api::new();
-    let path = format!("/v1/kv?key={}", encoded(HOSTILE));
-    assert_eq!(api.call("PUT", &path, &[("content-type", HOSTILE)], HOSTILE).await.status, 201);
-    api.fake.add_sibling(HOSTILE.as_bytes(), b"</textarea><script>", Some(HOSTILE));
-    let key = encoded(HOSTILE);
+async fn escapes_keys_values_and_content_types() {
+    let api = TestApi::new();
+    let path = format!("/v1/kv?key={}", percent_encode(XSS_PAYLOAD));
+    assert_eq!(api.call("PUT", &path, &[("content-type", XSS_PAYLOAD)], XSS_PAYLOAD).await.status, 201);
+    api.fake.add_sibling(XSS_PAYLOAD.as_bytes(), b"</textarea><script>", Some(XSS_PAYLOAD));
+    let key = percent_encode(XSS_PAYLOAD);
     for path in [
         "/dashboard/keys".to_owned(),
         format!("/dashboard/keys?prefix={key}"),
@@ -75,8 +78,8 @@ async fn keys_values_and_types_are_text_whatever_is_in_them() {
 }
 
 #[tokio::test]
-async fn a_value_comes_back_from_its_form_as_it_was() {
-    let api = Api::new();
+async fn edit_form_preserves_value_exactly() {
+    let api = TestApi::new();
     api.put("/v1/kv/a", "\nfirst line empty").await;
     let page = api.get("/dashboard/key?key=a").await.text();
     // A parser leaves out the first line break of both.
@@ -98,8 +101,8 @@ async fn a_value_comes_back_from_its_form_as_it_was() {
 }
 
 #[tokio::test]
-async fn a_value_that_is_changed_keeps_its_type_and_when_it_expires() {
-    let api = Api::new();
+async fn edit_form_preserves_content_type_and_expiry() {
+    let api = TestApi::new();
     api.call("PUT", "/v1/kv/a?ttl=10000d", &[("content-type", "a/b")], "v").await;
     let page = api.get("/dashboard/key?key=a").await.text();
     assert!(page.contains("data-kind=\"a/b\"") && page.contains("name=\"type\" value=\"a/b\""), "{page}");
@@ -113,17 +116,17 @@ async fn a_value_that_is_changed_keeps_its_type_and_when_it_expires() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_shown_is_said_on_a_page() {
-    let api = Api::new();
-    let empty = api.get("/dashboard/key").await;
+async fn renders_errors_as_html_pages() {
+    let api = TestApi::new();
+    let missing_key = api.get("/dashboard/key").await;
     assert_eq!(
-        (empty.status.as_u16(), empty.header("content-type")),
+        (missing_key.status.as_u16(), missing_key.header("content-type")),
         (400, Some("text/html; charset=utf-8"))
     );
-    assert!(empty.text().contains("The key is empty"));
+    assert!(missing_key.text().contains("The key is empty"));
     api.fake.not_ready.store(true, std::sync::atomic::Ordering::SeqCst);
     assert_eq!(api.get("/").await.status, 200, "how things stand is shown all the more");
-    let keys = api.get("/dashboard/keys").await;
-    assert_eq!(keys.status, 503);
-    assert!(keys.text().contains("has not joined a cluster yet"), "{}", keys.text());
+    let keys_page = api.get("/dashboard/keys").await;
+    assert_eq!(keys_page.status, 503);
+    assert!(keys_page.text().contains("has not joined a cluster yet"), "{}", keys_page.text());
 }

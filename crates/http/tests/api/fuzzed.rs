@@ -6,42 +6,42 @@ use std::path::Path;
 use crate::support::fuzzed;
 
 /// So many are made from each seed.
-const ALIKE: u32 = 100;
+const MUTATIONS_PER_SEED: u32 = 100;
 
-fn seeds() -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/seeds/http_request");
-    let mut files: Vec<_> = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path()).collect();
+fn load_seeds() -> Vec<Vec<u8>> {
+    let seed_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/seeds/http_request");
+    let mut files: Vec<_> = fs::read_dir(seed_dir).unwrap().map(|file| file.unwrap().path()).collect();
     files.sort();
     files.iter().map(|file| fs::read(file).unwrap()).collect()
 }
 
 /// The seed with some bytes changed, left out or doubled: always the same ones.
-fn altered(seed: &[u8], number: u32) -> Vec<u8> {
-    let mut altered = seed.to_vec();
-    let hash = blake3::hash(&[&number.to_le_bytes()[..], seed].concat());
-    for dice in hash.as_bytes().chunks_exact(4).take(1 + number as usize % 4) {
-        let at = usize::from(u16::from_le_bytes([dice[0], dice[1]])) % altered.len().max(1);
-        match dice[2] % 4 {
-            0 => altered[at] = dice[3],
-            1 => drop(altered.remove(at)),
-            2 => altered.truncate(at + 1),
-            _ => altered.extend_from_within(at..),
+fn mutate(seed: &[u8], round: u32) -> Vec<u8> {
+    let mut mutated = seed.to_vec();
+    let hash = blake3::hash(&[&round.to_le_bytes()[..], seed].concat());
+    for random in hash.as_bytes().chunks_exact(4).take(1 + round as usize % 4) {
+        let offset = usize::from(u16::from_le_bytes([random[0], random[1]])) % mutated.len().max(1);
+        match random[2] % 4 {
+            0 => mutated[offset] = random[3],
+            1 => drop(mutated.remove(offset)),
+            2 => mutated.truncate(offset + 1),
+            _ => mutated.extend_from_within(offset..),
         }
-        if altered.is_empty() {
+        if mutated.is_empty() {
             break;
         }
     }
-    altered
+    mutated
 }
 
 #[test]
-fn requests_of_every_kind_and_what_is_like_them_are_answered() {
-    let seeds = seeds();
+fn router_handles_seeds_and_their_mutations() {
+    let seeds = load_seeds();
     assert!(seeds.len() > 20, "{}", seeds.len());
     for seed in &seeds {
-        fuzzed::request(seed);
-        for number in 0..ALIKE {
-            fuzzed::request(&altered(seed, number));
+        fuzzed::fuzz_request(seed);
+        for round in 0..MUTATIONS_PER_SEED {
+            fuzzed::fuzz_request(&mutate(seed, round));
         }
     }
 }

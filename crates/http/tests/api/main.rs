@@ -17,6 +17,6 @@ mod repairs;
 mod socket;
 mod standards;
 mod support;
-mod traced;
+mod traces;
 mod transfer;
 mod watch;

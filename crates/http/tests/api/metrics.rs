@@ -6,44 +6,44 @@ use std::time::Duration;
 
 use http_api::{METRICS, Metric, MetricKind, ServiceError};
 
-use crate::support::{Api, Failure};
+use crate::support::{InjectedFailure, TestApi};
 
-fn metrics() -> impl Iterator<Item = &'static Metric> {
+fn all_metrics() -> impl Iterator<Item = &'static Metric> {
     METRICS.iter().flat_map(|group| group.metrics)
 }
 
-async fn scrape(api: &Api) -> String {
-    let answer = api.get("/metrics").await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
-    String::from_utf8(answer.body.to_vec()).unwrap()
+async fn scrape(api: &TestApi) -> String {
+    let response = api.get("/metrics").await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
+    String::from_utf8(response.body.to_vec()).unwrap()
 }
 
 /// Asserts that a scrape has these series with these values.
 #[track_caller]
-fn has(text: &str, series: &[&str]) {
-    for line in series {
-        assert!(text.lines().any(|one| one == *line), "{line}\n{text}");
+fn assert_has_series(text: &str, series: &[&str]) {
+    for expected in series {
+        assert!(text.lines().any(|line| line == *expected), "{expected}\n{text}");
     }
 }
 
 /// A series' name and the names of its labels.
-fn taken_apart(line: &str) -> (&str, Vec<&str>) {
+fn parse_series(line: &str) -> (&str, Vec<&str>) {
     let (series, _value) = line.rsplit_once(' ').unwrap();
     let (name, labels) = series.split_once('{').unwrap_or((series, ""));
     (name, labels.split("\",").filter_map(|label| Some(label.split_once('=')?.0)).collect())
 }
 
 #[tokio::test]
-async fn metrics_are_served_as_the_table_says() {
-    let text = scrape(&Api::new()).await;
+async fn served_metrics_match_metric_table() {
+    let text = scrape(&TestApi::new()).await;
     let mut served = BTreeSet::new();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let (name, mut labels) = taken_apart(line);
-        let metric = metrics()
+        let (name, mut labels) = parse_series(line);
+        let metric = all_metrics()
             .find(|metric| match metric.kind {
                 MetricKind::Histogram => ["_bucket", "_sum", "_count"]
-                    .map(|part| format!("{}{part}", metric.name))
+                    .map(|suffix| format!("{}{suffix}", metric.name))
                     .contains(&name.to_owned()),
                 _ => metric.name == name,
             })
@@ -55,18 +55,19 @@ async fn metrics_are_served_as_the_table_says() {
     // The one other member here was never found identical.
     served.insert("mangrove_member_identical_age_seconds");
     // What a node measures of itself is not here: the tests of the whole system look for all of the table.
-    for metric in metrics().filter(|metric| text.contains(&format!("# TYPE {} ", metric.name))) {
+    for metric in all_metrics().filter(|metric| text.contains(&format!("# TYPE {} ", metric.name))) {
         assert!(served.contains(metric.name), "{} is not served", metric.name);
-        let head = format!("# HELP {0} {1}\n# TYPE {0} {2}\n", metric.name, metric.help, metric.kind.name());
-        assert_eq!(text.matches(&head).count(), 1, "{head}");
+        let header =
+            format!("# HELP {0} {1}\n# TYPE {0} {2}\n", metric.name, metric.help, metric.kind.name());
+        assert_eq!(text.matches(&header).count(), 1, "{header}");
     }
 }
 
 #[test]
 fn names_and_help_follow_prometheus_conventions() {
-    let names: BTreeSet<&str> = metrics().map(|metric| metric.name).collect();
-    assert_eq!(names.len(), metrics().count(), "a name stands twice");
-    for Metric { name, kind, help, .. } in metrics() {
+    let names: BTreeSet<&str> = all_metrics().map(|metric| metric.name).collect();
+    assert_eq!(names.len(), all_metrics().count(), "a name stands twice");
+    for Metric { name, kind, help, .. } in all_metrics() {
         assert_eq!(name.ends_with("_total"), *kind == MetricKind::Counter, "{name}");
         assert!(help.ends_with('.') && !help.contains(['\n', '\\']), "{name}: {help}");
         assert!(!["_ms", "_millis", "_us", "_kb", "_mb"].iter().any(|unit| name.contains(unit)), "{name}");
@@ -74,11 +75,11 @@ fn names_and_help_follow_prometheus_conventions() {
 }
 
 #[tokio::test]
-async fn what_the_node_measures_is_told() {
-    let api = Api::new();
+async fn reports_node_and_cluster_metrics() {
+    let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
     // b answers, has another root, and joined at 1,699,999,990 s; it is 1,700,000,001 s now.
-    has(
+    assert_has_series(
         &scrape(&api).await,
         &[
             "mangrove_converged 0",
@@ -109,13 +110,13 @@ async fn what_the_node_measures_is_told() {
     // A node that is not ready is measured all the same.
     api.fake.not_ready.store(true, Ordering::SeqCst);
     assert!(scrape(&api).await.contains("mangrove_keys 1"));
-    api.get("/metrics?x=1").await.is_problem(400, "unknown-parameter");
-    api.call("POST", "/metrics", &[], "").await.is_problem(405, "method-not-allowed");
+    api.get("/metrics?x=1").await.assert_problem(400, "unknown-parameter");
+    api.call("POST", "/metrics", &[], "").await.assert_problem(405, "method-not-allowed");
 }
 
 #[tokio::test]
-async fn requests_are_counted_by_what_they_ask_for_and_how_they_end() {
-    let api = Api::new();
+async fn counts_requests_by_call_and_status() {
+    let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
     api.put("/v1/kv?key=a", "1").await;
     api.get("/v1/kv/a").await;
@@ -126,11 +127,11 @@ async fn requests_are_counted_by_what_they_ask_for_and_how_they_end() {
     api.call("DELETE", "/v1/kv/a", &[], "").await;
     api.call("PATCH", "/v1/kv/a", &[], "").await;
     api.get("/nowhere").await;
-    api.fake.fail(Failure::Error(ServiceError::TooFewCopies { stored: 1, wanted: 2 }));
+    api.fake.inject_failure(InjectedFailure::Error(ServiceError::TooFewCopies { stored: 1, required: 2 }));
     api.put("/v1/kv/a?w=2", "1").await;
-    api.fake.fail(Failure::Panic);
+    api.fake.inject_failure(InjectedFailure::Panic);
     api.put("/v1/kv/a", "1").await;
-    has(
+    assert_has_series(
         &scrape(&api).await,
         &[
             r#"mangrove_http_requests_total{call="put",status="2xx"} 2"#,
@@ -154,12 +155,12 @@ async fn requests_are_counted_by_what_they_ask_for_and_how_they_end() {
 
 /// Else a node that lets all of its clients wait in vain would look idle.
 #[tokio::test]
-async fn a_request_whose_client_went_away_counts() {
-    let api = Api::new();
-    api.fake.fail(Failure::Hang);
-    let given_up = tokio::time::timeout(Duration::from_millis(20), api.get("/v1/kv/a")).await;
-    assert!(given_up.is_err());
-    has(
+async fn counts_requests_abandoned_by_client() {
+    let api = TestApi::new();
+    api.fake.inject_failure(InjectedFailure::Hang);
+    let result = tokio::time::timeout(Duration::from_millis(20), api.get("/v1/kv/a")).await;
+    assert!(result.is_err());
+    assert_has_series(
         &scrape(&api).await,
         &[
             r#"mangrove_http_requests_total{call="get",status="gone"} 1"#,

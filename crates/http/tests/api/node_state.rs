@@ -4,9 +4,9 @@ use std::sync::atomic::Ordering;
 
 use http_api::RouterOptions;
 
-use crate::support::Api;
+use crate::support::TestApi;
 
-fn isolated() -> serde_json::Value {
+fn isolated_warning_json() -> serde_json::Value {
     serde_json::json!({
         "type": "isolated", "since": "2023-11-14T22:13:20.000Z",
         "detail": "This node has met no other member: b does not answer.",
@@ -14,17 +14,17 @@ fn isolated() -> serde_json::Value {
 }
 
 #[tokio::test]
-async fn the_cluster_is_told_in_the_names_of_the_api() {
-    let api = Api::new();
+async fn cluster_view_has_expected_json() {
+    let api = TestApi::new();
     api.put("/v1/kv/a", "1").await;
-    let answer = api.get("/v1/cluster").await;
-    assert_eq!(answer.status, 200);
+    let response = api.get("/v1/cluster").await;
+    assert_eq!(response.status, 200);
     assert_eq!(
-        answer.json(),
+        response.json(),
         serde_json::json!({
             "cluster": "07070707070707070707070707070707",
             "node": {
-                "ready": true, "reason": null, "warnings": [isolated()], "id": "0000000000000001", "name": "a", "version": "0.1.0",
+                "ready": true, "reason": null, "warnings": [isolated_warning_json()], "id": "0000000000000001", "name": "a", "version": "0.1.0",
                 "wire": [1, 1],
                 "uptime_ms": 5_000, "http": "127.0.0.1:7710", "gossip": "127.0.0.1:7711",
             },
@@ -74,10 +74,10 @@ async fn the_cluster_is_told_in_the_names_of_the_api() {
 }
 
 #[tokio::test]
-async fn when_each_two_members_were_last_identical_is_told_by_any_of_them() {
-    let answer = Api::new().get("/v1/cluster/agreement").await;
+async fn agreement_reports_last_sync_time_per_member_pair() {
+    let response = TestApi::new().get("/v1/cluster/agreement").await;
     assert_eq!(
-        answer.json(),
+        response.json(),
         serde_json::json!({
             "node": "a", "converged_at": "2023-11-14T22:13:20.100Z", "difference_age_ms": 6_500,
             "pairs": [{
@@ -90,22 +90,22 @@ async fn when_each_two_members_were_last_identical_is_told_by_any_of_them() {
 
 /// So a load balancer goes by it; the node itself goes on.
 #[tokio::test]
-async fn an_isolated_node_is_not_ready_where_that_is_wanted() {
-    let api = Api::with(RouterOptions { ready_isolated: false, ..RouterOptions::default() });
+async fn isolated_node_is_not_ready_when_so_configured() {
+    let api = TestApi::with_options(RouterOptions { ready_when_isolated: false, ..RouterOptions::default() });
     assert_eq!(api.get("/readyz").await.status, 200);
-    api.fake.warns.store(true, Ordering::SeqCst);
-    let refused = api.get("/readyz").await.is_problem(503, "not-ready");
-    assert!(refused["detail"].as_str().unwrap().contains("b does not answer"), "{refused}");
+    api.fake.has_warning.store(true, Ordering::SeqCst);
+    let problem = api.get("/readyz").await.assert_problem(503, "not-ready");
+    assert!(problem["detail"].as_str().unwrap().contains("b does not answer"), "{problem}");
     assert_eq!(api.put("/v1/kv/a", "1").await.status, 201);
 }
 
 #[tokio::test]
-async fn a_node_that_is_not_ready_says_why_and_is_still_healthy() {
-    let api = Api::new();
+async fn unready_node_reports_reason_and_stays_healthy() {
+    let api = TestApi::new();
     assert_eq!(api.get("/readyz").await.json(), serde_json::json!({"ready": true}));
-    api.fake.warns.store(true, Ordering::SeqCst);
-    let warned = serde_json::json!({"ready": true, "warnings": [isolated()]});
-    assert_eq!(api.get("/readyz").await.json(), warned);
+    api.fake.has_warning.store(true, Ordering::SeqCst);
+    let expected = serde_json::json!({"ready": true, "warnings": [isolated_warning_json()]});
+    assert_eq!(api.get("/readyz").await.json(), expected);
     api.fake.not_ready.store(true, Ordering::SeqCst);
     for (method, target) in [
         ("GET", "/readyz"),
@@ -114,10 +114,10 @@ async fn a_node_that_is_not_ready_says_why_and_is_still_healthy() {
         ("PUT", "/v1/kv/a"),
         ("DELETE", "/v1/kv/a"),
     ] {
-        let answer = api.call(method, target, &[], "").await;
-        let document = answer.is_problem(503, "not-ready");
+        let response = api.call(method, target, &[], "").await;
+        let document = response.assert_problem(503, "not-ready");
         assert!(document["detail"].as_str().unwrap().contains("not joined"), "{method} {target}");
-        assert_eq!(answer.header("retry-after"), Some("1"));
+        assert_eq!(response.header("retry-after"), Some("1"));
     }
     assert_eq!(api.get("/healthz").await.json(), serde_json::json!({"healthy": true}));
     assert_eq!(api.get("/v1/cluster").await.status, 200);

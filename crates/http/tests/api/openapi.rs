@@ -4,85 +4,100 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::support::Api;
+use crate::support::TestApi;
 
-async fn document(api: &Api) -> Value {
-    let answer = api.get("/openapi.json").await;
-    assert_eq!((answer.status.as_u16(), answer.header("content-type")), (200, Some("application/json")));
-    serde_json::from_slice(&answer.body).unwrap()
+async fn fetch_spec(api: &TestApi) -> Value {
+    let response = api.get("/openapi.json").await;
+    assert_eq!((response.status.as_u16(), response.header("content-type")), (200, Some("application/json")));
+    serde_json::from_slice(&response.body).unwrap()
 }
 
 /// The names that a refusal of an unknown parameter lists.
-fn known(detail: &str) -> BTreeSet<String> {
+fn parse_known_parameters(detail: &str) -> BTreeSet<String> {
     let Some((_, list)) = detail.split_once("Known: ") else { return BTreeSet::new() };
     list.trim_end_matches('.').split(", ").map(str::to_owned).collect()
 }
 
 #[tokio::test]
-async fn each_operation_takes_exactly_the_parameters_that_are_described() {
-    let api = Api::new();
-    let document = document(&api).await;
-    let mut seen = 0;
-    for (path, item) in document["paths"].as_object().unwrap() {
+async fn operations_accept_exactly_the_documented_parameters() {
+    let api = TestApi::new();
+    let spec = fetch_spec(&api).await;
+    let mut checked_count = 0;
+    for (path, item) in spec["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
             let parameters = operation["parameters"].as_array().map_or(&[][..], Vec::as_slice);
             let in_query = parameters.iter().filter(|parameter| parameter["in"] == "query");
-            let described: BTreeSet<String> =
+            let documented: BTreeSet<String> =
                 in_query.map(|parameter| parameter["name"].as_str().unwrap().to_owned()).collect();
             // What a DELETE of this path deletes its parameters say.
-            let range =
+            let range_query =
                 if (path.as_str(), method.as_str()) == ("/v1/kv", "delete") { "prefix=a&" } else { "" };
-            let target = format!("{}?{range}no-such=1", path.replace("{key}", "a").replace("{path}", "0"));
-            let answer = api.call(&method.to_uppercase(), &target, &[], "").await;
+            let target =
+                format!("{}?{range_query}no-such=1", path.replace("{key}", "a").replace("{path}", "0"));
+            let response = api.call(&method.to_uppercase(), &target, &[], "").await;
             if method == "head" {
-                assert_eq!(answer.status.as_u16(), 400);
+                assert_eq!(response.status.as_u16(), 400);
                 continue;
             }
-            answer.is_problem(400, "unknown-parameter");
-            let problem: Value = serde_json::from_slice(&answer.body).unwrap();
-            assert_eq!(known(problem["detail"].as_str().unwrap()), described, "{method} {path}");
-            seen += 1;
+            response.assert_problem(400, "unknown-parameter");
+            let problem: Value = serde_json::from_slice(&response.body).unwrap();
+            assert_eq!(
+                parse_known_parameters(problem["detail"].as_str().unwrap()),
+                documented,
+                "{method} {path}"
+            );
+            checked_count += 1;
         }
     }
-    assert!(seen > 20, "{seen}");
+    assert!(checked_count > 20, "{checked_count}");
 }
 
 /// Programs that are made from it take the first type of an answer, and the first form that fits.
 #[tokio::test]
-async fn what_is_most_comes_first() {
-    let api = Api::new();
+async fn lists_most_general_media_type_and_row_schema_first() {
+    let api = TestApi::new();
     let text: String = api.get("/openapi.json").await.text().split_whitespace().collect();
-    let document = document(&api).await;
-    let get = &text[text.find("\"operationId\":\"get\"").unwrap()..];
-    let first = |kind: &str| get.find(&format!("\"{kind}\":{{\"schema\"")).unwrap();
-    assert!(first("application/octet-stream") < first("*/*").min(first("application/json")), "{get}");
-    let rows = document["components"]["schemas"]["RowView"]["oneOf"].as_array().unwrap();
-    let of = |row: &Value| row["$ref"].as_str().unwrap().rsplit('/').next().unwrap().to_owned();
-    assert_eq!(rows.iter().map(of).collect::<Vec<_>>(), ["ItemView", "NameView", "FolderView"]);
+    let spec = fetch_spec(&api).await;
+    let get_operation = &text[text.find("\"operationId\":\"get\"").unwrap()..];
+    let position_of =
+        |media_type: &str| get_operation.find(&format!("\"{media_type}\":{{\"schema\"")).unwrap();
+    assert!(
+        position_of("application/octet-stream") < position_of("*/*").min(position_of("application/json")),
+        "{get_operation}"
+    );
+    let row_schemas = spec["components"]["schemas"]["RowView"]["oneOf"].as_array().unwrap();
+    let schema_name = |row: &Value| row["$ref"].as_str().unwrap().rsplit('/').next().unwrap().to_owned();
+    assert_eq!(
+        row_schemas.iter().map(schema_name).collect::<Vec<_>>(),
+        ["ItemView", "NameView", "FolderView"]
+    );
 }
 
 /// Programs that are made from it read what is described, and send what they were given.
 #[tokio::test]
-async fn a_head_has_no_body_and_keys_in_json_say_how_they_are_written() {
-    let document = document(&Api::new()).await;
-    let answers = document["paths"]["/v1/kv/{key}"]["head"]["responses"].as_object().unwrap();
-    assert!(answers.len() > 5 && answers.values().all(|answer| answer["content"].is_null()), "{answers:#?}");
+async fn documents_head_without_body_and_keys_as_percent_encoded() {
+    let spec = fetch_spec(&TestApi::new()).await;
+    let responses = spec["paths"]["/v1/kv/{key}"]["head"]["responses"].as_object().unwrap();
+    assert!(
+        responses.len() > 5 && responses.values().all(|response| response["content"].is_null()),
+        "{responses:#?}"
+    );
     for (schema, field) in
         [("ItemView", "key"), ("NameView", "key"), ("PageView", "next"), ("FolderView", "prefix")]
     {
-        let about = &document["components"]["schemas"][schema]["properties"][field]["description"];
+        let description = &spec["components"]["schemas"][schema]["properties"][field]["description"];
         assert!(
-            about.as_str().is_some_and(|about| about.contains("percent-encoded")),
-            "{schema}.{field}: {about}"
+            description.as_str().is_some_and(|description| description.contains("percent-encoded")),
+            "{schema}.{field}: {description}"
         );
     }
 }
 
 #[tokio::test]
-async fn the_description_can_be_read_as_pages_that_need_nothing_from_elsewhere() {
-    let api = Api::new();
-    let moved = api.get("/docs").await;
-    assert_eq!((moved.status.as_u16(), moved.header("location")), (308, Some("docs/")));
+async fn docs_pages_are_self_contained() {
+    let api = TestApi::new();
+    let redirect = api.get("/docs").await;
+    assert_eq!((redirect.status.as_u16(), redirect.header("location")), (308, Some("docs/")));
     let page = api.get("/docs/").await;
     assert_eq!((page.status.as_u16(), page.header("content-type")), (200, Some("text/html")));
     let page = String::from_utf8(page.body.to_vec()).unwrap();
@@ -93,7 +108,7 @@ async fn the_description_can_be_read_as_pages_that_need_nothing_from_elsewhere()
     for file in files {
         assert_eq!(api.get(&format!("/docs/{file}")).await.status.as_u16(), 200, "{file}");
     }
-    let begins = api.get("/docs/swagger-initializer.js").await;
-    assert!(String::from_utf8_lossy(&begins.body).contains("../openapi.json"));
-    api.get("/docs/no-such").await.is_problem(404, "no-such-route");
+    let initializer = api.get("/docs/swagger-initializer.js").await;
+    assert!(String::from_utf8_lossy(&initializer.body).contains("../openapi.json"));
+    api.get("/docs/no-such").await.assert_problem(404, "no-such-route");
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{Api, Failure, VALUE_BYTES_MAX};
+use crate::support::{InjectedFailure, TestApi, VALUE_BYTES_MAX};
 use axum::body::Body;
 use axum::http::Request;
 use bytes::Bytes;
@@ -13,25 +13,25 @@ use http_api::{RouterOptions, ServiceError};
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-const TOO_LONG_KEY: usize = 1025;
+const OVERSIZED_KEY_LEN: usize = 1025;
 
 #[tokio::test]
-async fn every_wrong_target_is_named_and_stores_nothing() {
-    let api = Api::new();
-    let long = "k".repeat(TOO_LONG_KEY);
-    let longer = "k".repeat(17 * 1024);
-    let rows: &[(&str, &str, u16, &str)] = &[
+async fn rejects_invalid_targets_without_storing() {
+    let api = TestApi::new();
+    let long_key = "k".repeat(OVERSIZED_KEY_LEN);
+    let huge_key = "k".repeat(17 * 1024);
+    let cases: &[(&str, &str, u16, &str)] = &[
         ("PUT", "/v1/kv/", 400, "key-empty"),
         ("GET", "/v1/kv/", 400, "key-empty"),
         ("PUT", "/v1/kv?key=", 400, "key-empty"),
         ("GET", "/v1/kv?key", 400, "key-empty"),
         ("PUT", "/v1/kv", 400, "key-missing"),
         ("DELETE", "/v1/kv", 400, "key-missing"),
-        ("PUT", &format!("/v1/kv/{long}"), 400, "key-too-long"),
-        ("GET", &format!("/v1/kv/{long}"), 400, "key-too-long"),
-        ("PUT", &format!("/v1/kv?key={long}"), 400, "key-too-long"),
-        ("PUT", &format!("/v1/kv/{longer}"), 414, "uri-too-long"),
-        ("GET", &format!("/{longer}"), 414, "uri-too-long"),
+        ("PUT", &format!("/v1/kv/{long_key}"), 400, "key-too-long"),
+        ("GET", &format!("/v1/kv/{long_key}"), 400, "key-too-long"),
+        ("PUT", &format!("/v1/kv?key={long_key}"), 400, "key-too-long"),
+        ("PUT", &format!("/v1/kv/{huge_key}"), 414, "uri-too-long"),
+        ("GET", &format!("/{huge_key}"), 414, "uri-too-long"),
         ("PUT", "/v1/kv/a%", 400, "bad-percent-encoding"),
         ("PUT", "/v1/kv/a%4", 400, "bad-percent-encoding"),
         ("PUT", "/v1/kv/a%zz", 400, "bad-percent-encoding"),
@@ -53,8 +53,8 @@ async fn every_wrong_target_is_named_and_stores_nothing() {
         ("GET", "/v1/kv?limit=1&limit=2", 400, "duplicate-parameter"),
         ("GET", "/v1/kv/a?siblings=yes", 400, "bad-parameter"),
         ("GET", "/v1/kv/a?siblings", 400, "bad-parameter"),
-        ("GET", &format!("/v1/kv?prefix={long}"), 400, "bad-parameter"),
-        ("GET", &format!("/v1/kv?start={long}"), 400, "bad-parameter"),
+        ("GET", &format!("/v1/kv?prefix={long_key}"), 400, "bad-parameter"),
+        ("GET", &format!("/v1/kv?start={long_key}"), 400, "bad-parameter"),
         ("GET", "/v1/kv?limit=0", 400, "bad-limit"),
         ("GET", "/v1/kv?limit=1001", 400, "bad-limit"),
         ("GET", "/v1/kv?limit=", 400, "bad-limit"),
@@ -73,9 +73,9 @@ async fn every_wrong_target_is_named_and_stores_nothing() {
         ("POST", "/healthz", 405, "method-not-allowed"),
         ("DELETE", "/readyz", 405, "method-not-allowed"),
     ];
-    for (method, target, status, slug) in rows {
-        let answer = api.call(method, target, &[], "value").await;
-        let document = answer.is_problem(*status, slug);
+    for (method, target, status, slug) in cases {
+        let response = api.call(method, target, &[], "value").await;
+        let document = response.assert_problem(*status, slug);
         let instance = document.get("instance").and_then(|instance| instance.as_str());
         assert_eq!(instance, Some(*target).filter(|target| target.len() < 2048), "{method} {target}");
         assert!(api.fake.is_empty(), "{method} {target}");
@@ -83,32 +83,32 @@ async fn every_wrong_target_is_named_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn the_known_parameters_and_methods_are_named() {
-    let api = Api::new();
-    for (target, known) in [
+async fn errors_list_known_parameters_and_allowed_methods() {
+    let api = TestApi::new();
+    for (target, expected_detail) in [
         ("/v1/kv/a?x=1", "Known: siblings, r, timeout, wait."),
         ("/v1/kv?key=a&x=1", "Known: key, siblings, r, timeout, wait."),
         ("/v1/kv?x=1", "Known: prefix, start, end, limit,"),
     ] {
-        let document = api.get(target).await.is_problem(400, "unknown-parameter");
-        assert!(document["detail"].as_str().unwrap().contains(known), "{document}");
+        let document = api.get(target).await.assert_problem(400, "unknown-parameter");
+        assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{document}");
     }
-    let kv = api.call("POST", "/v1/kv/a", &[], "").await;
-    assert_eq!(kv.header("allow"), Some("PUT, GET, HEAD, DELETE, OPTIONS"));
+    let post_response = api.call("POST", "/v1/kv/a", &[], "").await;
+    assert_eq!(post_response.header("allow"), Some("PUT, GET, HEAD, DELETE, OPTIONS"));
     assert_eq!(api.put("/v1/cluster", "").await.header("allow"), Some("GET, HEAD, OPTIONS"));
     assert_eq!(api.put("/v1/repairs", "").await.header("allow"), Some("GET, HEAD, POST, OPTIONS"));
 }
 
 /// A method, headers, and the status and kind of problem they get.
-type HeaderRow<'a> = (&'a str, &'a [(&'a str, &'a str)], u16, &'a str);
+type HeaderCase<'a> = (&'a str, &'a [(&'a str, &'a str)], u16, &'a str);
 
 #[tokio::test]
-async fn every_wrong_header_is_named_and_stores_nothing() {
-    let api = Api::new();
-    let long = "x".repeat(257);
-    let huge = "x".repeat(33 * 1024);
-    let rows: &[HeaderRow] = &[
-        ("PUT", &[("content-type", &long)], 400, "bad-header"),
+async fn rejects_invalid_headers_without_storing() {
+    let api = TestApi::new();
+    let long_value = "x".repeat(257);
+    let huge_value = "x".repeat(33 * 1024);
+    let cases: &[HeaderCase] = &[
+        ("PUT", &[("content-type", &long_value)], 400, "bad-header"),
         ("PUT", &[("content-type", "t\u{e9}xt")], 400, "bad-header"),
         ("PUT", &[("content-type", "a/b"), ("content-type", "c/d")], 400, "bad-header"),
         ("PUT", &[("content-range", "bytes 0-4/10")], 400, "bad-header"),
@@ -128,11 +128,11 @@ async fn every_wrong_header_is_named_and_stores_nothing() {
         ("PUT", &[("if-unmodified-since", "x")], 501, "unsupported-condition"),
         ("DELETE", &[("if-unmodified-since", "x")], 501, "unsupported-condition"),
         ("GET", &[("mangrove-context", "x"), ("mangrove-context", "y")], 400, "bad-header"),
-        ("PUT", &[("x-huge", &huge)], 431, "headers-too-large"),
-        ("GET", &[("cookie", &huge)], 431, "headers-too-large"),
+        ("PUT", &[("x-huge", &huge_value)], 431, "headers-too-large"),
+        ("GET", &[("cookie", &huge_value)], 431, "headers-too-large"),
     ];
-    for (method, headers, status, slug) in rows {
-        api.call(method, "/v1/kv/a", headers, "value").await.is_problem(*status, slug);
+    for (method, headers, status, slug) in cases {
+        api.call(method, "/v1/kv/a", headers, "value").await.assert_problem(*status, slug);
         assert!(api.fake.is_empty(), "{method} {slug}");
     }
     let identity = api.call("PUT", "/v1/kv/a", &[("content-encoding", "identity")], "value").await;
@@ -140,57 +140,67 @@ async fn every_wrong_header_is_named_and_stores_nothing() {
 }
 
 #[tokio::test]
-async fn a_token_of_another_key_is_refused() {
-    let api = Api::new();
-    let token = api.put("/v1/kv/a", "1").await.header("mangrove-context").unwrap().to_owned();
-    let answer = api.call("PUT", "/v1/kv/b", &[("mangrove-context", &token)], "2").await;
-    answer.is_problem(400, "bad-context");
-    assert_eq!(api.call("PUT", "/v1/kv/a", &[("mangrove-context", &token)], "2").await.status, 204);
+async fn rejects_context_token_of_another_key() {
+    let api = TestApi::new();
+    let context_token = api.put("/v1/kv/a", "1").await.header("mangrove-context").unwrap().to_owned();
+    let response = api.call("PUT", "/v1/kv/b", &[("mangrove-context", &context_token)], "2").await;
+    response.assert_problem(400, "bad-context");
+    assert_eq!(api.call("PUT", "/v1/kv/a", &[("mangrove-context", &context_token)], "2").await.status, 204);
 }
 
 /// A body of `count` pieces without a length.
-fn pieces(count: usize, length: usize) -> Body {
+fn chunked_body(count: usize, chunk_len: usize) -> Body {
     Body::from_stream(
-        stream::iter(0..count).map(move |_| Ok::<_, std::io::Error>(Bytes::from(vec![7; length]))),
+        stream::iter(0..count).map(move |_| Ok::<_, std::io::Error>(Bytes::from(vec![7; chunk_len]))),
     )
 }
 
 #[tokio::test]
-async fn a_value_over_the_limit_is_refused_in_either_framing() {
-    let api = Api::new();
-    let announced = vec![0; VALUE_BYTES_MAX + 1];
-    let answer = api.call("PUT", "/v1/kv/a", &[], announced).await;
-    let document = answer.is_problem(413, "value-too-large");
+async fn rejects_oversized_value_with_content_length_or_chunked() {
+    let api = TestApi::new();
+    let oversized_value = vec![0; VALUE_BYTES_MAX + 1];
+    let response = api.call("PUT", "/v1/kv/a", &[], oversized_value).await;
+    let document = response.assert_problem(413, "value-too-large");
     assert!(document["detail"].as_str().unwrap().contains("65536"));
-    for body in [pieces(65, 1024), pieces(1, VALUE_BYTES_MAX + 1), pieces(100_000, 1024)] {
-        api.call("PUT", "/v1/kv/a", &[], body).await.is_problem(413, "value-too-large");
+    for body in [chunked_body(65, 1024), chunked_body(1, VALUE_BYTES_MAX + 1), chunked_body(100_000, 1024)] {
+        api.call("PUT", "/v1/kv/a", &[], body).await.assert_problem(413, "value-too-large");
     }
-    assert_eq!(api.fake.calls.load(Ordering::SeqCst), 0);
-    assert_eq!(api.call("PUT", "/v1/kv/a", &[], pieces(64, 1024)).await.status, 201);
+    assert_eq!(api.fake.call_count.load(Ordering::SeqCst), 0);
+    assert_eq!(api.call("PUT", "/v1/kv/a", &[], chunked_body(64, 1024)).await.status, 201);
     assert_eq!(api.fake.values(b"a"), [vec![7; VALUE_BYTES_MAX]]);
 }
 
 #[tokio::test]
-async fn a_body_that_breaks_off_or_stalls_stores_nothing() {
-    let options = RouterOptions { body_idle_max: Duration::from_millis(50), ..RouterOptions::default() };
-    let api = Api::with(options);
-    let broken = stream::iter([Ok(Bytes::from("half")), Err(std::io::Error::other("gone"))]);
-    api.call("PUT", "/v1/kv/a", &[], Body::from_stream(broken)).await.is_problem(400, "bad-body");
+async fn interrupted_or_stalled_body_stores_nothing() {
+    let options = RouterOptions { body_idle_timeout: Duration::from_millis(50), ..RouterOptions::default() };
+    let api = TestApi::with_options(options);
+    let interrupted = stream::iter([Ok(Bytes::from("half")), Err(std::io::Error::other("gone"))]);
+    api.call("PUT", "/v1/kv/a", &[], Body::from_stream(interrupted)).await.assert_problem(400, "bad-body");
     let stalled = stream::iter([Ok::<_, std::io::Error>(Bytes::from("half"))]).chain(stream::pending());
-    api.call("PUT", "/v1/kv/a", &[], Body::from_stream(stalled)).await.is_problem(408, "request-timeout");
-    let options = RouterOptions { body_time_max: Duration::from_millis(100), ..RouterOptions::default() };
-    let slow = Api::with(options);
-    let drops = stream::unfold((), |()| async {
+    api.call("PUT", "/v1/kv/a", &[], Body::from_stream(stalled)).await.assert_problem(408, "request-timeout");
+    let options =
+        RouterOptions { body_total_timeout: Duration::from_millis(100), ..RouterOptions::default() };
+    let short_timeout_api = TestApi::with_options(options);
+    let trickle = stream::unfold((), |()| async {
         tokio::time::sleep(Duration::from_millis(10)).await;
         Some((Ok::<_, std::io::Error>(Bytes::from("x")), ()))
     });
-    slow.call("PUT", "/v1/kv/a", &[], Body::from_stream(drops)).await.is_problem(408, "request-timeout");
-    assert_eq!(api.fake.calls.load(Ordering::SeqCst) + slow.fake.calls.load(Ordering::SeqCst), 0);
+    short_timeout_api
+        .call("PUT", "/v1/kv/a", &[], Body::from_stream(trickle))
+        .await
+        .assert_problem(408, "request-timeout");
+    assert_eq!(
+        api.fake.call_count.load(Ordering::SeqCst) + short_timeout_api.fake.call_count.load(Ordering::SeqCst),
+        0
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_body_may_take_any_time_as_long_as_it_keeps_arriving() {
-    let api = Api::with(RouterOptions { body_time_max: Duration::from_secs(2), ..RouterOptions::default() });
+async fn steadily_arriving_body_does_not_time_out() {
+    let api = TestApi::with_options(RouterOptions {
+        body_total_timeout: Duration::from_secs(2),
+        ..RouterOptions::default()
+    });
     let at_64_kbit = stream::iter(0..VALUE_BYTES_MAX / 1024).then(|_| async {
         tokio::time::sleep(Duration::from_millis(128)).await;
         Ok::<_, std::io::Error>(Bytes::from(vec![7; 1024]))
@@ -200,110 +210,117 @@ async fn a_body_may_take_any_time_as_long_as_it_keeps_arriving() {
 }
 
 #[tokio::test]
-async fn every_failure_of_the_service_is_a_problem() {
-    let api = Api::new();
-    let said = |text: &str| text.to_owned();
-    let rows = [
-        (ServiceError::NotReady { reason: said("Joining.") }, 503, "not-ready", Some("1")),
-        (ServiceError::Stopped { reason: said("fdatasync failed.") }, 503, "writes-stopped", None),
-        (ServiceError::BadContext { reason: said("Cut short.") }, 400, "bad-context", None),
+async fn maps_every_service_error_to_problem() {
+    let api = TestApi::new();
+    let owned = |text: &str| text.to_owned();
+    let cases = [
+        (ServiceError::NotReady { reason: owned("Joining.") }, 503, "not-ready", Some("1")),
+        (ServiceError::Stopped { reason: owned("fdatasync failed.") }, 503, "writes-stopped", None),
+        (ServiceError::BadContext { reason: owned("Cut short.") }, 400, "bad-context", None),
         (ServiceError::ValueTooLarge { limit_bytes: 5 }, 413, "value-too-large", None),
         (ServiceError::TooManySiblings { limit: 64 }, 409, "too-many-siblings", None),
         (ServiceError::ContextTooLarge { limit: 256 }, 409, "context-too-large", None),
-        (ServiceError::NoSuchNumber { wanted: 4, members: 3 }, 409, "not-so-many-members", None),
-        (ServiceError::TooFewMembers { wanted: 3, live: 2, members: 3 }, 503, "too-few-members", Some("1")),
-        (ServiceError::TooFewCopies { stored: 1, wanted: 2 }, 503, "too-few-copies", Some("1")),
-        (ServiceError::TooFewAnswers { answered: 1, wanted: 2 }, 503, "too-few-answers", Some("1")),
-        (ServiceError::NotSeenYet, 503, "not-seen-yet", Some("1")),
-        (ServiceError::Timeout { reason: said("The disk is slow.") }, 503, "timed-out", Some("1")),
-        (ServiceError::Internal { reason: said("secret") }, 500, "internal", None),
+        (ServiceError::ClusterTooSmall { required: 4, members: 3 }, 409, "not-so-many-members", None),
+        (ServiceError::TooFewMembers { required: 3, live: 2, members: 3 }, 503, "too-few-members", Some("1")),
+        (ServiceError::TooFewCopies { stored: 1, required: 2 }, 503, "too-few-copies", Some("1")),
+        (ServiceError::TooFewResponses { responded: 1, required: 2 }, 503, "too-few-answers", Some("1")),
+        (ServiceError::ContextNotReplicated, 503, "not-seen-yet", Some("1")),
+        (ServiceError::Timeout { reason: owned("The disk is slow.") }, 503, "timed-out", Some("1")),
+        (ServiceError::Internal { reason: owned("secret") }, 500, "internal", None),
     ];
-    for (error, status, slug, retry_after) in rows {
-        api.fake.fail(Failure::Error(error));
+    for (error, status, slug, retry_after) in cases {
+        api.fake.inject_failure(InjectedFailure::Error(error));
         for (method, target) in
             [("PUT", "/v1/kv/a"), ("DELETE", "/v1/kv/a"), ("GET", "/v1/kv/a"), ("GET", "/v1/kv")]
         {
-            let answer = api.call(method, target, &[], "v").await;
-            let document = answer.is_problem(status, slug);
-            assert_eq!(answer.header("retry-after"), retry_after, "{slug}");
+            let response = api.call(method, target, &[], "v").await;
+            let document = response.assert_problem(status, slug);
+            assert_eq!(response.header("retry-after"), retry_after, "{slug}");
             assert!(!document.to_string().contains("secret"), "the log's reason is not the client's");
         }
     }
 }
 
 #[tokio::test]
-async fn a_panic_is_one_requests_failure() {
-    let api = Api::new();
-    api.fake.fail(Failure::Panic);
-    let document = api.put("/v1/kv/a", "v").await.is_problem(500, "internal");
+async fn panic_fails_only_one_request() {
+    let api = TestApi::new();
+    api.fake.inject_failure(InjectedFailure::Panic);
+    let document = api.put("/v1/kv/a", "v").await.assert_problem(500, "internal");
     assert!(!document.to_string().contains("as the test asked"));
-    api.fake.state.lock().unwrap().fail = None;
+    api.fake.state.lock().unwrap().failure = None;
     assert_eq!(api.put("/v1/kv/a", "v").await.status, 201);
 }
 
 #[tokio::test]
-async fn more_requests_than_it_takes_are_turned_away() {
-    let api = Api::with(RouterOptions { requests_max: 1, ..RouterOptions::default() });
-    api.fake.fail(Failure::Hang);
-    let mut first = Box::pin(api.get("/v1/kv/a"));
-    assert!(poll_immediate(&mut first).await.is_none());
-    let turned_away = api.put("/v1/kv/b", "v").await;
-    turned_away.is_problem(503, "overloaded");
-    assert_eq!(turned_away.header("retry-after"), Some("1"));
+async fn rejects_requests_over_concurrency_limit() {
+    let api = TestApi::with_options(RouterOptions { requests_max: 1, ..RouterOptions::default() });
+    api.fake.inject_failure(InjectedFailure::Hang);
+    let mut hanging_request = Box::pin(api.get("/v1/kv/a"));
+    assert!(poll_immediate(&mut hanging_request).await.is_none());
+    let rejection = api.put("/v1/kv/b", "v").await;
+    rejection.assert_problem(503, "overloaded");
+    assert_eq!(rejection.header("retry-after"), Some("1"));
     assert_eq!(api.get("/healthz").await.status, 200);
     assert_eq!(api.get("/readyz").await.status, 200);
-    drop(first);
-    api.fake.state.lock().unwrap().fail = None;
+    drop(hanging_request);
+    api.fake.state.lock().unwrap().failure = None;
     assert_eq!(api.put("/v1/kv/b", "v").await.status, 201);
 }
 
 #[tokio::test]
-async fn who_announces_much_and_sends_nothing_takes_no_place_and_no_memory_of_others() {
+async fn stalled_uploads_hold_no_permits_or_memory() {
     let options =
         RouterOptions { requests_max: 1, body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() };
-    let api = Api::with(options);
-    let json = [("content-type", "application/json")];
-    let nothing = || Body::from_stream(stream::pending::<Result<&str, std::io::Error>>());
-    let mut slow = Vec::new();
-    for (method, target, headers) in [("PUT", "/v1/kv/a", &[][..]), ("POST", "/v1/batch", &json)].repeat(3) {
-        let mut request = Box::pin(api.call(method, target, headers, nothing()));
+    let api = TestApi::with_options(options);
+    let json_headers = [("content-type", "application/json")];
+    let stalled_body = || Body::from_stream(stream::pending::<Result<&str, std::io::Error>>());
+    let mut stalled_requests = Vec::new();
+    for (method, target, headers) in
+        [("PUT", "/v1/kv/a", &[][..]), ("POST", "/v1/batch", &json_headers)].repeat(3)
+    {
+        let mut request = Box::pin(api.call(method, target, headers, stalled_body()));
         assert!(timeout(Duration::from_millis(100), &mut request).await.is_err());
-        slow.push(request);
+        stalled_requests.push(request);
     }
     assert_eq!(api.call("PUT", "/v1/kv/b", &[], vec![7; VALUE_BYTES_MAX]).await.status, 201);
     assert_eq!(api.get("/v1/kv/b").await.status, 200);
 }
 
 #[tokio::test]
-async fn long_answers_share_a_bounded_memory_and_short_ones_go_on() {
-    let api = Api::with(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
+async fn large_responses_share_memory_budget_and_small_ones_are_exempt() {
+    let api =
+        TestApi::with_options(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
     assert_eq!(api.call("PUT", "/v1/kv/long", &[], vec![7; VALUE_BYTES_MAX]).await.status, 201);
     api.put("/v1/kv/short", "v").await;
     let request = Request::get("/v1/kv/long").header("host", "a").body(Body::empty()).unwrap();
-    let held = api.router.clone().oneshot(request).await.unwrap();
-    api.get("/v1/kv/long").await.is_problem(503, "overloaded");
+    let unread_response = api.router.clone().oneshot(request).await.unwrap();
+    api.get("/v1/kv/long").await.assert_problem(503, "overloaded");
     assert_eq!(api.get("/v1/kv/short").await.status, 200);
     let operations =
         ["get\",\"key\":\"long", "get\",\"key\":\"short", "put\",\"text\":\"w\",\"key\":\"short"];
     let operations = operations.map(|operation| format!("{{\"op\":\"{operation}\"}}")).join(",");
-    let json = [("content-type", "application/json")];
-    let batch =
-        api.call("POST", "/v1/batch", &json, format!("{{\"operations\":[{operations}]}}")).await.json();
-    let statuses: Vec<u64> = (0..3).map(|at| batch["results"][at]["status"].as_u64().unwrap()).collect();
+    let json_headers = [("content-type", "application/json")];
+    let batch = api
+        .call("POST", "/v1/batch", &json_headers, format!("{{\"operations\":[{operations}]}}"))
+        .await
+        .json();
+    let statuses: Vec<u64> =
+        (0..3).map(|index| batch["results"][index]["status"].as_u64().unwrap()).collect();
     // What was written is said; what was only read can be read again.
     assert_eq!(statuses, [503, 503, 204], "{batch}");
-    drop(held);
+    drop(unread_response);
     assert_eq!(api.get("/v1/kv/long").await.body.len(), VALUE_BYTES_MAX);
 }
 
 #[tokio::test]
-async fn bodies_share_a_bounded_memory() {
-    let api = Api::with(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
-    api.fake.fail(Failure::Hang);
-    let mut first = Box::pin(api.call("PUT", "/v1/kv/a", &[], vec![0; VALUE_BYTES_MAX]));
-    assert!(poll_immediate(&mut first).await.is_none());
-    api.put("/v1/kv/b", "v").await.is_problem(503, "overloaded");
-    drop(first);
-    api.fake.state.lock().unwrap().fail = None;
+async fn request_bodies_share_memory_budget() {
+    let api =
+        TestApi::with_options(RouterOptions { body_bytes_max: VALUE_BYTES_MAX, ..RouterOptions::default() });
+    api.fake.inject_failure(InjectedFailure::Hang);
+    let mut hanging_request = Box::pin(api.call("PUT", "/v1/kv/a", &[], vec![0; VALUE_BYTES_MAX]));
+    assert!(poll_immediate(&mut hanging_request).await.is_none());
+    api.put("/v1/kv/b", "v").await.assert_problem(503, "overloaded");
+    drop(hanging_request);
+    api.fake.state.lock().unwrap().failure = None;
     assert_eq!(api.put("/v1/kv/b", "v").await.status, 201);
 }

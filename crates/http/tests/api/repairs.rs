@@ -3,21 +3,21 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::support::{Answer, Api, Failure};
+use crate::support::{InjectedFailure, TestApi, TestResponse};
 use http_api::ServiceError;
 
-const JSON: &[(&str, &str)] = &[("content-type", "application/json")];
+const JSON_HEADERS: &[(&str, &str)] = &[("content-type", "application/json")];
 
-async fn post(api: &Api, target: &str, body: &str) -> Answer {
-    api.call("POST", target, JSON, body.to_owned()).await
+async fn post(api: &TestApi, target: &str, body: &str) -> TestResponse {
+    api.call("POST", target, JSON_HEADERS, body.to_owned()).await
 }
 
 #[tokio::test]
-async fn sessions_are_told_in_the_names_of_the_api() {
-    let api = Api::new();
-    let answer = api.get("/v1/repairs").await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.header("content-type"), Some("application/json"));
+async fn repair_sessions_have_expected_json() {
+    let api = TestApi::new();
+    let response = api.get("/v1/repairs").await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.header("content-type"), Some("application/json"));
     let running = serde_json::json!({
         "id": "0000000000000001-9", "peer": "b", "peer_id": "0000000000000002", "initiated": true,
         "started_ms": 1_700_000_000_500_u64, "elapsed_ms": 500, "elapsed_us": 500_250, "phase": "exchanging", "outcome": null,
@@ -26,12 +26,12 @@ async fn sessions_are_told_in_the_names_of_the_api() {
         "bytes_received": 14_000, "bytes_find": 12_000, "bytes_names": 9_000, "bytes_ideal": 30_000,
         "round_trips": 2, "frames": 40, "rate_bytes_per_second": 108_000, "remaining_ms": 1_500,
     });
-    let document = answer.json();
+    let document = response.json();
     assert_eq!(document["repairs"][0], running);
-    let ended = &document["repairs"][1];
-    assert_eq!((&ended["phase"], &ended["outcome"]), (&"ended".into(), &"aborted".into()));
-    assert_eq!(ended["failure"], "the peer lost its frozen view");
-    assert!(ended["method"].is_null() && ended["remaining_ms"].is_null() && ended["reason"] == "");
+    let aborted = &document["repairs"][1];
+    assert_eq!((&aborted["phase"], &aborted["outcome"]), (&"ended".into(), &"aborted".into()));
+    assert_eq!(aborted["failure"], "the peer lost its frozen view");
+    assert!(aborted["method"].is_null() && aborted["remaining_ms"].is_null() && aborted["reason"] == "");
     assert_eq!((&document["node"], &document["node_id"]), (&"a".into(), &"0000000000000001".into()));
     assert_eq!((&document["checks"], &document["now_ms"]), (&7.into(), &1_700_000_001_000_u64.into()));
     assert_eq!(document["failures"], serde_json::json!({"timed out": 2}));
@@ -47,64 +47,65 @@ async fn sessions_are_told_in_the_names_of_the_api() {
 }
 
 #[tokio::test]
-async fn a_repair_is_begun_with_a_member_that_answers() {
-    let api = Api::new();
-    let answer = post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await;
-    assert_eq!(answer.status, 202);
-    let begun =
+async fn starts_repair_only_with_reachable_peer() {
+    let api = TestApi::new();
+    let response = post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await;
+    assert_eq!(response.status, 202);
+    let expected =
         serde_json::json!({"peer": "b", "peer_id": "0000000000000002", "since_ms": 1_700_000_000_000_u64});
-    assert_eq!(answer.json(), begun);
-    for (peer, status, slug, says) in [
+    assert_eq!(response.json(), expected);
+    for (peer, status, slug, expected_detail) in [
         ("nobody", 404, "no-such-member", "a, b"),
         ("c", 409, "member-down", "Start it"),
         ("a", 409, "not-a-peer", "another member"),
         ("", 404, "no-such-member", "called ''"),
     ] {
         let body = serde_json::json!({ "peer": peer }).to_string();
-        let document = post(&api, "/v1/repairs", &body).await.is_problem(status, slug);
-        assert!(document["detail"].as_str().unwrap().contains(says), "{document}");
+        let document = post(&api, "/v1/repairs", &body).await.assert_problem(status, slug);
+        assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{document}");
     }
-    assert_eq!(api.fake.state.lock().unwrap().repairs, ["b", "nobody", "c", "a", ""]);
-    api.fake.fail(Failure::Error(ServiceError::Stopped { reason: "fdatasync failed".into() }));
-    post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.is_problem(503, "writes-stopped");
+    assert_eq!(api.fake.state.lock().unwrap().repair_requests, ["b", "nobody", "c", "a", ""]);
+    api.fake
+        .inject_failure(InjectedFailure::Error(ServiceError::Stopped { reason: "fdatasync failed".into() }));
+    post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.assert_problem(503, "writes-stopped");
     api.fake.not_ready.store(true, Ordering::SeqCst);
-    post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.is_problem(503, "not-ready");
+    post(&api, "/v1/repairs", r#"{"peer": "b"}"#).await.assert_problem(503, "not-ready");
     assert_eq!(api.get("/v1/repairs").await.status, 200);
 }
 
 #[tokio::test]
-async fn a_drill_has_a_length_and_must_be_allowed() {
-    let api = Api::new();
-    let nothing = serde_json::json!({
+async fn drill_requires_valid_duration_and_permission() {
+    let api = TestApi::new();
+    let no_drill = serde_json::json!({
         "node": "a", "allowed": true, "isolated_until_ms": null, "remaining_ms": null,
     });
-    assert_eq!(api.get("/v1/drills").await.json(), nothing);
+    assert_eq!(api.get("/v1/drills").await.json(), no_drill);
     for (text, seconds) in [("30s", 30), ("1s", 1), ("10m", 600), ("1m 30s", 90)] {
         let body = serde_json::json!({ "isolate": text }).to_string();
-        let answer = post(&api, "/v1/drills", &body).await;
-        assert_eq!(answer.status, 202, "{text}");
-        assert_eq!(answer.json()["remaining_ms"], seconds * 1_000, "{text}");
-        assert_eq!(answer.json()["isolated_until_ms"], 1_700_000_000_000_u64 + seconds * 1_000);
-        assert_eq!(api.fake.state.lock().unwrap().drills.pop(), Some(Duration::from_secs(seconds)));
+        let response = post(&api, "/v1/drills", &body).await;
+        assert_eq!(response.status, 202, "{text}");
+        assert_eq!(response.json()["remaining_ms"], seconds * 1_000, "{text}");
+        assert_eq!(response.json()["isolated_until_ms"], 1_700_000_000_000_u64 + seconds * 1_000);
+        assert_eq!(api.fake.state.lock().unwrap().drill_requests.pop(), Some(Duration::from_secs(seconds)));
     }
     for text in ["", "30", "0s", "999ms", "601s", "-1s", "1h", "99999999999999999999999s", "soon"] {
         let body = serde_json::json!({ "isolate": text }).to_string();
-        let document = post(&api, "/v1/drills", &body).await.is_problem(400, "bad-field");
+        let document = post(&api, "/v1/drills", &body).await.assert_problem(400, "bad-field");
         assert!(document["detail"].as_str().unwrap().contains("from 1s to 10m"), "{document}");
     }
-    api.fake.state.lock().unwrap().drills_refused = true;
+    api.fake.state.lock().unwrap().drills_disabled = true;
     let document =
-        post(&api, "/v1/drills", r#"{"isolate": "30s"}"#).await.is_problem(403, "drills-not-allowed");
+        post(&api, "/v1/drills", r#"{"isolate": "30s"}"#).await.assert_problem(403, "drills-not-allowed");
     assert!(document["detail"].as_str().unwrap().contains("--allow-drills"), "{document}");
     assert_eq!(api.get("/v1/drills").await.json()["allowed"], false);
-    assert!(api.fake.state.lock().unwrap().drills.is_empty());
+    assert!(api.fake.state.lock().unwrap().drill_requests.is_empty());
 }
 
 #[tokio::test]
-async fn every_wrong_body_is_named_and_begins_nothing() {
-    let api = Api::new();
-    let long = format!("{{\"peer\": \"{}\"}}", "b".repeat(5_000));
-    let rows: &[(&str, &str, u16, &str, &str)] = &[
+async fn rejects_invalid_bodies_without_starting_repair_or_drill() {
+    let api = TestApi::new();
+    let long_body = format!("{{\"peer\": \"{}\"}}", "b".repeat(5_000));
+    let cases: &[(&str, &str, u16, &str, &str)] = &[
         ("/v1/repairs", "", 400, "bad-json", "peer"),
         ("/v1/repairs", "peer=b", 400, "bad-json", "peer"),
         ("/v1/repairs", "[\"b\"]", 400, "bad-json", "peer"),
@@ -116,14 +117,14 @@ async fn every_wrong_body_is_named_and_begins_nothing() {
         ("/v1/repairs", "{\"peer\": \"b\", \"peer\": \"c\"}", 400, "bad-field", "more than once"),
         ("/v1/repairs", "{\"pear\": \"b\"}", 400, "unknown-field", "'pear' is not known here. Known: peer."),
         ("/v1/repairs", "{\"peer\": \"b\", \"force\": true}", 400, "unknown-field", "'force'"),
-        ("/v1/repairs", &long, 413, "body-too-large", "4096"),
+        ("/v1/repairs", &long_body, 413, "body-too-large", "4096"),
         ("/v1/drills", "{\"isolate\": 30}", 400, "bad-field", "'isolate' is a text"),
         ("/v1/drills", "{\"isolate\": \"30s\", \"node\": \"n3\"}", 400, "unknown-field", "Known: isolate."),
         ("/v1/drills", &" ".repeat(5_000), 413, "body-too-large", "4096"),
     ];
-    for (target, body, status, slug, says) in rows {
-        let document = post(&api, target, body).await.is_problem(*status, slug);
-        assert!(document["detail"].as_str().unwrap().contains(says), "{body}: {document}");
+    for (target, body, status, slug, expected_detail) in cases {
+        let document = post(&api, target, body).await.assert_problem(*status, slug);
+        assert!(document["detail"].as_str().unwrap().contains(expected_detail), "{body}: {document}");
     }
     for (method, target, status, slug) in [
         ("GET", "/v1/repairs?peer=b", 400, "unknown-parameter"),
@@ -133,20 +134,24 @@ async fn every_wrong_body_is_named_and_begins_nothing() {
         ("PUT", "/v1/repairs", 405, "method-not-allowed"),
         ("DELETE", "/v1/drills", 405, "method-not-allowed"),
     ] {
-        api.call(method, target, JSON, r#"{"peer": "b"}"#).await.is_problem(status, slug);
+        api.call(method, target, JSON_HEADERS, r#"{"peer": "b"}"#).await.assert_problem(status, slug);
     }
     // What a page of another origin can send without asking is not taken.
-    for kind in ["text/plain", "application/x-www-form-urlencoded", "", "application/json-patch+json"] {
+    for content_type in ["text/plain", "application/x-www-form-urlencoded", "", "application/json-patch+json"]
+    {
         for target in ["/v1/repairs", "/v1/drills"] {
-            let answer = api.call("POST", target, &[("content-type", kind)], r#"{"peer": "b"}"#).await;
-            answer.is_problem(415, "unsupported-media-type");
+            let response =
+                api.call("POST", target, &[("content-type", content_type)], r#"{"peer": "b"}"#).await;
+            response.assert_problem(415, "unsupported-media-type");
         }
     }
-    api.call("POST", "/v1/repairs", &[], r#"{"peer": "b"}"#).await.is_problem(415, "unsupported-media-type");
+    api.call("POST", "/v1/repairs", &[], r#"{"peer": "b"}"#)
+        .await
+        .assert_problem(415, "unsupported-media-type");
     {
         let state = api.fake.state.lock().unwrap();
-        assert!(state.repairs.is_empty() && state.drills.is_empty());
+        assert!(state.repair_requests.is_empty() && state.drill_requests.is_empty());
     }
-    let kind = [("content-type", "Application/JSON; charset=utf-8")];
-    assert_eq!(api.call("POST", "/v1/repairs", &kind, r#"{"peer": "b"}"#).await.status, 202);
+    let headers = [("content-type", "Application/JSON; charset=utf-8")];
+    assert_eq!(api.call("POST", "/v1/repairs", &headers, r#"{"peer": "b"}"#).await.status, 202);
 }

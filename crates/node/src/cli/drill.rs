@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use client::Drills;
 use command::why::explained_write;
-use http_api::{DRILL_TIME_MAX, DRILL_TIME_MIN};
+use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 use jiff::Timestamp;
 
 use super::endpoint::Endpoints;
@@ -45,7 +45,7 @@ struct Isolate {
 
 pub(crate) async fn run(arguments: Drill) -> Result<(), CliError> {
     let Fault::Isolate(arguments) = arguments.fault;
-    if !(DRILL_TIME_MIN..=DRILL_TIME_MAX).contains(&arguments.time) {
+    if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&arguments.time) {
         let given = humantime::format_duration(arguments.time);
         return Err(CliError::Refused(format!("--for is 1s to 10m, not {given}")));
     }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use futures_util::{StreamExt, stream};
 use gossip::coordinator;
 use gossip::driver::requests::WriteOp;
-use http_api::{BatchRequest, DeleteRequest, Got, Operation, Outcome, Outcomes, ServiceError};
+use http_api::{
+    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
+};
 use model::{Entry, Key};
 use storage::Seq;
 
@@ -29,7 +31,7 @@ const COPIES_OF_A_BATCH: usize = 128;
 /// How far a batch is.
 #[derive(Default)]
 struct Done {
-    outcomes: Outcomes,
+    outcomes: BatchOutcomes,
     /// The places of those that have written, or rest on what was written, and their keys.
     writes: Vec<(usize, Key)>,
     /// What the last write of each key has made of its entry, and whether any has changed it.
@@ -44,7 +46,10 @@ struct Untold {
     written: BTreeMap<Key, (Entry, bool)>,
 }
 
-pub(super) async fn batch(service: &NodeService, request: BatchRequest) -> Result<Outcomes, ServiceError> {
+pub(super) async fn batch(
+    service: &NodeService,
+    request: BatchRequest,
+) -> Result<BatchOutcomes, ServiceError> {
     let internal = |reason: String| ServiceError::Internal { reason };
     // Batches that wait for a hung disk keep their permits.
     if let Some(reason) =
@@ -74,10 +79,10 @@ async fn all_done(
 ) -> Result<(Done, Option<(Quorum, Untold)>), ServiceError> {
     let BatchRequest { operations, w, timeout, trace } = request;
     let mut done = Done::default();
-    if operations.iter().all(|operation| matches!(operation, Operation::Get(_))) {
+    if operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
         let member = service.serving()?;
         for operation in operations {
-            if let Operation::Get(key) = operation {
+            if let BatchOperation::Get(key) = operation {
                 done.get(&member, &key).await;
                 tokio::task::yield_now().await;
             }
@@ -90,10 +95,10 @@ async fn all_done(
     let _under_way = member.writes.enter().ok_or_else(|| service.not_ready())?;
     for (operation, at) in operations.into_iter().zip(1..) {
         match operation {
-            Operation::Get(key) => done.get(member, &key).await,
-            Operation::Put(request) => {
+            BatchOperation::Get(key) => done.get(member, &key).await,
+            BatchOperation::Put(request) => {
                 match service.node_state.space.admit(request.key.as_bytes().len() + request.value.len()) {
-                    Ok(()) => done.write(&taker, Operation::Put(request)).await,
+                    Ok(()) => done.write(&taker, BatchOperation::Put(request)).await,
                     Err(full) => done.outcomes.push(Err(full)),
                 }
             }
@@ -112,34 +117,34 @@ impl Done {
         let got = member.at_disk.run(|| got(member, key)).await.and_then(|got| {
             let bytes = got.winner.as_ref().map_or(0, |winner| winner.value.len());
             if self.values_bytes + bytes > VALUES_BYTES_MAX {
-                return Err(ServiceError::AnswerTooLarge { limit_bytes: VALUES_BYTES_MAX });
+                return Err(ServiceError::ResponseTooLarge { limit_bytes: VALUES_BYTES_MAX });
             }
             self.values_bytes += bytes;
-            Ok(Outcome::Get(got))
+            Ok(BatchOutcome::Get(got))
         });
         self.outcomes.push(got);
     }
 
-    async fn write(&mut self, taker: &Taking, operation: Operation) {
+    async fn write(&mut self, taker: &Taking, operation: BatchOperation) {
         let outcome = match operation {
-            Operation::Put(request) => {
+            BatchOperation::Put(request) => {
                 let (key, context) = (request.key.clone(), request.context.clone());
                 let conditions = request.options.conditions.clone();
                 let applied = apply(taker, &key, context.as_deref(), &conditions, &put(request)).await;
                 applied.map(|(created, updated)| {
                     let written = taker.0.written(&key, created, &updated.entry);
-                    (key, updated, Outcome::Put(written))
+                    (key, updated, BatchOutcome::Put(written))
                 })
             }
-            Operation::Delete(DeleteRequest { key, context, options }) => {
+            BatchOperation::Delete(DeleteRequest { key, context, options }) => {
                 let applied =
                     apply(taker, &key, context.as_deref(), &options.conditions, &WriteOp::Delete).await;
                 applied.map(|(_, updated)| {
                     let deleted = taker.0.deleted(&key, &updated.entry);
-                    (key, updated, Outcome::Delete(deleted))
+                    (key, updated, BatchOutcome::Delete(deleted))
                 })
             }
-            Operation::Get(key) => return self.get(&taker.0, &key).await,
+            BatchOperation::Get(key) => return self.get(&taker.0, &key).await,
         };
         let outcome = outcome.map(|(key, updated, outcome)| {
             self.writes.push((self.outcomes.len(), key.clone()));
@@ -203,15 +208,15 @@ impl Drop for Untold {
     }
 }
 
-fn got(member: &ActiveMember, key: &Key) -> Result<Got, ServiceError> {
+fn got(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
     let Some(entry) = member.store.get(key).map_err(|error| failed(&error))? else {
-        return Ok(Got::default());
+        return Ok(BatchGetResponse::default());
     };
     let time = member.expiry_time();
     let shown = coordinator::visible_siblings(&entry, time.now_ms);
     // No token covers what is not shown.
     let is_whole = shown.len() == entry.siblings().len() && shown.len() < 2;
-    Ok(Got {
+    Ok(BatchGetResponse {
         winner: shown.last().map(|winner| version(winner, time)),
         siblings: shown.len(),
         context: is_whole.then(|| member.mint(key, &entry)),

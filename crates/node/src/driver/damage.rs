@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api::ScrubView;
 use gossip::core::{Event, ServingState};
-use http_api::{DamageView, Moment};
+use http_api::{DamageView, UnixMillis};
 use jiff::Timestamp;
 use model::Key;
 use storage::{DamagedDir, DamagedRecord, Engine, ScrubAction, ScrubScheduler, StoreError};
@@ -104,7 +104,7 @@ impl Damage {
     /// What people see.
     pub fn view(&self) -> Option<DamageView> {
         self.lock().clone().map(|found| DamageView {
-            found_at: Some(Moment(found.at_ms)),
+            found_at: Some(UnixMillis(found.at_ms)),
             what: found.what,
             records: found.records,
             held_again: found.held_again,

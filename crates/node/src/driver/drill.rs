@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use http_api::{DRILL_TIME_MAX, DRILL_TIME_MIN, ServiceError};
+use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
 use transport::Transport;
 
 use super::clock::wall_ms;
@@ -32,7 +32,7 @@ impl Drills {
             return Err(ServiceError::DrillsNotAllowed);
         }
         // The API lets no other time through.
-        if !(DRILL_TIME_MIN..=DRILL_TIME_MAX).contains(&how_long) {
+        if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&how_long) {
             return Err(ServiceError::Internal { reason: format!("no drill may last {how_long:?}") });
         }
         let mut until_ms = self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use api::Liveness;
 use gossip::core::Status;
-use http_api::{ClusterView, SAMPLED_EVERY, SAMPLES_MAX, SampleView};
+use http_api::{ClusterView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
@@ -66,7 +66,7 @@ impl History {
 async fn most_away(mut away: impl FnMut() -> usize) -> usize {
     let mut most = 0;
     for _ in 0..CHECKS_A_SAMPLE {
-        tokio::time::sleep(SAMPLED_EVERY / CHECKS_A_SAMPLE).await;
+        tokio::time::sleep(SAMPLE_INTERVAL / CHECKS_A_SAMPLE).await;
         most = most.max(away());
     }
     most
@@ -94,12 +94,12 @@ fn repair_bytes(status: &Status) -> u64 {
 
 fn sample(view: &ClusterView, away: usize, before: Counts, now: Counts) -> SampleView {
     // A node that begins another incarnation counts from the start.
-    let rate = |before: u64, now: u64| now.saturating_sub(before) / SAMPLED_EVERY.as_secs();
+    let rate = |before: u64, now: u64| now.saturating_sub(before) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),
-        members: view.members.len(),
+        member_count: view.members.len(),
         // The dashboard shows a node that does not serve like a member that is away.
-        away: away + usize::from(view.node.ready != Some(true)),
+        unreachable: away + usize::from(view.node.ready != Some(true)),
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(before.requests, now.requests),
         repair_bytes_per_second: rate(before.repair_bytes, now.repair_bytes),
@@ -114,7 +114,7 @@ mod tests {
     async fn an_absence_between_two_samples_is_recorded() {
         let began = tokio::time::Instant::now();
         assert_eq!(most_away(|| usize::from((3..5).contains(&began.elapsed().as_secs()))).await, 1);
-        assert_eq!(began.elapsed(), SAMPLED_EVERY);
+        assert_eq!(began.elapsed(), SAMPLE_INTERVAL);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use gossip::core::{
     ReplicatedBound, ServingState, Status,
 };
 use gossip::liveness::LivenessState;
-use http_api::{Moment, ProblemKind, ServiceError};
+use http_api::{ProblemKind, ServiceError, UnixMillis};
 use model::NodeId;
 use storage::{Store, StoreError};
 
@@ -69,10 +69,10 @@ impl ActiveMember {
     fn leave_refused(&self, refusal: LeaveError) -> ServiceError {
         let why = match refusal {
             LeaveError::LastMember => ProblemKind::LastMember,
-            LeaveError::AllOthersLeaving => ProblemKind::NobodyStays,
+            LeaveError::AllOthersLeaving => ProblemKind::AllMembersLeaving,
             LeaveError::NotAMember => {
                 let detail = sentence_of(&self.removed(&self.status.borrow()));
-                return ServiceError::ActRefused { why: ProblemKind::NotAMember, detail };
+                return ServiceError::AdminActionRefused { kind: ProblemKind::NotAMember, detail };
             }
             LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
         };
@@ -81,7 +81,7 @@ impl ActiveMember {
             "{refusal}. Its {keys} keys would be kept in its data directory and be served by nobody. Let another node \
              join first; or force it (mangrove leave --force), which puts them into a quarantine file there."
         );
-        ServiceError::ActRefused { why, detail }
+        ServiceError::AdminActionRefused { kind: why, detail }
     }
 
     /// How many keys have values that no other member is known to hold.
@@ -94,7 +94,7 @@ impl ActiveMember {
     }
 
     /// Removes the member of this name or id for ever.
-    pub async fn evict(&self, wanted: &str, force: bool) -> Result<http_api::Evicted, ServiceError> {
+    pub async fn evict(&self, wanted: &str, force: bool) -> Result<http_api::EvictionView, ServiceError> {
         if self.status.borrow().serving == ServingState::Removed {
             return Err(self.leave_refused(LeaveError::NotAMember));
         }
@@ -141,11 +141,11 @@ impl ActiveMember {
              it leaves at once and hands nothing over: {lost} would go into a quarantine file in its data directory, and \
              be lost to the others."
         );
-        Ok(ServiceError::ActRefused { why: ProblemKind::Oneself, detail })
+        Ok(ServiceError::AdminActionRefused { kind: ProblemKind::CannotEvictSelf, detail })
     }
 
     fn evict_refused(&self, name: &str, refusal: &EvictError) -> ServiceError {
-        let refused = |why, detail| ServiceError::ActRefused { why, detail };
+        let refused = |why, detail| ServiceError::AdminActionRefused { kind: why, detail };
         let proven = {
             let status = self.status.borrow();
             let member = status.members.iter().find(|member| member.name == name);
@@ -165,7 +165,7 @@ impl ActiveMember {
                 ServiceError::NotReady { reason: refusal.to_string() }
             }
             EvictError::TargetNotDown => refused(
-                ProblemKind::MemberAnswers,
+                ProblemKind::MemberReachable,
                 format!(
                     "{name} answers, or was not looked for long enough. Have it leave (mangrove leave), or stop it first \
                      and ask again. {forced}."
@@ -220,7 +220,7 @@ pub(super) fn no_such_member(status: &Status, wanted: &str) -> ServiceError {
     ServiceError::NoSuchMember {
         name: wanted.to_owned(),
         members: status.members.iter().map(|member| member.name.clone()).collect(),
-        removed: removed.map(|removed| {
+        removal_notice: removed.map(|removed| {
             let at = http_api::rfc3339(removed.removed_at.millis()).unwrap_or_default();
             let RemovedStatus { id, name, removed_by: by, .. } = removed;
             // Whoever leaves removes itself.
@@ -312,9 +312,14 @@ pub(super) fn waiting(status: &Status) -> (Vec<String>, String) {
     }
 }
 
-fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResult) -> http_api::Evicted {
+fn evict_view(
+    target: NodeId,
+    name: String,
+    forced: bool,
+    evicted: &EvictionResult,
+) -> http_api::EvictionView {
     let told = evicted.promise_counts;
-    http_api::Evicted {
+    http_api::EvictionView {
         detail: format!(
             "{name} is no member any more, for ever. What it took since it was last proven identical and told nobody is in \
              its data directory; if it comes back it puts that into a quarantine file and serves nothing."
@@ -324,6 +329,6 @@ fn evict_view(target: NodeId, name: String, forced: bool, evicted: &EvictionResu
         forced,
         promised: told.map(|tally| tally.promised as u64),
         needed: told.map(|tally| tally.needed as u64),
-        last_identical: evicted.last_identical_ms.map(Moment),
+        last_identical: evicted.last_identical_ms.map(UnixMillis),
     }
 }

@@ -31,7 +31,7 @@ pub(super) async fn list(service: &NodeService, request: ListRequest) -> Result<
     let listing =
         ListingQuery { reverse, delimiter, include_entries: show != Show::Keys, now, ..within(range) };
     let shown = move |row| match row {
-        ListingRow::CommonPrefix(folder) => Some(ListRow::Folder(folder)),
+        ListingRow::CommonPrefix(folder) => Some(ListRow::CommonPrefix(folder)),
         ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
         ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(item(&entry, time, show)?))),
     };

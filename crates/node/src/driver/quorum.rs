@@ -54,7 +54,7 @@ impl ActiveMember {
     /// How many members that are, unless it is known already that as many do not answer.
     ///
     /// # Errors
-    /// [`ServiceError::NoSuchNumber`] and [`ServiceError::TooFewMembers`].
+    /// [`ServiceError::ClusterTooSmall`] and [`ServiceError::TooFewMembers`].
     pub fn quorum(
         &self,
         how_many: HowMany,
@@ -67,9 +67,9 @@ impl ActiveMember {
         let members = required_members(&status, how_many).map_err(
             |TooFewMembers { required: wanted, live, members }| {
                 if wanted > members {
-                    ServiceError::NoSuchNumber { wanted, members }
+                    ServiceError::ClusterTooSmall { required: wanted, members }
                 } else {
-                    ServiceError::TooFewMembers { wanted, live, members }
+                    ServiceError::TooFewMembers { required: wanted, live, members }
                 }
             },
         )?;
@@ -103,7 +103,7 @@ impl ActiveMember {
                 1
             }
         };
-        Err(ServiceError::TooFewCopies { stored, wanted: quorum.members })
+        Err(ServiceError::TooFewCopies { stored, required: quorum.members })
     }
 
     /// What so many members hold of a key, of which this one holds `held`, with all that was seen. Most often they hold the same,
@@ -179,7 +179,7 @@ impl ActiveMember {
     /// What is held of a key once so many members have said what they hold, and all that was seen is known.
     ///
     /// # Errors
-    /// [`ServiceError::TooFewAnswers`], [`ServiceError::NotSeenYet`] and [`ServiceError::NotReady`].
+    /// [`ServiceError::TooFewResponses`], [`ServiceError::ContextNotReplicated`] and [`ServiceError::NotReady`].
     pub async fn shown_by(
         &self,
         quorum: Quorum,
@@ -200,9 +200,11 @@ impl ActiveMember {
         match self.replies.ask(&self.events, within + SPARE, request).await {
             Ok(CoreResponse::Read(Ok(entry))) => Ok(entry),
             Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(answered)))) => {
-                Err(ServiceError::TooFewAnswers { answered, wanted: quorum.members })
+                Err(ServiceError::TooFewResponses { responded: answered, required: quorum.members })
             }
-            Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => Err(ServiceError::NotSeenYet),
+            Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => {
+                Err(ServiceError::ContextNotReplicated)
+            }
             Ok(_) | Err(Unanswered::NotAsked | Unanswered::Late) => {
                 Err(ServiceError::NotReady { reason: QuorumError::Unavailable.to_string() })
             }

@@ -5,7 +5,7 @@ use gossip::core::{MemberStatus, ServingState, Status};
 use gossip::liveness::LivenessState;
 use gossip::meta::Meta;
 use gossip::stability::BehindReason;
-use http_api::{Moment, Warning, sentence};
+use http_api::{UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
 use super::leave_evict::waiting;
@@ -87,19 +87,19 @@ impl NodeState {
     pub(super) fn warnings(&self) -> Vec<Warning> {
         let isolated = self.unmet().map(|unmet| Warning {
             kind: WarningType::Isolated.name().to_owned(),
-            since: Some(Moment(unmet.since_ms)),
-            detail: sentence(&unmet.said()),
+            since: Some(UnixMillis(unmet.since_ms)),
+            detail: to_sentence(&unmet.said()),
         });
         let no_datagrams = self.no_datagrams().map(|why| Warning {
             kind: WarningType::NoDatagrams.name().to_owned(),
             since: None,
-            detail: sentence(&why),
+            detail: to_sentence(&why),
         });
         let aside = self.moved_aside();
         let stalled = self.repair_stall().map(|stall| Warning {
             kind: WarningType::RepairStalled.name().to_owned(),
-            since: Some(Moment(stall.since_ms)),
-            detail: sentence(&stall.description),
+            since: Some(UnixMillis(stall.since_ms)),
+            detail: to_sentence(&stall.description),
         });
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
         let warnings = [isolated, stalled, no_datagrams, foreign_seeds].into_iter().flatten();
@@ -111,7 +111,7 @@ fn moved_aside(DamagedDir { path: folder, moved_at_ms: at_ms, reason: why }: &Da
     let why = why.as_deref().unwrap_or("the reason is not noted there");
     Warning {
         kind: WarningType::StoreMovedAside.name().to_owned(),
-        since: Some(Moment(*at_ms)),
+        since: Some(UnixMillis(*at_ms)),
         detail: format!(
             "The store could not be opened and is now {}: {why}. Once nothing is missed, move that folder away or delete it.",
             folder.display()

@@ -13,10 +13,11 @@ use gossip::coordinator::{self, WriteLimitError};
 use gossip::core::{Event, ServingState, TimeSource};
 use gossip::driver::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
 use http_api::{
-    Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Encoder,
-    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, Outcomes, PairView,
-    PutRequest, Read, ReadOptions, Readiness, SampleView, Service, ServiceError, TokenRequest, TracedRequest,
-    TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
+    Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
+    DeleteRequest, DeleteResponse, Encoder, EventStream, EvictionView, ExportStream, GetResponse,
+    ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, PairView, PutRequest, PutResponse,
+    ReadOptions, Readiness, SampleView, Service, ServiceError, TracedRequest, TreeComparison, TreePath,
+    Version, WatchRequest, WriteOptions,
 };
 use model::{ClientContext, Entry, Key, Preconditions, Sibling, SpanRef, TraceParent, context_token};
 use storage::{StoreError, UpdateError, UpdateOutcome};
@@ -232,7 +233,7 @@ pub(super) fn failed(error: &StoreError) -> ServiceError {
 }
 
 impl Service for NodeService {
-    async fn put(&self, request: PutRequest) -> Result<Written, ServiceError> {
+    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
         self.node_state.space.admit(request.key.as_bytes().len() + request.value.len())?;
         let (key, context) = (request.key.clone(), request.context.clone());
         let options = request.options.clone();
@@ -240,7 +241,7 @@ impl Service for NodeService {
         Ok(member.written(&key, created, &entry))
     }
 
-    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<Read>, ServiceError> {
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
         let (member, ServingSnapshot { watermark, .. }) = self.serves(AccessKind::Read)?;
         let quorum = member.quorum(options.r, options.timeout, options.trace)?;
         let timed = self.node_state.requests.begin();
@@ -267,10 +268,10 @@ impl Service for NodeService {
         let siblings = versions(&entry, member.expiry_time());
         // No token covers what is not shown. Another node's clock may be right, and show it.
         let context = (siblings.len() == entry.siblings().len()).then(|| member.mint(&key, &entry));
-        Ok(Some(Read { siblings, context }))
+        Ok(Some(GetResponse { siblings, context }))
     }
 
-    async fn delete(&self, request: DeleteRequest) -> Result<Deleted, ServiceError> {
+    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
         let DeleteRequest { key, context, options } = request;
         let (member, _, entry) = self.write(&key, context.as_deref(), &options, &WriteOp::Delete).await?;
         Ok(member.deleted(&key, &entry))
@@ -288,24 +289,24 @@ impl Service for NodeService {
         self.unless_hung(listing::delete_range(self, range, limit)).await
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<Outcomes, ServiceError> {
+    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
         self.unless_hung(batch::batch(self, request)).await
     }
 
-    async fn watch(&self, request: WatchRequest) -> Result<Watch, ServiceError> {
+    async fn watch(&self, request: WatchRequest) -> Result<EventStream, ServiceError> {
         watches::watch(&self.serving()?, request)
     }
 
-    async fn changes(&self, key: Key) -> Result<Bell, ServiceError> {
+    async fn watch_key(&self, key: Key) -> Result<ChangeStream, ServiceError> {
         watches::bell(&self.serving()?, &key)
     }
 
-    async fn tree(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
+    async fn tree_range(&self, path: TreePath) -> Result<TreeRange, ServiceError> {
         let node = (self.node_state.node, self.node_state.name.clone());
         tree::tree(self.serving()?, node, path, &self.tree_reads).await
     }
 
-    async fn compare(&self, peer: String, path: TreePath) -> Result<CompareView, ServiceError> {
+    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
         tree::compare(self.serving()?, &peer, path, &self.tree_reads).await
     }
 
@@ -327,30 +328,30 @@ impl Service for NodeService {
         self.unless_hung(transfer::import(&member, watermark, request)).await
     }
 
-    async fn access(&self, token: &str) -> Result<Access, ServiceError> {
+    async fn authenticate(&self, token: &str) -> Result<Access, ServiceError> {
         tokens::access(self, token).await
     }
 
-    async fn tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
+    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
         tokens::tokens(self).await
     }
 
-    async fn make_token(&self, request: TokenRequest) -> Result<NewAccessToken, ServiceError> {
+    async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
         tokens::make_token(self, request).await
     }
 
-    async fn revoke_token(&self, name: String) -> Result<(), ServiceError> {
+    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
         tokens::revoke_token(self, &name).await
     }
 
-    async fn cluster(&self) -> ClusterView {
+    async fn cluster_view(&self) -> ClusterView {
         match self.node_state.member() {
             Some(member) => member.at_disk.run(|| self.node_state.cluster_view()).await,
             None => self.node_state.cluster_view(),
         }
     }
 
-    fn pairs(&self) -> Vec<PairView> {
+    fn member_pairs(&self) -> Vec<PairView> {
         self.node_state.pairs()
     }
 
@@ -358,11 +359,11 @@ impl Service for NodeService {
         std::future::ready(self.node_state.repairs_view())
     }
 
-    async fn measure(&self, page: &mut Encoder) {
+    async fn write_metrics(&self, page: &mut Encoder) {
         self.node_state.measure(page).await;
     }
 
-    async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
+    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
         let member = self.node_state.member().ok_or_else(|| self.not_ready())?;
         if matches!(member.status.borrow().serving, ServingState::Removed | ServingState::Stopping) {
             return Err(self.not_ready());
@@ -370,7 +371,7 @@ impl Service for NodeService {
         member.repair_with(&peer).await
     }
 
-    async fn leaving(&self) -> Result<Leave, ServiceError> {
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
         self.node_state.member().ok_or_else(|| self.not_ready())?.leaving().await
     }
 
@@ -378,7 +379,7 @@ impl Service for NodeService {
         self.node_state.member().ok_or_else(|| self.not_ready())?.leave(force).await
     }
 
-    async fn evict(&self, member: String, force: bool) -> Result<Evicted, ServiceError> {
+    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
         self.node_state.member().ok_or_else(|| self.not_ready())?.evict(&member, force).await
     }
 
@@ -386,7 +387,7 @@ impl Service for NodeService {
         self.node_state.history.samples()
     }
 
-    fn stopping(&self) -> impl Future<Output = ()> + Send + 'static {
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
         self.draining.clone().cancelled_owned()
     }
 
@@ -398,7 +399,7 @@ impl Service for NodeService {
         self.node_state.drills.isolate(time)
     }
 
-    fn agreed(&self) -> Option<u64> {
+    fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
         let status = member.status.borrow();
         // Who is alone is most of its members.
@@ -406,17 +407,17 @@ impl Service for NodeService {
         agreed.filter(|at| *at <= wall_ms())
     }
 
-    fn span(&self, above: Option<TraceParent>) -> Option<SpanRef> {
+    fn start_span(&self, above: Option<TraceParent>) -> Option<SpanRef> {
         self.node_state.traces.as_ref()?.request(above)
     }
 
-    fn traced(&self, request: TracedRequest) {
+    fn finish_span(&self, request: TracedRequest) {
         if let Some(traces) = &self.node_state.traces {
             traces.requested(request);
         }
     }
 
-    fn ready(&self) -> Readiness {
+    fn readiness(&self) -> Readiness {
         match self.node_state.why_not() {
             Some(reason) => Readiness::NotReady(reason),
             None => Readiness::Ready(self.node_state.warnings()),
@@ -464,11 +465,11 @@ impl ActiveMember {
     }
 
     /// What a PUT came to that left this entry.
-    pub(super) fn written(&self, key: &Key, created: bool, entry: &Entry) -> Written {
+    pub(super) fn written(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
         let time = self.expiry_time();
         let own =
             entry.siblings().iter().filter(|s| s.dot().writer == self.incarnation).max_by_key(|s| s.dot());
-        Written {
+        PutResponse {
             created,
             siblings: coordinator::visible_siblings(entry, time.now_ms).len(),
             etag: own.map(Sibling::etag).unwrap_or_default(),
@@ -478,9 +479,9 @@ impl ActiveMember {
     }
 
     /// What a DELETE came to that left this entry.
-    pub(super) fn deleted(&self, key: &Key, entry: &Entry) -> Deleted {
+    pub(super) fn deleted(&self, key: &Key, entry: &Entry) -> DeleteResponse {
         let siblings = coordinator::visible_siblings(entry, self.expiry_time().now_ms).len();
-        Deleted { siblings, context: self.mint_for_writer(key, entry, 0) }
+        DeleteResponse { siblings, context: self.mint_for_writer(key, entry, 0) }
     }
 
     pub(super) fn open_token(&self, key: &Key, text: &str) -> Result<ClientContext, ServiceError> {

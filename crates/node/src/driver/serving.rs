@@ -27,10 +27,10 @@ impl Node {
         systemd::follow(&self.node_state, draining.clone());
         let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
         let options = RouterOptions {
-            hosts: settings.hosts(),
-            tokens: settings.require_token,
-            ready_isolated: settings.ready_isolated,
-            secure: tls.is_some(),
+            allowed_hosts: settings.hosts(),
+            require_access_token: settings.require_token,
+            ready_when_isolated: settings.ready_isolated,
+            https: tls.is_some(),
             requests_max: settings.requests_max,
             body_bytes_max: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
             ..RouterOptions::default()
@@ -56,8 +56,8 @@ impl Node {
 fn connections(settings: &Settings, places: &Places) -> ServeOptions {
     ServeOptions {
         connections_max: places.connections,
-        connections_each_max: places.connections_each,
-        header_time_max: settings.connections_idle_max,
+        connections_per_address_max: places.connections_each,
+        header_timeout: settings.connections_idle_max,
         ..ServeOptions::default()
     }
 }
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_connection_outlives_that_of_a_proxy_unless_somebody_says_otherwise() {
-        let kept = |settings: &Settings| connections(settings, &limits::of(settings)).header_time_max;
+        let kept = |settings: &Settings| connections(settings, &limits::of(settings)).header_timeout;
         assert!(kept(&Settings::default()) >= 2 * KEPT_BY_PROXIES);
         let idle = Duration::from_secs(25);
         assert_eq!(kept(&Settings { connections_idle_max: idle, ..Settings::default() }), idle);

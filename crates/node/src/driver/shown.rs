@@ -7,7 +7,7 @@ use gossip::core::{MemberStatus, RemovedStatus, Status};
 use gossip::stability::MemberPair;
 use gossip::wire::WIRE_VERSION;
 use http_api::{
-    ClusterView, Forgetting, MemberView, Moment, NodeView, PairView, RemovedView, WaitsFor, may_differ,
+    ClusterView, GcBlockerView, GcView, MemberView, NodeView, PairView, RemovedView, UnixMillis, may_differ,
 };
 use model::hex::hex;
 use model::{Hlc, NodeId};
@@ -43,7 +43,7 @@ impl NodeState {
                 keys: 0,
                 tombstones: 0,
                 tree_bytes: 0,
-                forgetting: Forgetting::default(),
+                forgetting: GcView::default(),
                 scrub: None,
                 damage: self.damage.view(),
                 quarantine_bytes: 0,
@@ -84,9 +84,9 @@ impl NodeState {
 }
 
 /// Since when all members hold the same, and how old a difference may be, where there may be one. Who is alone agrees.
-fn agreement(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<Moment>, Option<u64>) {
+fn agreement(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<UnixMillis>, Option<u64>) {
     if members.len() == 1 {
-        return (Some(Moment(now_ms)), None);
+        return (Some(UnixMillis(now_ms)), None);
     }
     // The clock may have been set back since: then nobody knows how long ago that was.
     let is_past = |at: &u64| *at <= now_ms;
@@ -98,7 +98,7 @@ fn agreement(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<Mo
     let own = members.iter().find(|member| member.id == status.node);
     let may_differ =
         |member: &MemberView| own.is_none_or(|own| may_differ(member, own, members.len(), now_ms));
-    (Some(Moment(at)), members.iter().any(may_differ).then(|| now_ms - at))
+    (Some(UnixMillis(at)), members.iter().any(may_differ).then(|| now_ms - at))
 }
 
 fn pairs(status: &Status) -> Vec<PairView> {
@@ -108,21 +108,21 @@ fn pairs(status: &Status) -> Vec<PairView> {
     let view = |pair: &MemberPair| PairView {
         ids: [pair.first, pair.second].map(|id| id.to_string()),
         names: [name(pair.first), name(pair.second)],
-        last_identical: pair.synced_ms.map(Moment),
+        last_identical: pair.synced_ms.map(UnixMillis),
     };
     status.pairs.iter().map(view).collect()
 }
 
 fn removed_view(removed: &RemovedStatus) -> RemovedView {
     let RemovedStatus { id, name, removed_at: at, removed_by: by } = removed.clone();
-    RemovedView { id, name, at: Some(Moment(at.millis())), by }
+    RemovedView { id, name, at: Some(UnixMillis(at.millis())), by }
 }
 
-fn forgetting_view(status: &Status, waiting: TombstoneStats, now_ms: u64, refusals: &Refusals) -> Forgetting {
+fn forgetting_view(status: &Status, waiting: TombstoneStats, now_ms: u64, refusals: &Refusals) -> GcView {
     let forgetting = &status.gc;
-    let known = |at: Hlc| (at != Hlc::ZERO).then(|| Moment(at.millis()));
+    let known = |at: Hlc| (at != Hlc::ZERO).then(|| UnixMillis(at.millis()));
     let name = |id: NodeId| status.members.iter().find(|member| member.id == id).map(|m| m.name.clone());
-    let waits_for = forgetting.blocker.map(|waits| WaitsFor {
+    let waits_for = forgetting.blocker.map(|waits| GcBlockerView {
         id: waits.member,
         name: name(waits.member).unwrap_or_else(|| waits.member.to_string()),
         since: known(waits.since),
@@ -133,7 +133,7 @@ fn forgetting_view(status: &Status, waiting: TombstoneStats, now_ms: u64, refusa
     });
     // Where this node does not forget, a watermark that it has heard of holds nothing up.
     let lags = known(forgetting.watermark).filter(|_| forgetting.enabled);
-    Forgetting {
+    GcView {
         on: forgetting.enabled,
         watermark: known(forgetting.watermark),
         watermark_lag_ms: lags.map(|at| at.age_ms(now_ms)),
@@ -158,11 +158,11 @@ fn member_view(member: &MemberStatus, status: &Status, own_root: &str, refusals:
         name: member.name.clone(),
         liveness: member.state,
         leaving: member.leaving,
-        joined: member.joined_ms.map(Moment),
+        joined: member.joined_ms.map(UnixMillis),
         root: if own { Some(own_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
         // A node is identical to itself as of the moment it is asked.
-        last_identical: if own { Some(wall_ms()) } else { member.last_identical_ms }.map(Moment),
-        holds_until: member.complete_until_ms.map(Moment),
+        last_identical: if own { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
+        holds_until: member.complete_until_ms.map(UnixMillis),
         clock_ahead_ms: member.skew_ms,
         repair: member.session.map(|_| "running".to_owned()),
         refused: refusals.of(member.id),
@@ -208,16 +208,16 @@ mod tests {
     #[test]
     fn a_root_that_was_heard_long_ago_is_no_sign_of_agreement() {
         let (mut status, views) = three();
-        assert_eq!(agreement(&status, &views, NOW), (Some(Moment(NOW - 12_000)), None));
+        assert_eq!(agreement(&status, &views, NOW), (Some(UnixMillis(NOW - 12_000)), None));
         // Heartbeats of 3 go on, and no session has got through for five minutes.
         let at = NOW - 300_000;
         let mut old = views.clone();
-        (old[2].last_identical, old[2].holds_until) = (Some(Moment(at)), Some(Moment(at)));
+        (old[2].last_identical, old[2].holds_until) = (Some(UnixMillis(at)), Some(UnixMillis(at)));
         status.converged_ms = Some(at);
-        assert_eq!(agreement(&status, &old, NOW), (Some(Moment(at)), Some(300_000)));
+        assert_eq!(agreement(&status, &old, NOW), (Some(UnixMillis(at)), Some(300_000)));
         let mut refused = views;
         refused[2].refused = Some("the two speak no common wire version".into());
-        assert_eq!(agreement(&status, &refused, NOW), (Some(Moment(at)), Some(300_000)));
+        assert_eq!(agreement(&status, &refused, NOW), (Some(UnixMillis(at)), Some(300_000)));
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
             // By a clock that is wrong one has joined in the time to come.
             status.members[0].joined_ms = Some(NOW + 60_000);
         }
-        assert_eq!(agreement(&status, &views[..1], NOW), (Some(Moment(NOW)), None), "alone");
+        assert_eq!(agreement(&status, &views[..1], NOW), (Some(UnixMillis(NOW)), None), "alone");
     }
 
     /// What others have said goes on rising, or not, whatever this node makes of it: no alarm is to go off for that.
@@ -239,7 +239,10 @@ mod tests {
         status.gc.watermark = Hlc::new(4_000, 0);
         let view =
             |status: &Status| forgetting_view(status, TombstoneStats::default(), 9_000, &Refusals::default());
-        assert_eq!((view(&status).watermark, view(&status).watermark_lag_ms), (Some(Moment(4_000)), None));
+        assert_eq!(
+            (view(&status).watermark, view(&status).watermark_lag_ms),
+            (Some(UnixMillis(4_000)), None)
+        );
         status.gc.enabled = true;
         status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), since: Hlc::ZERO });
         status.gc.blocker_reason = Some(WaitsWhy::Silent);

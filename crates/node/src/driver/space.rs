@@ -124,7 +124,7 @@ impl Space {
     fn refusal(&self) -> ServiceError {
         let (free_bytes, kept_bytes) =
             (self.free.load(Ordering::Relaxed), self.threshold.load(Ordering::Relaxed));
-        ServiceError::DiskNearlyFull { free_bytes, kept_bytes }
+        ServiceError::DiskNearlyFull { free_bytes, reserved_bytes: kept_bytes }
     }
 
     /// Applies a measurement, given the setting `disk_kept_free`. Returns whether clients are now treated differently.
@@ -278,7 +278,7 @@ mod tests {
             let changed = space.update(disk(free, 0, 500, 0), Some(1_000));
             assert_eq!((changed, space.room().is_ok()), (changes, writes), "{free}");
         }
-        let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, kept_bytes: 9 });
+        let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, reserved_bytes: 9 });
         assert_eq!((space.update(disk(7, 0, 1, 0), Some(8)), space.room()), (true, full));
     }
 

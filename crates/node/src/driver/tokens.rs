@@ -12,7 +12,7 @@ use gossip::clock::ExpiryTime;
 use gossip::coordinator;
 use gossip::driver::requests::WriteOp;
 use http_api::{
-    Access, Moment, NewAccessToken, PutRequest, Rights, ServiceError, TokenRequest, WriteOptions,
+    Access, AccessTokenRequest, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
 };
 use model::{
     Hlc, HowMany, Key, Preconditions, RESERVED_PREFIX, Sibling, Tags, prefix_from_percent, prefix_to_percent,
@@ -72,14 +72,14 @@ fn key(name: &str) -> Option<Key> {
 }
 
 fn unknown() -> ServiceError {
-    ServiceError::BadToken {
+    ServiceError::BadAccessToken {
         reason: "this cluster does not know that access token: it has ended, or was revoked".into(),
     }
 }
 
 /// What a token allows now. Two of one name, made while the nodes that made them could not hear each other, hold both.
 pub(super) async fn access(service: &NodeService, text: &str) -> Result<Access, ServiceError> {
-    let token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadToken {
+    let token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
         reason: "that is no access token as `mangrove token new` makes them, or it was cut".into(),
     })?;
     let hash = token.hash();
@@ -88,7 +88,7 @@ pub(super) async fn access(service: &NodeService, text: &str) -> Result<Access, 
         let rights = Rights { admin: true, ..Rights::default() };
         return match operators.contains(&hash) {
             true => Ok(Access { name: Some(token.name), rights }),
-            false => Err(ServiceError::BadToken {
+            false => Err(ServiceError::BadAccessToken {
                 reason: "that access token is made from another cluster secret than this node has".into(),
             }),
         };
@@ -112,10 +112,10 @@ pub(super) async fn tokens(service: &NodeService) -> Result<Vec<http_api::Access
 
 pub(super) async fn make_token(
     service: &NodeService,
-    request: TokenRequest,
+    request: AccessTokenRequest,
 ) -> Result<NewAccessToken, ServiceError> {
-    let TokenRequest { name, rights, ttl } = request;
-    let exists = || ServiceError::TokenExists { name: name.clone() };
+    let AccessTokenRequest { name, rights, ttl } = request;
+    let exists = || ServiceError::AccessTokenExists { name: name.clone() };
     let key = key(&name).filter(|_| name != OPERATOR_NAME).ok_or_else(exists)?;
     let token = AccessToken::random(&name);
     let record = serde_json::to_vec(&Record::of(&token, &rights));
@@ -146,7 +146,7 @@ pub(super) async fn make_token(
 }
 
 pub(super) async fn revoke_token(service: &NodeService, name: &str) -> Result<(), ServiceError> {
-    let missing = || ServiceError::NoSuchToken { name: name.to_owned() };
+    let missing = || ServiceError::NoSuchAccessToken { name: name.to_owned() };
     let key = key(name).ok_or_else(missing)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let here = WriteOptions { conditions, ..WriteOptions::default() };
@@ -202,8 +202,8 @@ fn view(name: &str, sibling: &Sibling, time: ExpiryTime) -> Option<http_api::Acc
         read: texts(&read),
         write: texts(&write),
         admin,
-        made: Some(Moment(sibling.dot().hlc.millis())),
-        expires: time.to_wall_ms(sibling.expiry()).map(Moment),
+        made: Some(UnixMillis(sibling.dot().hlc.millis())),
+        expires: time.to_wall_ms(sibling.expiry()).map(UnixMillis),
     })
 }
 

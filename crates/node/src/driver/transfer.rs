@@ -149,7 +149,7 @@ pub async fn import(
     let mut importing = Importing {
         member,
         watermark,
-        is_ours: request.head.cluster == member.cluster,
+        is_ours: request.header.cluster == member.cluster,
         bring_back: request.bring_back || request.restore,
         restore: request.restore,
         dry_run: request.dry_run,

@@ -10,7 +10,7 @@ use std::time::Duration;
 use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
 use gossip::core::{CoreResponse, Event};
 use gossip::ranges::{self, LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
-use http_api::{CompareView, DifferView, PartView, ServiceError, TreePath};
+use http_api::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
 use merkle::{RangeDigest, SnapshotError, TokenPrefix};
 use model::{Key, NodeId, ShownHash};
 use storage::{SnapshotId, Store};
@@ -50,7 +50,7 @@ pub async fn tree(
     let (cluster, key) = (member.cluster, member.digest_key.clone());
     let (TreePart { count, hash }, parts, entries) =
         shown(held(member, range(path)?, ENTRIES_MAX, places).await?, &key.0);
-    Ok(TreeRange { cluster, node_id, node, path: path.shown(), count, hash, parts, entries })
+    Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
 }
 
 /// Where this member differs from another in one range, which that one is asked for.
@@ -59,7 +59,7 @@ pub async fn compare(
     peer: &str,
     path: TreePath,
     places: &Arc<Semaphore>,
-) -> Result<CompareView, ServiceError> {
+) -> Result<TreeComparison, ServiceError> {
     let of = range(path)?;
     let RepairBegun { peer, peer_id, .. } = member.peer_of(peer)?;
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: of });
@@ -71,11 +71,11 @@ pub async fn compare(
     Ok(compared(peer, path, own, *theirs))
 }
 
-fn compared(peer: String, path: TreePath, own: RangeSummary, theirs: RangeSummary) -> CompareView {
+fn compared(peer: String, path: TreePath, own: RangeSummary, theirs: RangeSummary) -> TreeComparison {
     let parts = own.subranges.iter().zip(&theirs.subranges);
-    let part = |(own, theirs): (&RangeDigest, &RangeDigest)| PartView {
-        own: own.count,
-        theirs: theirs.count,
+    let part = |(own, theirs): (&RangeDigest, &RangeDigest)| RangeComparison {
+        local_entries: own.count,
+        remote_entries: theirs.count,
         equal: own == theirs,
     };
     let all = part((&own.total, &theirs.total));
@@ -85,14 +85,14 @@ fn compared(peer: String, path: TreePath, own: RangeSummary, theirs: RangeSummar
             (own.into_iter().collect(), theirs.into_iter().collect());
         let keys: BTreeSet<&Key> = own.keys().chain(theirs.keys()).collect();
         let differs = keys.into_iter().filter(|key| own.get(*key) != theirs.get(*key));
-        let of = |key: &Key| DifferView {
+        let of = |key: &Key| KeyDifference {
             key: key.clone(),
-            own: own.contains_key(key),
-            theirs: theirs.contains_key(key),
+            on_local: own.contains_key(key),
+            on_remote: theirs.contains_key(key),
         };
         differs.map(of).collect()
     });
-    CompareView { peer, path, all, parts, differ }
+    TreeComparison { peer, path, total: all, parts, differing_keys: differ }
 }
 
 fn range(path: TreePath) -> Result<TokenPrefix, ServiceError> {

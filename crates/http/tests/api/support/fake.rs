@@ -17,66 +17,66 @@ use api::{KeyRange, RangeDeleted};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use http_api::{
-    Access, AccessToken, BatchRequest, Bell, ClusterView, CompareView, DeleteRequest, Deleted, Encoder,
-    Evicted, ExportStream, ImportRequest, Limits, ListPage, ListRequest, Moment, NewAccessToken, Outcomes,
-    PairView, ProblemKind, PutRequest, Read, ReadOptions, Readiness, Rights, SampleView, Service,
-    ServiceError, TokenRequest, TracedRequest, TreePath, Version, Watch, WatchRequest, WriteOptions, Written,
-    metric,
+    Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
+    DeleteRequest, DeleteResponse, Encoder, EventStream, EvictionView, ExportStream, GetResponse,
+    ImportRequest, Limits, ListPage, ListRequest, NewAccessToken, PairView, ProblemKind, PutRequest,
+    PutResponse, ReadOptions, Readiness, Rights, SampleView, Service, ServiceError, TracedRequest,
+    TreeComparison, TreePath, UnixMillis, Version, WatchRequest, WriteOptions, metric,
 };
 use model::{Dot, Hlc, HowMany, Key, NodeId, Preconditions, SpanRef, Tags, TraceParent, WriterId};
 use tokio::sync::watch;
 
-use super::sessions::{ended, running};
+use super::sessions::{aborted_session, running_session};
 use super::transfer;
-use members::members;
+use members::sample_cluster_view;
 
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Default)]
-pub struct Fake {
-    pub state: Mutex<State>,
+pub struct FakeService {
+    pub state: Mutex<FakeState>,
     pub not_ready: AtomicBool,
     /// Whether it warns while it is ready.
-    pub warns: AtomicBool,
+    pub has_warning: AtomicBool,
     /// An export ends with a failure.
-    pub export_breaks: AtomicBool,
+    pub export_fails: AtomicBool,
     /// The token `web` holds no more.
-    pub revoked: AtomicBool,
+    pub web_token_revoked: AtomicBool,
     /// Calls that reached the service.
-    pub calls: AtomicUsize,
+    pub call_count: AtomicUsize,
     /// Told at each write.
-    pub changed: watch::Sender<u64>,
+    pub change_notifier: watch::Sender<u64>,
 }
 
 #[derive(Default)]
-pub struct State {
+pub struct FakeState {
     pub entries: BTreeMap<Vec<u8>, Vec<Version>>,
     clock: u64,
-    pub fail: Option<Failure>,
+    pub failure: Option<InjectedFailure>,
     /// The options of the last write and the last read.
-    pub written: WriteOptions,
-    pub read: ReadOptions,
+    pub last_write_options: WriteOptions,
+    pub last_read_options: ReadOptions,
     /// The same of the last batch, and what becomes of its writes, if not what becomes of others.
-    pub batch: (HowMany, Option<Duration>),
-    pub batch_fails: Option<ServiceError>,
+    pub last_batch_options: (HowMany, Option<Duration>),
+    pub batch_write_error: Option<ServiceError>,
     /// What was asked for by POST: peers, and times of isolation.
-    pub repairs: Vec<String>,
-    pub drills: Vec<Duration>,
-    pub drills_refused: bool,
-    pub watches: Vec<WatchRequest>,
-    pub traced: Vec<TracedRequest>,
+    pub repair_requests: Vec<String>,
+    pub drill_requests: Vec<Duration>,
+    pub drills_disabled: bool,
+    pub watch_requests: Vec<WatchRequest>,
+    pub finished_spans: Vec<TracedRequest>,
 }
 
 #[derive(Clone)]
-pub enum Failure {
+pub enum InjectedFailure {
     Error(ServiceError),
     Panic,
     Hang,
 }
 
-impl Fake {
-    pub fn fail(&self, failure: Failure) {
-        self.state.lock().unwrap().fail = Some(failure);
+impl FakeService {
+    pub fn inject_failure(&self, failure: InjectedFailure) {
+        self.state.lock().unwrap().failure = Some(failure);
     }
 
     pub fn is_empty(&self) -> bool {
@@ -86,7 +86,7 @@ impl Fake {
     /// A concurrent write, as if it came from a peer.
     pub fn add_sibling(&self, key: &[u8], value: &[u8], content_type: Option<&str>) {
         let mut state = self.state.lock().unwrap();
-        let version = state.version(value.to_vec().into(), content_type.map(str::to_owned), None);
+        let version = state.new_version(value.to_vec().into(), content_type.map(str::to_owned), None);
         state.entries.entry(key.to_vec()).or_default().insert(0, version);
     }
 
@@ -95,17 +95,17 @@ impl Fake {
         state.entries.get(key).into_iter().flatten().map(|version| version.value.to_vec()).collect()
     }
 
-    async fn enter(&self) -> Result<(), ServiceError> {
-        self.calls.fetch_add(1, Ordering::SeqCst);
+    async fn start_call(&self) -> Result<(), ServiceError> {
+        self.call_count.fetch_add(1, Ordering::SeqCst);
         if self.not_ready.load(Ordering::SeqCst) {
             return Err(ServiceError::NotReady { reason: "This node has not joined a cluster yet.".into() });
         }
-        let failure = self.state.lock().unwrap().fail.clone();
+        let failure = self.state.lock().unwrap().failure.clone();
         match failure {
             None => Ok(()),
-            Some(Failure::Error(error)) => Err(error),
-            Some(Failure::Panic) => panic!("as the test asked"),
-            Some(Failure::Hang) => {
+            Some(InjectedFailure::Error(error)) => Err(error),
+            Some(InjectedFailure::Panic) => panic!("as the test asked"),
+            Some(InjectedFailure::Hang) => {
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 Ok(())
             }
@@ -113,8 +113,8 @@ impl Fake {
     }
 }
 
-impl State {
-    fn version(
+impl FakeState {
+    fn new_version(
         &mut self,
         value: bytes::Bytes,
         content_type: Option<String>,
@@ -126,42 +126,44 @@ impl State {
         Version { value, content_type, etag: format!("e{}", self.clock), dot, expires_ms }
     }
 
-    fn token(&self, key: &Key) -> String {
+    fn context_token(&self, key: &Key) -> String {
         format!("t:{}:{}", key.token().0, self.clock)
     }
 
     /// A service judges by the hashes of real siblings; here tags are enough.
-    fn judge(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
-        let shown = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
-        let names = |tags: &Tags, version: &Version| match tags {
+    fn check_preconditions(&self, key: &Key, conditions: &Preconditions) -> Result<(), ServiceError> {
+        let siblings = self.entries.get(key.as_bytes()).map_or(&[][..], Vec::as_slice);
+        let tags_match = |tags: &Tags, version: &Version| match tags {
             Tags::Any => true,
             Tags::These(tags) => tags.contains(&version.etag),
         };
-        let all = |tags: &Tags| !shown.is_empty() && shown.iter().all(|version| names(tags, version));
-        let none = |tags: &Tags| !shown.iter().any(|version| names(tags, version));
-        if conditions.if_match.as_ref().is_none_or(all) && conditions.if_none_match.as_ref().is_none_or(none)
+        let all_match =
+            |tags: &Tags| !siblings.is_empty() && siblings.iter().all(|version| tags_match(tags, version));
+        let none_match = |tags: &Tags| !siblings.iter().any(|version| tags_match(tags, version));
+        if conditions.if_match.as_ref().is_none_or(all_match)
+            && conditions.if_none_match.as_ref().is_none_or(none_match)
         {
             return Ok(());
         }
-        let etag = shown.first().map(|version| version.etag.clone());
-        let context = shown.is_empty().then(|| self.token(key));
-        Err(ServiceError::ConditionFailed { etag, siblings: shown.len(), context })
+        let etag = siblings.first().map(|version| version.etag.clone());
+        let context = siblings.is_empty().then(|| self.context_token(key));
+        Err(ServiceError::ConditionFailed { etag, siblings: siblings.len(), context })
     }
 
     /// Removes what the token covers, or all.
-    fn replace(&mut self, key: &Key, token: Option<String>) -> Result<(), ServiceError> {
-        let upto = match token {
+    fn remove_covered(&mut self, key: &Key, context_token: Option<String>) -> Result<(), ServiceError> {
+        let seen_clock = match context_token {
             None => self.clock,
-            Some(token) => {
-                let bound = token.strip_prefix(&format!("t:{}:", key.token().0));
-                bound.and_then(|clock| clock.parse().ok()).ok_or(ServiceError::BadContext {
+            Some(context_token) => {
+                let clock_text = context_token.strip_prefix(&format!("t:{}:", key.token().0));
+                clock_text.and_then(|clock| clock.parse().ok()).ok_or(ServiceError::BadContext {
                     reason: "This token was not made for this key.".into(),
                 })?
             }
         };
-        let covered = 1_700_000_000_000 + upto;
+        let covered_ms = 1_700_000_000_000 + seen_clock;
         let siblings = self.entries.entry(key.as_bytes().to_vec()).or_default();
-        siblings.retain(|version| version.dot.hlc.millis() > covered);
+        siblings.retain(|version| version.dot.hlc.millis() > covered_ms);
         Ok(())
     }
 }
@@ -177,153 +179,156 @@ fn leave_view(state: LeaveState) -> Leave {
     }
 }
 
-fn token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
-    let made = 1_700_000_000_000;
+fn access_token_view(name: &str, ttl: Option<Duration>) -> AccessToken {
+    let created_ms = 1_700_000_000_000;
     AccessToken {
         name: name.to_owned(),
         read: vec!["app/".to_owned()],
         write: vec![String::new()],
         admin: false,
-        made: Some(Moment(made)),
-        expires: ttl.map(|ttl| Moment(made + u64::try_from(ttl.as_millis()).unwrap())),
+        made: Some(UnixMillis(created_ms)),
+        expires: ttl.map(|ttl| UnixMillis(created_ms + u64::try_from(ttl.as_millis()).unwrap())),
     }
 }
 
-impl Service for Fake {
-    async fn put(&self, request: PutRequest) -> Result<Written, ServiceError> {
-        self.enter().await?;
+impl Service for FakeService {
+    async fn put(&self, request: PutRequest) -> Result<PutResponse, ServiceError> {
+        self.start_call().await?;
         let mut state = self.state.lock().unwrap();
-        let before = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
+        let previous_count = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
         if request.ttl.is_some_and(|ttl| ttl.is_zero()) {
             return Err(ServiceError::BadTtl { reason: "a value cannot live for 0s".into() });
         }
-        state.judge(&request.key, &request.options.conditions)?;
-        state.written = request.options;
+        state.check_preconditions(&request.key, &request.options.conditions)?;
+        state.last_write_options = request.options;
         if !request.add {
-            state.replace(&request.key, request.context)?;
+            state.remove_covered(&request.key, request.context)?;
         }
-        let version = state.version(request.value, request.content_type, request.ttl);
+        let version = state.new_version(request.value, request.content_type, request.ttl);
         let (etag, expires_ms) = (version.etag.clone(), version.expires_ms);
-        let token = state.token(&request.key);
+        let context_token = state.context_token(&request.key);
         let siblings = state.entries.entry(request.key.as_bytes().to_vec()).or_default();
         siblings.insert(0, version);
         let siblings = siblings.len();
-        let context = (siblings == 1).then_some(token);
-        self.changed.send_modify(|changes| *changes += 1);
-        Ok(Written { created: before == 0, siblings, etag, context, expires_ms })
+        let context = (siblings == 1).then_some(context_token);
+        self.change_notifier.send_modify(|count| *count += 1);
+        Ok(PutResponse { created: previous_count == 0, siblings, etag, context, expires_ms })
     }
 
-    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<Read>, ServiceError> {
-        self.enter().await?;
+    async fn get(&self, key: Key, options: ReadOptions) -> Result<Option<GetResponse>, ServiceError> {
+        self.start_call().await?;
         let mut state = self.state.lock().unwrap();
-        state.read = options;
-        let found = state.entries.get(key.as_bytes());
-        Ok(found.map(|siblings| Read { siblings: siblings.clone(), context: Some(state.token(&key)) }))
+        state.last_read_options = options;
+        let entry = state.entries.get(key.as_bytes());
+        Ok(entry.map(|siblings| GetResponse {
+            siblings: siblings.clone(),
+            context: Some(state.context_token(&key)),
+        }))
     }
 
-    async fn delete(&self, request: DeleteRequest) -> Result<Deleted, ServiceError> {
-        self.enter().await?;
+    async fn delete(&self, request: DeleteRequest) -> Result<DeleteResponse, ServiceError> {
+        self.start_call().await?;
         let mut state = self.state.lock().unwrap();
-        state.judge(&request.key, &request.options.conditions)?;
-        state.written = request.options;
-        state.replace(&request.key, request.context)?;
+        state.check_preconditions(&request.key, &request.options.conditions)?;
+        state.last_write_options = request.options;
+        state.remove_covered(&request.key, request.context)?;
         let siblings = state.entries.get(request.key.as_bytes()).map_or(0, Vec::len);
-        self.changed.send_modify(|changes| *changes += 1);
-        Ok(Deleted { siblings, context: (siblings == 0).then(|| state.token(&request.key)) })
+        self.change_notifier.send_modify(|count| *count += 1);
+        Ok(DeleteResponse { siblings, context: (siblings == 0).then(|| state.context_token(&request.key)) })
     }
 
     async fn list(&self, request: ListRequest) -> Result<ListPage, ServiceError> {
-        self.enter().await?;
-        Ok(self.listed(&request))
+        self.start_call().await?;
+        Ok(self.list_page(&request))
     }
 
     async fn count(&self, range: KeyRange) -> Result<u64, ServiceError> {
-        self.enter().await?;
-        Ok(self.within(&range).len() as u64)
+        self.start_call().await?;
+        Ok(self.live_keys_in(&range).len() as u64)
     }
 
     async fn delete_range(&self, range: KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        self.enter().await?;
-        self.range_deleted(&range, limit).await
+        self.start_call().await?;
+        self.apply_range_delete(&range, limit).await
     }
 
-    async fn batch(&self, request: BatchRequest) -> Result<Outcomes, ServiceError> {
-        self.enter().await?;
-        self.state.lock().unwrap().batch = (request.w, request.timeout);
-        Ok(self.done(request).await)
+    async fn batch(&self, request: BatchRequest) -> Result<BatchOutcomes, ServiceError> {
+        self.start_call().await?;
+        self.state.lock().unwrap().last_batch_options = (request.w, request.timeout);
+        Ok(self.apply_batch(request).await)
     }
 
-    async fn watch(&self, request: WatchRequest) -> Result<Watch, ServiceError> {
-        self.enter().await?;
-        self.state.lock().unwrap().watches.push(request);
+    async fn watch(&self, request: WatchRequest) -> Result<EventStream, ServiceError> {
+        self.start_call().await?;
+        self.state.lock().unwrap().watch_requests.push(request);
         Ok(iter(["event: one\n\n".into(), "event: two\n\n".into()]).boxed())
     }
 
-    async fn changes(&self, _: Key) -> Result<Bell, ServiceError> {
-        self.enter().await?;
-        let rings = unfold(self.changed.subscribe(), |mut changed| async {
-            changed.changed().await.is_ok().then_some(((), changed))
+    async fn watch_key(&self, _: Key) -> Result<ChangeStream, ServiceError> {
+        self.start_call().await?;
+        let changes = unfold(self.change_notifier.subscribe(), |mut receiver| async {
+            receiver.changed().await.is_ok().then_some(((), receiver))
         });
-        Ok(rings.boxed())
+        Ok(changes.boxed())
     }
 
-    async fn tree(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
-        self.enter().await?;
+    async fn tree_range(&self, path: TreePath) -> Result<api::TreeRange, ServiceError> {
+        self.start_call().await?;
         Ok(transfer::tree(path, self.state.lock().unwrap().entries.keys()))
     }
 
-    async fn compare(&self, peer: String, path: TreePath) -> Result<CompareView, ServiceError> {
-        self.enter().await?;
+    async fn compare(&self, peer: String, path: TreePath) -> Result<TreeComparison, ServiceError> {
+        self.start_call().await?;
         Ok(transfer::compare(peer, path, self.state.lock().unwrap().entries.keys()))
     }
 
     async fn export(&self, prefix: Vec<u8>) -> Result<ExportStream, ServiceError> {
-        self.enter().await?;
-        Ok(transfer::export(prefix, self.export_breaks.load(Ordering::SeqCst)))
+        self.start_call().await?;
+        Ok(transfer::build_export(prefix, self.export_fails.load(Ordering::SeqCst)))
     }
 
     async fn import(&self, request: ImportRequest) -> Result<Imported, ServiceError> {
-        self.enter().await?;
+        self.start_call().await?;
         Ok(transfer::import(&request))
     }
 
-    async fn access(&self, token: &str) -> Result<Access, ServiceError> {
-        let rights = match token {
+    async fn authenticate(&self, access_token: &str) -> Result<Access, ServiceError> {
+        let rights = match access_token {
             "root" => Rights { admin: true, ..Rights::default() },
-            "web" if !self.revoked.load(Ordering::SeqCst) => {
+            "web" if !self.web_token_revoked.load(Ordering::SeqCst) => {
                 Rights { read: vec![b"app/".to_vec()], write: vec![b"app/web/".to_vec()], admin: false }
             }
             "none" => Rights::default(),
-            _ => return Err(ServiceError::BadToken { reason: "nobody has made that token".into() }),
+            _ => return Err(ServiceError::BadAccessToken { reason: "nobody has made that token".into() }),
         };
-        Ok(Access { name: Some(token.to_owned()), rights })
+        Ok(Access { name: Some(access_token.to_owned()), rights })
     }
 
-    async fn tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
-        self.enter().await?;
-        Ok(vec![token_view("web", None)])
+    async fn list_access_tokens(&self) -> Result<Vec<AccessToken>, ServiceError> {
+        self.start_call().await?;
+        Ok(vec![access_token_view("web", None)])
     }
 
-    async fn make_token(&self, request: TokenRequest) -> Result<NewAccessToken, ServiceError> {
-        self.enter().await?;
+    async fn create_access_token(&self, request: AccessTokenRequest) -> Result<NewAccessToken, ServiceError> {
+        self.start_call().await?;
         if request.name == "web" {
-            return Err(ServiceError::TokenExists { name: request.name });
+            return Err(ServiceError::AccessTokenExists { name: request.name });
         }
-        let view = token_view(&request.name, request.ttl);
+        let view = access_token_view(&request.name, request.ttl);
         Ok(NewAccessToken { view, token: "the-secret".into() })
     }
 
-    async fn revoke_token(&self, name: String) -> Result<(), ServiceError> {
-        self.enter().await?;
-        if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchToken { name }) }
+    async fn revoke_access_token(&self, name: String) -> Result<(), ServiceError> {
+        self.start_call().await?;
+        if name == "web" { Ok(()) } else { Err(ServiceError::NoSuchAccessToken { name }) }
     }
 
-    async fn cluster(&self) -> ClusterView {
-        members(self.state.lock().unwrap().entries.len() as u64)
+    async fn cluster_view(&self) -> ClusterView {
+        sample_cluster_view(self.state.lock().unwrap().entries.len() as u64)
     }
 
-    fn pairs(&self) -> Vec<PairView> {
-        members::pairs()
+    fn member_pairs(&self) -> Vec<PairView> {
+        members::sample_pairs()
     }
 
     async fn repairs(&self) -> Repairs {
@@ -339,7 +344,7 @@ impl Service for Fake {
             node: "a".into(),
             node_id: NodeId(1),
             now_ms: 1_700_000_001_000,
-            repairs: vec![running(), ended()],
+            repairs: vec![running_session(), aborted_session()],
             checks: 7,
             outcomes: BTreeMap::from([("identical".to_owned(), 7), ("failed".to_owned(), 2)]),
             failures: BTreeMap::from([("timed out".to_owned(), 2)]),
@@ -355,13 +360,13 @@ impl Service for Fake {
         }
     }
 
-    async fn measure(&self, page: &mut Encoder) {
-        page.one(&metric::FLUSH_AGE, 1.5);
+    async fn write_metrics(&self, encoder: &mut Encoder) {
+        encoder.write_value(&metric::FLUSH_AGE, 1.5);
     }
 
-    async fn repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
-        self.enter().await?;
-        self.state.lock().unwrap().repairs.push(peer.clone());
+    async fn start_repair(&self, peer: String) -> Result<RepairBegun, ServiceError> {
+        self.start_call().await?;
+        self.state.lock().unwrap().repair_requests.push(peer.clone());
         match peer.as_str() {
             "a" => Err(ServiceError::NotAPeer { name: peer }),
             "b" => Ok(RepairBegun { peer, peer_id: NodeId(2), since_ms: 1_700_000_000_000 }),
@@ -369,83 +374,86 @@ impl Service for Fake {
             _ => Err(ServiceError::NoSuchMember {
                 name: peer,
                 members: vec!["a".into(), "b".into()],
-                removed: None,
+                removal_notice: None,
             }),
         }
     }
 
-    async fn leaving(&self) -> Result<Leave, ServiceError> {
-        self.enter().await?;
+    async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        self.start_call().await?;
         Ok(leave_view(LeaveState::Member))
     }
 
     async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        self.enter().await?;
+        self.start_call().await?;
         Ok(leave_view(if force { LeaveState::Left } else { LeaveState::Leaving }))
     }
 
-    async fn evict(&self, member: String, force: bool) -> Result<Evicted, ServiceError> {
-        self.enter().await?;
+    async fn evict(&self, member: String, force: bool) -> Result<EvictionView, ServiceError> {
+        self.start_call().await?;
         if !force {
             let detail = format!("{member} answers. Stop it first.");
-            return Err(ServiceError::ActRefused { why: ProblemKind::MemberAnswers, detail });
+            return Err(ServiceError::AdminActionRefused { kind: ProblemKind::MemberReachable, detail });
         }
-        Ok(Evicted {
+        Ok(EvictionView {
             member,
             member_id: NodeId(2),
             forced: true,
             promised: None,
             needed: None,
-            last_identical: Some(Moment(1_700_000_000_000)),
+            last_identical: Some(UnixMillis(1_700_000_000_000)),
             detail: "It is gone.".into(),
         })
     }
 
     fn history(&self) -> Vec<SampleView> {
-        vec![SampleView { at_ms: 1_700_000_000_000, members: 2, ..SampleView::default() }]
+        vec![SampleView { at_ms: 1_700_000_000_000, member_count: 2, ..SampleView::default() }]
     }
 
-    fn stopping(&self) -> impl Future<Output = ()> + Send + 'static {
+    fn wait_for_shutdown(&self) -> impl Future<Output = ()> + Send + 'static {
         std::future::pending()
     }
 
     fn drills(&self) -> Drills {
         let state = self.state.lock().unwrap();
-        let time = state.drills.last().map(|time| u64::try_from(time.as_millis()).unwrap());
+        let duration_ms =
+            state.drill_requests.last().map(|duration_ms| u64::try_from(duration_ms.as_millis()).unwrap());
         Drills {
             node: "a".into(),
-            allowed: !state.drills_refused,
-            isolated_until_ms: time.map(|time| 1_700_000_000_000 + time),
-            remaining_ms: time,
+            allowed: !state.drills_disabled,
+            isolated_until_ms: duration_ms.map(|duration_ms| 1_700_000_000_000 + duration_ms),
+            remaining_ms: duration_ms,
         }
     }
 
-    fn isolate(&self, time: Duration) -> Result<Drills, ServiceError> {
-        if self.state.lock().unwrap().drills_refused {
+    fn isolate(&self, duration: Duration) -> Result<Drills, ServiceError> {
+        if self.state.lock().unwrap().drills_disabled {
             return Err(ServiceError::DrillsNotAllowed);
         }
-        self.state.lock().unwrap().drills.push(time);
+        self.state.lock().unwrap().drill_requests.push(duration);
         Ok(self.drills())
     }
 
-    fn agreed(&self) -> Option<u64> {
+    fn majority_sync_time_ms(&self) -> Option<u64> {
         Some(1_700_000_000_000)
     }
 
-    fn span(&self, above: Option<TraceParent>) -> Option<SpanRef> {
-        above.filter(|above| above.sampled).map(|above| SpanRef { span: 7.try_into().unwrap(), ..above.span })
+    fn start_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        parent
+            .filter(|parent| parent.sampled)
+            .map(|parent| SpanRef { span: 7.try_into().unwrap(), ..parent.span })
     }
 
-    fn traced(&self, request: TracedRequest) {
-        self.state.lock().unwrap().traced.push(request);
+    fn finish_span(&self, request: TracedRequest) {
+        self.state.lock().unwrap().finished_spans.push(request);
     }
 
-    fn ready(&self) -> Readiness {
+    fn readiness(&self) -> Readiness {
         if self.not_ready.load(Ordering::SeqCst) {
             return Readiness::NotReady("This node has not joined a cluster yet.".into());
         }
-        let warns = self.warns.load(Ordering::SeqCst);
-        Readiness::Ready(if warns { vec![members::isolated()] } else { Vec::new() })
+        let has_warning = self.has_warning.load(Ordering::SeqCst);
+        Readiness::Ready(if has_warning { vec![members::isolated_warning()] } else { Vec::new() })
     }
 
     fn limits(&self) -> Limits {

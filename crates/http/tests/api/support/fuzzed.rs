@@ -6,47 +6,47 @@ use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use tokio::time::timeout;
 
-use super::Api;
+use super::TestApi;
 
 /// Answers that go on are heard for so long, by a clock that waits for nobody.
-const HEARD: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request as it is written, without its framing: `METHOD TARGET`, headers a line each, an empty line, the body. It is
 /// refused as the API refuses, and then nothing is stored; or it is answered.
-pub fn request(data: &[u8]) {
-    let Some(request) = read(data) else { return };
+pub fn fuzz_request(data: &[u8]) {
+    let Some(request) = parse_request(data) else { return };
     let is_page = request.uri().path() == "/" || request.uri().path().starts_with("/dashboard");
     let has_body = request.method() != "HEAD";
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(async {
-        let api = Api::new();
-        let Ok(answer) = timeout(HEARD, api.send(request)).await else { return };
-        assert_ne!(answer.status, StatusCode::INTERNAL_SERVER_ERROR, "{}", answer.text());
-        if answer.status.as_u16() < 400 {
+        let api = TestApi::new();
+        let Ok(response) = timeout(RESPONSE_TIMEOUT, api.send(request)).await else { return };
+        assert_ne!(response.status, StatusCode::INTERNAL_SERVER_ERROR, "{}", response.text());
+        if response.status.as_u16() < 400 {
             return;
         }
-        assert!(api.fake.is_empty(), "{}: {}", answer.status, answer.text());
+        assert!(api.fake.is_empty(), "{}: {}", response.status, response.text());
         if has_body && !is_page {
-            let document = answer.json();
-            assert_eq!(answer.header("content-type"), Some("application/problem+json"));
-            assert_eq!(document["status"], answer.status.as_u16());
+            let document = response.json();
+            assert_eq!(response.header("content-type"), Some("application/problem+json"));
+            assert_eq!(document["status"], response.status.as_u16());
             assert!(document["detail"].as_str().is_some_and(|detail| detail.len() > 10), "{document}");
         }
     });
 }
 
 /// None for what no HTTP library would hand on.
-fn read(data: &[u8]) -> Option<Request<Body>> {
-    let (head, body) = match data.windows(2).position(|two| two == b"\n\n") {
-        Some(end) => (&data[..end], &data[end + 2..]),
+fn parse_request(data: &[u8]) -> Option<Request<Body>> {
+    let (head, body) = match data.windows(2).position(|window| window == b"\n\n") {
+        Some(head_len) => (&data[..head_len], &data[head_len + 2..]),
         None => (data, &[][..]),
     };
     let mut lines = head.split(|byte| *byte == b'\n');
-    let mut first = lines.next()?.splitn(2, |byte| *byte == b' ');
-    let mut request = Request::builder().method(first.next()?).uri(first.next()?);
+    let mut request_line = lines.next()?.splitn(2, |byte| *byte == b' ');
+    let mut request = Request::builder().method(request_line.next()?).uri(request_line.next()?);
     for line in lines {
-        let at = line.iter().position(|byte| *byte == b':')?;
-        request = request.header(&line[..at], line[at + 1..].trim_ascii());
+        let colon = line.iter().position(|byte| *byte == b':')?;
+        request = request.header(&line[..colon], line[colon + 1..].trim_ascii());
     }
     request.header(header::CONTENT_LENGTH, body.len()).body(Body::from(body.to_vec())).ok()
 }

@@ -2,56 +2,57 @@
 
 use api::{KeyRange, RangeDeleted, Show};
 use http_api::{
-    BatchRequest, Got, ListItem, ListPage, ListRequest, ListRow, Operation, Outcome, Outcomes, ReadOptions,
-    Service, ServiceError,
+    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, ListItem, ListPage,
+    ListRequest, ListRow, ReadOptions, Service, ServiceError,
 };
 use model::Key;
 
-use super::Fake;
+use super::FakeService;
 
-impl Fake {
+impl FakeService {
     /// The live keys of a range.
-    pub fn within(&self, range: &KeyRange) -> Vec<Vec<u8>> {
+    pub fn live_keys_in(&self, range: &KeyRange) -> Vec<Vec<u8>> {
         let state = self.state.lock().unwrap();
-        let is_within = |key: &Vec<u8>| {
+        let is_in_range = |key: &Vec<u8>| {
             key.starts_with(&range.prefix)
                 && range.start.as_ref().is_none_or(|start| key >= start)
                 && range.end.as_ref().is_none_or(|end| key < end)
         };
-        let live = state.entries.iter().filter(|(key, siblings)| !siblings.is_empty() && is_within(key));
+        let live = state.entries.iter().filter(|(key, siblings)| !siblings.is_empty() && is_in_range(key));
         live.map(|(key, _)| key.clone()).collect()
     }
 
-    pub fn listed(&self, request: &ListRequest) -> ListPage {
-        let mut keys = self.within(&request.range);
+    pub fn list_page(&self, request: &ListRequest) -> ListPage {
+        let mut keys = self.live_keys_in(&request.range);
         if request.reverse {
             keys.reverse();
         }
-        let (mut page, mut last) = (ListPage::default(), None);
-        for name in keys {
-            let row = self.row(&name, request);
+        let (mut page, mut last_key) = (ListPage::default(), None);
+        for key_bytes in keys {
+            let row = self.list_row(&key_bytes, request);
             if page.rows.last() == Some(&row) {
                 continue;
             }
             if page.rows.len() == request.limit {
-                page.next = if request.reverse { last } else { Key::new(name).ok() };
+                page.next = if request.reverse { last_key } else { Key::new(key_bytes).ok() };
                 break;
             }
-            last = match &row {
-                ListRow::Key(key, _) | ListRow::Folder(key) => Some(key.clone()),
+            last_key = match &row {
+                ListRow::Key(key, _) | ListRow::CommonPrefix(key) => Some(key.clone()),
             };
             page.rows.push(row);
         }
         page
     }
 
-    fn row(&self, name: &[u8], request: &ListRequest) -> ListRow {
-        let (from, delimiter) = (request.range.prefix.len(), &request.delimiter);
-        let at = (from..name.len()).find(|at| !delimiter.is_empty() && name[*at..].starts_with(delimiter));
-        if let Some(at) = at {
-            return ListRow::Folder(Key::new(name[..at + delimiter.len()].to_vec()).unwrap());
+    fn list_row(&self, key_bytes: &[u8], request: &ListRequest) -> ListRow {
+        let (prefix_len, delimiter) = (request.range.prefix.len(), &request.delimiter);
+        let offset = (prefix_len..key_bytes.len())
+            .find(|offset| !delimiter.is_empty() && key_bytes[*offset..].starts_with(delimiter));
+        if let Some(offset) = offset {
+            return ListRow::CommonPrefix(Key::new(key_bytes[..offset + delimiter.len()].to_vec()).unwrap());
         }
-        let siblings = self.state.lock().unwrap().entries[name].clone();
+        let siblings = self.state.lock().unwrap().entries[key_bytes].clone();
         let winner = &siblings[0];
         let item = (request.show != Show::Keys).then(|| ListItem {
             size: winner.value.len() as u64,
@@ -62,35 +63,45 @@ impl Fake {
             siblings: siblings.len(),
             expires_ms: winner.expires_ms,
         });
-        ListRow::Key(Key::new(name.to_vec()).unwrap(), item)
+        ListRow::Key(Key::new(key_bytes.to_vec()).unwrap(), item)
     }
 
-    pub async fn range_deleted(&self, range: &KeyRange, limit: u64) -> Result<RangeDeleted, ServiceError> {
-        let keys = self.within(range);
+    pub async fn apply_range_delete(
+        &self,
+        range: &KeyRange,
+        limit: u64,
+    ) -> Result<RangeDeleted, ServiceError> {
+        let keys = self.live_keys_in(range);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let next = keys.get(limit).map(|next| Key::new(next.clone()).unwrap());
-        let gone: Vec<_> = keys.into_iter().take(limit).collect();
-        for key in &gone {
+        let deleted: Vec<_> = keys.into_iter().take(limit).collect();
+        for key in &deleted {
             self.state.lock().unwrap().entries.get_mut(key).unwrap().clear();
         }
-        Ok(RangeDeleted { keys: gone.len() as u64, next })
+        Ok(RangeDeleted { keys: deleted.len() as u64, next })
     }
 
-    pub async fn done(&self, request: BatchRequest) -> Outcomes {
+    pub async fn apply_batch(&self, request: BatchRequest) -> BatchOutcomes {
         let mut outcomes = Vec::new();
-        let fails = self.state.lock().unwrap().batch_fails.clone();
-        let written = |outcome| fails.clone().map_or(Ok(outcome), Err);
+        let write_error = self.state.lock().unwrap().batch_write_error.clone();
+        let inject_write_error = |outcome| write_error.clone().map_or(Ok(outcome), Err);
         for operation in request.operations {
             outcomes.push(match operation {
-                Operation::Put(request) => self.put(request).await.map(Outcome::Put).and_then(written),
-                Operation::Delete(request) => {
-                    self.delete(request).await.map(Outcome::Delete).and_then(written)
+                BatchOperation::Put(request) => {
+                    self.put(request).await.map(BatchOutcome::Put).and_then(inject_write_error)
                 }
-                Operation::Get(key) => self.get(key, ReadOptions::default()).await.map(|read| {
-                    let Some(read) = read else { return Outcome::Get(Got::default()) };
+                BatchOperation::Delete(request) => {
+                    self.delete(request).await.map(BatchOutcome::Delete).and_then(inject_write_error)
+                }
+                BatchOperation::Get(key) => self.get(key, ReadOptions::default()).await.map(|read| {
+                    let Some(read) = read else { return BatchOutcome::Get(BatchGetResponse::default()) };
                     let siblings = read.siblings.len();
                     let context = read.context.filter(|_| siblings < 2);
-                    Outcome::Get(Got { winner: read.siblings.into_iter().next(), siblings, context })
+                    BatchOutcome::Get(BatchGetResponse {
+                        winner: read.siblings.into_iter().next(),
+                        siblings,
+                        context,
+                    })
                 }),
             });
         }

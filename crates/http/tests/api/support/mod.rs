@@ -2,9 +2,9 @@
 
 pub mod fake;
 pub mod fuzzed;
+pub mod raw_http;
 pub mod sessions;
 pub mod transfer;
-pub mod wire;
 
 use std::sync::Arc;
 
@@ -15,36 +15,36 @@ use bytes::Bytes;
 use tower::ServiceExt;
 
 #[allow(unused_imports, reason = "a fuzz target needs less of it")]
-pub use fake::{Failure, Fake, VALUE_BYTES_MAX};
+pub use fake::{FakeService, InjectedFailure, VALUE_BYTES_MAX};
 
 /// The router before a fake, without a socket.
-pub struct Api {
-    pub fake: Arc<Fake>,
+pub struct TestApi {
+    pub fake: Arc<FakeService>,
     pub router: Router,
 }
 
-pub struct Answer {
+pub struct TestResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Api {
+impl TestApi {
     pub fn new() -> Self {
-        Self::with(http_api::RouterOptions::default())
+        Self::with_options(http_api::RouterOptions::default())
     }
 
-    pub fn with(options: http_api::RouterOptions) -> Self {
-        let fake = Arc::new(Fake::default());
+    pub fn with_options(options: http_api::RouterOptions) -> Self {
+        let fake = Arc::new(FakeService::default());
         let router = http_api::router(Arc::clone(&fake), options);
-        Api { fake, router }
+        TestApi { fake, router }
     }
 
-    pub async fn send(&self, mut request: Request<Body>) -> Answer {
+    pub async fn send(&self, mut request: Request<Body>) -> TestResponse {
         request.headers_mut().entry(header::HOST).or_insert(HeaderValue::from_static("localhost"));
         let response = self.router.clone().oneshot(request).await.unwrap();
         let (parts, body) = response.into_parts();
-        Answer {
+        TestResponse {
             status: parts.status,
             headers: parts.headers,
             body: to_bytes(body, usize::MAX).await.unwrap(),
@@ -57,7 +57,7 @@ impl Api {
         target: &str,
         headers: &[(&str, &str)],
         body: impl Into<Body>,
-    ) -> Answer {
+    ) -> TestResponse {
         let mut request = Request::builder().method(method).uri(target);
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -65,16 +65,16 @@ impl Api {
         self.send(request.body(body.into()).unwrap()).await
     }
 
-    pub async fn put(&self, target: &str, body: &'static str) -> Answer {
+    pub async fn put(&self, target: &str, body: &'static str) -> TestResponse {
         self.call("PUT", target, &[], body).await
     }
 
-    pub async fn get(&self, target: &str) -> Answer {
+    pub async fn get(&self, target: &str) -> TestResponse {
         self.call("GET", target, &[], "").await
     }
 }
 
-impl Answer {
+impl TestResponse {
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
@@ -88,17 +88,17 @@ impl Answer {
     }
 
     /// Asserts that this is a whole problem document of this kind.
-    pub fn is_problem(&self, status: u16, slug: &str) -> serde_json::Value {
+    pub fn assert_problem(&self, status: u16, slug: &str) -> serde_json::Value {
         assert_eq!(self.status.as_u16(), status, "{slug}: {}", String::from_utf8_lossy(&self.body));
         assert_eq!(self.header("content-type"), Some("application/problem+json"));
         let document = self.json();
-        check_document(&document, status, slug);
+        assert_problem_document(&document, status, slug);
         document
     }
 }
 
 /// Asserts that a problem document is whole and of this kind.
-pub fn check_document(document: &serde_json::Value, status: u16, slug: &str) {
+pub fn assert_problem_document(document: &serde_json::Value, status: u16, slug: &str) {
     assert_eq!(document["type"], format!("urn:mangrove:problem:{slug}"));
     assert_eq!(document["status"], status);
     assert!(!document["title"].as_str().unwrap().is_empty());

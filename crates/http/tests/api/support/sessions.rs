@@ -1,10 +1,10 @@
 //! What the service in memory tells of sessions, and of deletes that wait.
 
 use api::{RepairMethod, RepairOutcome, RepairPhase, RepairSession, WaitingTombstones, WaitsWhy};
-use http_api::{Forgetting, Moment, WaitsFor};
+use http_api::{GcBlockerView, GcView, UnixMillis};
 use model::NodeId;
 
-pub fn running() -> RepairSession {
+pub fn running_session() -> RepairSession {
     RepairSession {
         id: "0000000000000001-9".into(),
         peer: "b".into(),
@@ -34,7 +34,7 @@ pub fn running() -> RepairSession {
     }
 }
 
-pub fn ended() -> RepairSession {
+pub fn aborted_session() -> RepairSession {
     RepairSession {
         id: "0000000000000002-4".into(),
         initiated: false,
@@ -47,19 +47,19 @@ pub fn ended() -> RepairSession {
         reason: String::new(),
         rate_bytes_per_second: 0,
         remaining_ms: None,
-        ..running()
+        ..running_session()
     }
 }
 
-pub fn forgetting() -> Forgetting {
-    Forgetting {
+pub fn sample_gc_view() -> GcView {
+    GcView {
         on: true,
-        watermark: Some(Moment(1_700_000_000_000)),
+        watermark: Some(UnixMillis(1_700_000_000_000)),
         watermark_lag_ms: Some(21_500),
-        waits_for: Some(WaitsFor {
+        waits_for: Some(GcBlockerView {
             id: NodeId(2),
             name: "b".into(),
-            since: Some(Moment(1_700_000_003_250)),
+            since: Some(UnixMillis(1_700_000_003_250)),
             why: Some(WaitsWhy::Slow),
         }),
         horizon: None,

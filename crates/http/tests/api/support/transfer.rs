@@ -2,38 +2,48 @@
 
 use api::{Imported, Refused, TreeEntry, TreePart, TreeRange};
 use futures_util::{StreamExt, stream};
-use http_api::{CompareView, DifferView, ExportStream, ImportRequest, PartView, ServiceError, TreePath};
+use http_api::{
+    ExportStream, ImportRequest, KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath,
+};
 use model::{ClusterId, Key, NodeId};
 
 pub fn tree<'a>(path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeRange {
     let entries: Vec<_> =
         keys.map(|key| TreeEntry { key: Key::new(key.clone()).unwrap(), hash: [1; 16] }).collect();
-    let all = TreePart { count: entries.len() as u64, hash: [0xab; 16] };
+    let total = TreePart { count: entries.len() as u64, hash: [0xab; 16] };
     let (cluster, node_id, node) = (ClusterId([9; 16]), NodeId(1), "a".to_owned());
     TreeRange {
         cluster,
         node_id,
         node,
-        path: path.shown(),
-        count: all.count,
-        hash: all.hash,
-        parts: vec![all; 2],
+        path: path.to_hex(),
+        count: total.count,
+        hash: total.hash,
+        parts: vec![total; 2],
         entries: Some(entries),
     }
 }
 
 /// Whatever is here is not there.
-pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> CompareView {
-    let key = |key: &Vec<u8>| DifferView { key: Key::new(key.clone()).unwrap(), own: true, theirs: false };
-    let differ: Vec<DifferView> = keys.map(key).collect();
-    let all = PartView { own: differ.len() as u64, theirs: 0, equal: differ.is_empty() };
-    CompareView { peer, path, all, parts: vec![all; 16], differ: Some(differ) }
+pub fn compare<'a>(peer: String, path: TreePath, keys: impl Iterator<Item = &'a Vec<u8>>) -> TreeComparison {
+    let key = |key: &Vec<u8>| KeyDifference {
+        key: Key::new(key.clone()).unwrap(),
+        on_local: true,
+        on_remote: false,
+    };
+    let differing_keys: Vec<KeyDifference> = keys.map(key).collect();
+    let total = RangeComparison {
+        local_entries: differing_keys.len() as u64,
+        remote_entries: 0,
+        equal: differing_keys.is_empty(),
+    };
+    TreeComparison { peer, path, total, parts: vec![total; 16], differing_keys: Some(differing_keys) }
 }
 
 /// The prefix and one more piece; then a failure, if it `breaks`. The prefix `large` gives more than a socket buffers.
-pub fn export(prefix: Vec<u8>, breaks: bool) -> ExportStream {
+pub fn build_export(prefix: Vec<u8>, fails: bool) -> ExportStream {
     let prefix = if prefix == b"large" { vec![7; 16 << 20] } else { prefix };
-    let failure = breaks.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
+    let failure = fails.then(|| Err(ServiceError::Stopped { reason: "the disk".into() }));
     stream::iter([Ok(prefix.into()), Ok("rest".into())].into_iter().chain(failure)).boxed()
 }
 

@@ -47,7 +47,7 @@ impl Flushes {
             FlushEvent::Started => *began = Some(Instant::now()),
             FlushEvent::Finished => {
                 if let Some(began) = began.take() {
-                    self.times.took(began.elapsed());
+                    self.times.observe(began.elapsed());
                 }
             }
         }
@@ -109,28 +109,34 @@ impl NodeState {
         let (member, measuring) = (self.member(), &self.measuring);
         let member = member.as_ref();
         let (disk, process) = measuring.look().await;
-        page.one(&metric::WRITES_STOPPED, member.is_some_and(|member| member.store.stop_reason().is_some()));
-        page.one(&metric::DISK_NEARLY_FULL, self.space.room().is_err());
+        page.write_value(
+            &metric::WRITES_STOPPED,
+            member.is_some_and(|member| member.store.stop_reason().is_some()),
+        );
+        page.write_value(&metric::DISK_NEARLY_FULL, self.space.room().is_err());
         let watches = member.map(|member| member.watches.measured()).unwrap_or_default();
-        page.one(&metric::WATCHES, watches.open);
-        page.one(&metric::WATCHES_MAX, watches.max);
-        page.one(&metric::WATCH_WAITING, watches.waiting_bytes);
-        page.times(&metric::FLUSH_DURATION, [([], &measuring.flushes.times)]);
-        page.one(&metric::FLUSH_AGE, measuring.flushes.runs().unwrap_or_default().as_secs_f64());
-        page.one(&metric::DISK_HUNG, self.watchdog.hung().is_some());
+        page.write_value(&metric::WATCHES, watches.open);
+        page.write_value(&metric::WATCHES_MAX, watches.max);
+        page.write_value(&metric::WATCH_QUEUED_BYTES, watches.waiting_bytes);
+        page.write_histogram(&metric::FLUSH_DURATION, [([], &measuring.flushes.times)]);
+        page.write_value(&metric::FLUSH_AGE, measuring.flushes.runs().unwrap_or_default().as_secs_f64());
+        page.write_value(&metric::DISK_HUNG, self.watchdog.hung().is_some());
         let stall = self.repair_stall();
         let (error, age) =
             stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.age));
-        page.each(&metric::REPAIR_STALLED, [([error], age.as_secs_f64())]);
-        page.known(&metric::DISK_FREE, disk.map(|disk| disk.free));
-        page.known(&metric::DISK_SIZE, disk.map(|disk| disk.size));
+        page.write_series(&metric::REPAIR_STALLED, [([error], age.as_secs_f64())]);
+        page.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
+        page.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
         let parts = |disk: DiskMeasured| [(["engine"], disk.engine), (["aside"], disk.aside)];
-        page.each(&metric::DATA, disk.into_iter().flat_map(parts));
+        page.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(parts));
         wire(page, &measuring.transport.counters().snapshot());
-        page.each(&metric::CERTIFICATE_ENDS, measuring.certificates().into_iter().map(|(of, at)| ([of], at)));
-        page.one(&metric::LOG_DROPPED, crate::logging::dropped());
+        page.write_series(
+            &metric::CERTIFICATE_EXPIRY,
+            measuring.certificates().into_iter().map(|(of, at)| ([of], at)),
+        );
+        page.write_value(&metric::LOG_DROPPED, crate::logging::dropped());
         let spans = self.traces.as_ref().map(|traces| traces.measured()).unwrap_or_default();
-        page.each(&metric::SPANS, [(["sent"], spans.sent), (["lost"], spans.lost)]);
+        page.write_series(&metric::SPANS, [(["sent"], spans.sent), (["lost"], spans.lost)]);
         if let Some(process) = process {
             process.show(page);
         }
@@ -138,16 +144,16 @@ impl NodeState {
 }
 
 fn wire(page: &mut Encoder, counted: &Snapshot) {
-    page.one(&metric::PEER_SENT, counted.bytes_out);
-    page.one(&metric::PEER_RECEIVED, counted.bytes_in);
-    page.one(&metric::PEER_DIAL_FAILURES, counted.dial_failures);
+    page.write_value(&metric::PEER_SENT, counted.bytes_out);
+    page.write_value(&metric::PEER_RECEIVED, counted.bytes_in);
+    page.write_value(&metric::PEER_DIAL_FAILURES, counted.dial_failures);
     let dropped = [(["queue_full"], counted.queue_full), (["connection"], counted.frames_dropped)];
-    page.each(&metric::PEER_DROPPED, dropped);
+    page.write_series(&metric::PEER_DROPPED, dropped);
     let refused = |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
-    page.each(&metric::PEER_REFUSED, counted.named().into_iter().filter_map(refused));
-    page.one(&metric::HEARTBEATS_SENT, counted.datagrams_out);
-    page.one(&metric::HEARTBEATS_RECEIVED, counted.datagrams_in);
-    page.one(&metric::HEARTBEATS_DROPPED, counted.datagrams_dropped);
+    page.write_series(&metric::PEER_REFUSED, counted.named().into_iter().filter_map(refused));
+    page.write_value(&metric::HEARTBEATS_SENT, counted.datagrams_out);
+    page.write_value(&metric::HEARTBEATS_RECEIVED, counted.datagrams_in);
+    page.write_value(&metric::HEARTBEATS_DROPPED, counted.datagrams_dropped);
 }
 
 // The data directory, and the disk that it lies on.
@@ -219,7 +225,7 @@ mod tests {
         let counted = Snapshot { bad_cluster: 3, queue_full: 2, ..Snapshot::default() };
         let mut page = Encoder::default();
         wire(&mut page, &counted);
-        let text = page.text();
+        let text = page.into_text();
         for series in [
             r#"mangrove_peer_refused_total{reason="cluster"} 3"#,
             r#"mangrove_peer_frames_dropped_total{reason="queue_full"} 2"#,

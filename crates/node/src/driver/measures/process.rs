@@ -31,12 +31,12 @@ pub struct ProcessMeasured {
 impl ProcessMeasured {
     /// Writes its metrics.
     pub fn show(&self, page: &mut Encoder) {
-        page.one(&metric::CPU, self.cpu_seconds);
-        page.one(&metric::RESIDENT, self.resident_bytes);
-        page.one(&metric::VIRTUAL, self.virtual_bytes);
-        page.one(&metric::STARTED, self.started_seconds);
-        page.one(&metric::FILES, self.open_files);
-        page.known(&metric::FILES_MAX, self.open_files_max);
+        page.write_value(&metric::CPU_SECONDS, self.cpu_seconds);
+        page.write_value(&metric::RESIDENT_MEMORY, self.resident_bytes);
+        page.write_value(&metric::VIRTUAL_MEMORY, self.virtual_bytes);
+        page.write_value(&metric::START_TIME, self.started_seconds);
+        page.write_value(&metric::OPEN_FDS, self.open_files);
+        page.write_optional(&metric::OPEN_FDS_MAX, self.open_files_max);
     }
 }
 

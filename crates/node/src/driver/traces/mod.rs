@@ -79,7 +79,7 @@ impl Traces {
 
     /// A request was answered, or its client has gone.
     pub fn requested(&self, request: TracedRequest) {
-        let TracedRequest { span, above, method, route, took, status } = request;
+        let TracedRequest { span, parent: above, method, route, duration: took, status } = request;
         // A client may write any word there.
         let (method, word) = match is_common(method.as_str()) {
             true => (method.as_str(), method.as_str()),
@@ -321,10 +321,10 @@ mod tests {
         for _ in 0..3 {
             traces.requested(TracedRequest {
                 span: traces.request(None).unwrap(),
-                above: None,
+                parent: None,
                 method: "BREW".parse().unwrap(),
                 route: "",
-                took: Duration::from_millis(3),
+                duration: Duration::from_millis(3),
                 status: None,
             });
         }

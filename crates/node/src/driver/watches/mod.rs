@@ -22,7 +22,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use gossip::core::ServingState;
-use http_api::{CutReason, EventId, ResetReason, cut_event, reset_event};
+use http_api::{DisconnectReason, EventId, ResetReason, disconnect_event, reset_event};
 use line::Line;
 use model::{Key, RESERVED_PREFIX, WriterId};
 pub use reader::{bell, watch};
@@ -148,7 +148,7 @@ impl Watches {
     }
 
     fn id(&self, change: Seq) -> EventId {
-        EventId { incarnation: self.incarnation, change: change.0 }
+        EventId { incarnation: self.incarnation, sequence: change.0 }
     }
 
     /// Seats somebody, who is told all changes that have not been taken up yet.
@@ -231,7 +231,7 @@ impl Watches {
 
     /// Ends all watches that there are, for a reason that people are told.
     fn end_all(&self, why: &str) {
-        let last = cut_event(CutReason::NotReady, why);
+        let last = disconnect_event(DisconnectReason::NotReady, why);
         self.lock().seats.all().for_each(|seat| seat.line.end(last.clone()));
     }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::unfold;
 use http_api::{
-    Bell, CutReason, EventId, ResetReason, ServiceError, Version, Watch, WatchRequest, beat, changed_event,
-    cut_event, reset_event,
+    ChangeStream, DisconnectReason, EventId, EventStream, ResetReason, ServiceError, Version, WatchRequest,
+    change_event, disconnect_event, heartbeat_event, reset_event,
 };
 use model::{Key, RESERVED_PREFIX};
 use storage::{Seq, StoreError};
@@ -48,13 +48,13 @@ struct Reader {
 }
 
 /// Tells what changes under a prefix.
-pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch, ServiceError> {
+pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<EventStream, ServiceError> {
     let place = member.watches.place().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let mut reader = Reader {
         watches: Arc::clone(&member.watches),
         member: Arc::downgrade(member),
         prefix: request.prefix,
-        values: request.values,
+        values: request.include_values,
         first: None,
         after: Seq(0),
         past: VecDeque::new(),
@@ -63,13 +63,13 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch,
         over: false,
         _place: place,
     };
-    match request.after {
+    match request.resume_after {
         None => reader.sit_down(member, None),
-        Some(EventId { incarnation, change })
+        Some(EventId { incarnation, sequence: change })
             if incarnation == member.incarnation && Seq(change) <= member.store.last_change_seq() =>
         {
             reader.after = Seq(change);
-            reader.first = Some(beat(reader.watches.id(reader.after)));
+            reader.first = Some(heartbeat_event(reader.watches.id(reader.after)));
         }
         Some(_) => reader.sit_down(member, Some(ResetReason::OtherLife)),
     }
@@ -77,7 +77,7 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<Watch,
 }
 
 /// Rings at each change of one key.
-pub fn bell(member: &Arc<ActiveMember>, key: &Key) -> Result<Bell, ServiceError> {
+pub fn bell(member: &Arc<ActiveMember>, key: &Key) -> Result<ChangeStream, ServiceError> {
     let place = member.watches.place().map_err(|limit| ServiceError::TooManyWatches { limit })?;
     let key = key.as_bytes();
     let mut table = member.watches.current(&member.store);
@@ -125,7 +125,7 @@ impl Reader {
     fn beat(&self) -> Option<Bytes> {
         let seat = self.seat.as_ref()?;
         let told = self.watches.lock().told.max(seat.from);
-        seat.line.is_empty().then(|| beat(self.watches.id(told)))
+        seat.line.is_empty().then(|| heartbeat_event(self.watches.id(told)))
     }
 
     /// Takes a seat where the task is now. What was before is not told any more, for this reason if it was asked for.
@@ -133,7 +133,7 @@ impl Reader {
         let watches = Arc::clone(&self.watches);
         let table = watches.current(&member.store);
         let from = watches.id(table.taken_up);
-        self.first = Some(reason.map_or_else(|| beat(from), |reason| reset_event(from, reason)));
+        self.first = Some(reason.map_or_else(|| heartbeat_event(from), |reason| reset_event(from, reason)));
         self.seat(member, table);
     }
 
@@ -184,7 +184,7 @@ impl Reader {
         }
         let detail = "More has changed than this node keeps for a reader, before this connection took it. Connect again, and read \
                       faster or watch less.";
-        self.first = Some(self.end(cut_event(CutReason::TooSlow, detail)));
+        self.first = Some(self.end(disconnect_event(DisconnectReason::TooSlow, detail)));
     }
 
     async fn tell_past(&mut self) -> Bytes {
@@ -196,14 +196,14 @@ impl Reader {
             }
             Err(error) => {
                 let why = format!("This node cannot read what changed: {error}.");
-                self.end(cut_event(CutReason::NotReady, &why))
+                self.end(disconnect_event(DisconnectReason::NotReady, &why))
             }
         }
     }
 
     fn gone(&mut self) -> Bytes {
         let why = "This node does not serve any more. Watch another one, and list there first.";
-        self.end(cut_event(CutReason::NotReady, why))
+        self.end(disconnect_event(DisconnectReason::NotReady, why))
     }
 
     /// The last piece.
@@ -305,7 +305,7 @@ async fn some(member: &ActiveMember) -> Result<Option<usize>, StoreError> {
         }
         let now = if plain || valued { versions_of(member, &key).await? } else { Vec::new() };
         let id = member.watches.id(seq);
-        let event = |wanted: bool, values| wanted.then(|| changed_event(id, &key, &now, values));
+        let event = |wanted: bool, values| wanted.then(|| change_event(id, &key, &now, values));
         let (plain, valued) = (event(plain, false), event(valued, true));
         bytes += valued.as_ref().map_or(0, |event| event.len());
         events.push(Told { seq, key, plain, valued });
@@ -342,8 +342,8 @@ async fn of_the_past(
 ) -> Result<(Vec<u8>, usize), StoreError> {
     let (mut piece, mut count) = (Vec::new(), 0);
     for (seq, key) in changed {
-        let id = EventId { incarnation: member.incarnation, change: seq.0 };
-        piece.extend_from_slice(&changed_event(id, key, &versions_of(member, key).await?, values));
+        let id = EventId { incarnation: member.incarnation, sequence: seq.0 };
+        piece.extend_from_slice(&change_event(id, key, &versions_of(member, key).await?, values));
         count += 1;
         if piece.len() >= bytes_max {
             break;

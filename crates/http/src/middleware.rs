@@ -18,15 +18,15 @@ use futures_util::future::BoxFuture;
 use model::SpanRef;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::access::{self, Access, AuditEntry, Required};
+use crate::access::{self, Access, AuditGuard, AuthRequirement};
 use crate::app::App;
 use crate::body::SharedBody;
-use crate::budget::counted;
+use crate::budget::charge_response;
 use crate::metrics::Kind;
-use crate::options::{self, TRACE_PARENT, single};
+use crate::options::{self, TRACE_PARENT, single_header};
 use crate::problem::{Problem, ProblemKind, overloaded};
 use crate::routes::Route;
-use crate::server::Caller;
+use crate::server::ClientInfo;
 use crate::service::Service;
 use crate::target::TARGET_BYTES_MAX;
 use crate::{dashboard, watch};
@@ -35,75 +35,75 @@ use crate::{dashboard, watch};
 const HEADER_BYTES_MAX: usize = 32 * 1024;
 
 /// Of the requests that are refused for who sends them one is told in this time; `/metrics` counts all.
-const REFUSAL_EVERY: Duration = Duration::from_secs(1);
+const AUTH_FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What filters of the log call these lines by.
-const LOG: &str = "http_api::app";
+const LOG_TARGET: &str = "http_api::app";
 
 /// What answers a request once it is let in.
-pub(crate) type Handle<'a> =
+pub(crate) type InnerHandler<'a> =
     &'a mut (dyn FnMut(Request) -> BoxFuture<'static, Result<Response, Infallible>> + Send);
 
 /// Observes a request from its first byte to the beginning of its answer.
-pub(crate) async fn observe<S: Service>(
+pub(crate) async fn handle_request<S: Service>(
     app: Arc<App<S>>,
     route: Route,
     request: Request,
-    handler: Handle<'_>,
+    handler: InnerHandler<'_>,
 ) -> Result<Response, Infallible> {
     let (mut parts, body) = request.into_parts();
     let kind = route.kind(&parts);
-    let traced = Tracing::begin(&*app.service, (kind, route.name()), &mut parts);
-    let measured = app.metrics.begin(kind);
-    let sent = Sent::of(&parts);
-    let follows = route.is_followed() && watch::asks_for_events(&parts);
-    let waits_for_continue = parts.headers.contains_key(header::EXPECT);
-    let caller = sent.caller.map(|caller| caller.ip());
-    let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, caller));
-    let answered = AssertUnwindSafe(admit(&app, route, (parts, &mut body), handler)).catch_unwind().await;
-    let answered = answered.unwrap_or_else(|panic| Err(Problem::internal(panicked(panic.as_ref()))));
-    let mut response = answered.unwrap_or_else(|problem| {
+    let span_guard = SpanGuard::start(&*app.service, (kind, route.span_name()), &mut parts);
+    let timer = app.metrics.start_timer(kind);
+    let request_info = RequestInfo::from_parts(&parts);
+    let is_event_source = route.serves_event_source() && watch::accepts_event_stream(&parts);
+    let expects_continue = parts.headers.contains_key(header::EXPECT);
+    let client_ip = request_info.client_addr.map(|client_ip| client_ip.ip());
+    let mut body = (!body.is_end_stream()).then(|| SharedBody::new(body, client_ip));
+    let result = AssertUnwindSafe(admit(&app, route, (parts, &mut body), handler)).catch_unwind().await;
+    let result = result.unwrap_or_else(|panic| Err(Problem::internal(panic_message(panic.as_ref()))));
+    let mut response = result.unwrap_or_else(|problem| {
         // Whoever was too slow gets no more time.
         if let Some(body) = body.filter(|_| problem.kind != ProblemKind::RequestTimeout) {
-            body.discard(waits_for_continue);
+            body.discard(expects_continue);
         }
-        app.metrics.problem(problem.kind);
-        log_failure(&problem, &sent);
-        app.refusals.log(&problem, &sent);
-        let event = if follows { watch::refusal_that_passes(&problem) } else { None };
-        event.unwrap_or_else(|| problem.answer(&sent.uri))
+        app.metrics.record_problem(problem.kind);
+        log_failure(&problem, &request_info);
+        app.auth_failure_log.log(&problem, &request_info);
+        let retry_event = if is_event_source { watch::retry_event_response(&problem) } else { None };
+        retry_event.unwrap_or_else(|| problem.into_http_response(&request_info.uri))
     });
-    if matches!(sent.method, Method::GET | Method::HEAD) {
-        kept_by_nobody(response.headers_mut());
+    if matches!(request_info.method, Method::GET | Method::HEAD) {
+        default_to_no_store(response.headers_mut());
     }
-    let micros = measured.answered(response.status()).as_micros() as u64;
-    if let Some(traced) = traced {
-        traced.answered(response.status());
+    let micros = timer.finish(response.status()).as_micros() as u64;
+    if let Some(span_guard) = span_guard {
+        span_guard.finish(response.status());
     }
     let status = response.status().as_u16();
-    tracing::debug!(target: LOG, method = %sent.method, path = sent.uri.path(), status, micros, "request");
+    tracing::debug!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status, micros, "request");
     Ok(response)
 }
 
 /// What a handler may take of a request that was let in.
 #[derive(Clone)]
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedRequest {
     pub access: Access,
     /// None where there is none to read.
     pub body: Option<SharedBody>,
 }
 
-impl Admitted {
-    pub fn of(parts: &Parts) -> Result<&Self, Problem> {
+impl AdmittedRequest {
+    pub fn from_parts(parts: &Parts) -> Result<&Self, Problem> {
         parts.extensions.get().ok_or_else(|| Problem::internal("a request that nobody has let in"))
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Admitted {
+impl<S: Sync> FromRequestParts<S> for AdmittedRequest {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        Admitted::of(parts).cloned()
+        AdmittedRequest::from_parts(parts).cloned()
     }
 }
 
@@ -112,99 +112,103 @@ async fn admit<S: Service>(
     app: &App<S>,
     route: Route,
     (mut parts, body): (Parts, &mut Option<SharedBody>),
-    handler: Handle<'_>,
+    handler: InnerHandler<'_>,
 ) -> Result<Response, Problem> {
-    Caller::admit(&parts)?;
-    within_limits(&parts)?;
-    has_one_host(&parts)?;
-    if route.required != Required::Probe {
-        app.options.hosts.admit(&parts)?;
+    ClientInfo::check_connection_limit(&parts)?;
+    check_size_limits(&parts)?;
+    check_single_host_header(&parts)?;
+    if route.auth != AuthRequirement::Probe {
+        app.options.allowed_hosts.check(&parts)?;
     }
-    let _place = match route.required {
-        Required::Probe => None,
-        Required::SignIn => Some(place(&app.sign_ins)?),
+    let _permit = match route.auth {
+        AuthRequirement::Probe => None,
+        AuthRequirement::SignIn => Some(try_acquire_permit(&app.sign_in_permits)?),
         // The service has places for those that stay.
         _ if matches!(route.kind(&parts), Kind::Watch | Kind::Wait) => None,
-        _ => match (place(&app.requests)?, body.as_mut()) {
-            (place, None) => Some(place),
-            (place, Some(body)) => {
-                body.admitted(place);
+        _ => match (try_acquire_permit(&app.request_permits)?, body.as_mut()) {
+            (permit, None) => Some(permit),
+            (permit, Some(body)) => {
+                body.attach_permit(permit);
                 None
             }
         },
     };
-    let access = match app.access(route.required, &parts).await {
+    let access = match app.authorize(route.auth, &parts).await {
         // A person is asked for the token on a page.
-        Err(problem) if route.required == Required::Page => {
-            return dashboard::closed(parts.uri.path(), problem);
+        Err(problem) if route.auth == AuthRequirement::DashboardPage => {
+            return dashboard::handle_unauthenticated(parts.uri.path(), problem);
         }
         access => access?,
     };
-    let entry = AuditEntry::begin(route.required, &parts, &access, &app.audit);
-    let (is_get, caller, is_admin) =
-        (parts.method == Method::GET, Caller::address(&parts), access.rights.admin);
-    parts.extensions.insert(Admitted { access, body: body.clone() });
+    let audit_entry = AuditGuard::start(route.auth, &parts, &access, &app.audit_log);
+    let (is_get, client_addr, is_admin) =
+        (parts.method == Method::GET, ClientInfo::address(&parts), access.rights.admin);
+    parts.extensions.insert(AdmittedRequest { access, body: body.clone() });
     let Ok(mut response) = handler(Request::from_parts(parts, Body::empty())).await;
     let problem = response.extensions_mut().remove::<Problem>();
-    if let Some(entry) = entry {
-        entry.answered(response.status());
+    if let Some(audit_entry) = audit_entry {
+        audit_entry.finish(response.status());
     }
     match problem {
-        Some(problem) => Err(access::told(problem, is_admin)),
-        None if is_get => counted(response, caller.map(|caller| caller.ip()), &app.answers),
+        Some(problem) => Err(access::redact_problem(problem, is_admin)),
+        None if is_get => charge_response(response, client_addr.map(|addr| addr.ip()), &app.response_budget),
         None => Ok(response),
     }
 }
 
-fn place(places: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Problem> {
-    Arc::clone(places).try_acquire_owned().map_err(|_| overloaded())
+fn try_acquire_permit(semaphore: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Problem> {
+    Arc::clone(semaphore).try_acquire_owned().map_err(|_| overloaded())
 }
 
 /// What is left to know of a request once its handler has it.
-struct Sent {
+struct RequestInfo {
     method: Method,
     uri: Uri,
-    caller: Option<SocketAddr>,
+    client_addr: Option<SocketAddr>,
 }
 
-impl Sent {
-    fn of(parts: &Parts) -> Self {
-        Sent { method: parts.method.clone(), uri: parts.uri.clone(), caller: Caller::address(parts) }
+impl RequestInfo {
+    fn from_parts(parts: &Parts) -> Self {
+        RequestInfo {
+            method: parts.method.clone(),
+            uri: parts.uri.clone(),
+            client_addr: ClientInfo::address(parts),
+        }
     }
 }
 
 /// When a refusal for who sends a request was told last: who guesses at tokens must not fill the log.
 #[derive(Default)]
-pub(crate) struct RefusalLog(Mutex<Option<Instant>>);
+pub(crate) struct AuthFailureLog(Mutex<Option<Instant>>);
 
-impl RefusalLog {
-    fn log(&self, problem: &Problem, sent: &Sent) {
+impl AuthFailureLog {
+    fn log(&self, problem: &Problem, request_info: &RequestInfo) {
         use ProblemKind::{Forbidden, Unauthorized, UnknownHost};
         if !matches!(problem.kind, Unauthorized | Forbidden | UnknownHost) {
             return;
         }
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.is_none_or(|at| at.elapsed() >= REFUSAL_EVERY) {
-            *told = Some(Instant::now());
-            let from = sent.caller.map_or_else(String::new, |caller| caller.to_string());
-            let (method, path, why) = (&sent.method, sent.uri.path(), &problem.detail);
-            tracing::warn!(target: LOG, from, %method, path, %why, "a request was refused");
+        let mut last_logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= AUTH_FAILURE_LOG_INTERVAL) {
+            *last_logged = Some(Instant::now());
+            let from = request_info.client_addr.map_or_else(String::new, |addr| addr.to_string());
+            let (method, path, reason) = (&request_info.method, request_info.uri.path(), &problem.detail);
+            tracing::warn!(target: LOG_TARGET, from, %method, path, why = %reason, "a request was refused");
         }
     }
 }
 
-fn within_limits(parts: &Parts) -> Result<(), Problem> {
-    let target = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
-    if target > TARGET_BYTES_MAX {
+fn check_size_limits(parts: &Parts) -> Result<(), Problem> {
+    let target_len = parts.uri.path_and_query().map_or(0, |target_len| target_len.as_str().len());
+    if target_len > TARGET_BYTES_MAX {
         let detail = format!(
-            "Path and query have at most {TARGET_BYTES_MAX} bytes, these have {target}. Use a shorter key."
+            "Path and query have at most {TARGET_BYTES_MAX} bytes, these have {target_len}. Use a shorter key."
         );
         return Err(Problem::new(ProblemKind::UriTooLong, detail));
     }
-    let headers = header_bytes(&parts.headers);
-    if headers > HEADER_BYTES_MAX {
+    let headers_len = header_bytes(&parts.headers);
+    if headers_len > HEADER_BYTES_MAX {
         let detail = format!(
-            "Headers have at most {HEADER_BYTES_MAX} bytes, these have {headers}. Send fewer or shorter ones."
+            "Headers have at most {HEADER_BYTES_MAX} bytes, these have {headers_len}. Send fewer or shorter ones."
         );
         return Err(Problem::new(ProblemKind::HeadersTooLarge, detail));
     }
@@ -217,11 +221,11 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 }
 
 /// What does not say how long it may be kept, a cache may keep for as long as it thinks fit: a listing, and that there is nothing.
-fn kept_by_nobody(headers: &mut HeaderMap) {
+fn default_to_no_store(headers: &mut HeaderMap) {
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
 }
 
-fn panicked(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let message = panic.downcast_ref::<&str>().copied();
     let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     format!("a request panicked: {}", message.unwrap_or("no message"))
@@ -229,7 +233,7 @@ fn panicked(panic: &(dyn std::any::Any + Send)) -> String {
 
 /// Failures of the node are told at `warn`; that it is not ready or full is told elsewhere, and
 /// would be told once a request here.
-fn log_failure(problem: &Problem, sent: &Sent) {
+fn log_failure(problem: &Problem, request_info: &RequestInfo) {
     let status = problem.kind.status();
     if status.is_server_error()
         && !matches!(
@@ -241,12 +245,12 @@ fn log_failure(problem: &Problem, sent: &Sent) {
                 | ProblemKind::UnsupportedCondition
                 | ProblemKind::TooFewMembers
                 | ProblemKind::TooFewCopies
-                | ProblemKind::TooFewAnswers
-                | ProblemKind::NotSeenYet
+                | ProblemKind::TooFewResponses
+                | ProblemKind::ContextNotReplicated
         )
     {
-        let why = problem.logged.as_deref().unwrap_or(&problem.detail);
-        tracing::warn!(target: LOG, method = %sent.method, path = sent.uri.path(), status = status.as_u16(), why, "request failed");
+        let reason = problem.log_detail.as_deref().unwrap_or(&problem.detail);
+        tracing::warn!(target: LOG_TARGET, method = %request_info.method, path = request_info.uri.path(), status = status.as_u16(), why = reason, "request failed");
     }
 }
 
@@ -258,52 +262,56 @@ fn log_failure(problem: &Problem, sent: &Sent) {
 /// The names by which clients may call a node. IP addresses, `localhost` and names that end in `.localhost` always may: no
 /// stranger can have them lead elsewhere.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Hosts {
+pub enum AllowedHosts {
     /// Any name: no page of the web is kept out that has its own name lead here.
     Any,
     /// These beside those that always may, in any case.
     Named(Vec<String>),
 }
 
-impl Hosts {
+impl AllowedHosts {
     /// Whether a client may call the node so. A request without any host comes from no browser.
-    fn admit(&self, parts: &Parts) -> Result<(), Problem> {
-        let Hosts::Named(names) = self else { return Ok(()) };
+    fn check(&self, parts: &Parts) -> Result<(), Problem> {
+        let AllowedHosts::Named(allowed_names) = self else { return Ok(()) };
         if let Some(authority) = parts.uri.authority() {
-            return known(names, authority.as_str().as_bytes());
+            return check_host(allowed_names, authority.as_str().as_bytes());
         }
-        parts.headers.get_all(header::HOST).iter().try_for_each(|host| known(names, host.as_bytes()))
+        parts
+            .headers
+            .get_all(header::HOST)
+            .iter()
+            .try_for_each(|host| check_host(allowed_names, host.as_bytes()))
     }
 }
 
 /// A request names one host (RFC 9112, 3.2): where there are two, whoever stands between may go by the other one. Before HTTP/1.1 it
 /// need not name any.
-fn has_one_host(parts: &Parts) -> Result<(), Problem> {
-    if single(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
+fn check_single_host_header(parts: &Parts) -> Result<(), Problem> {
+    if single_header(&parts.headers, &header::HOST)?.is_some() || parts.version < Version::HTTP_11 {
         return Ok(());
     }
     let detail = "The header Host is missing. Send the host and port that the request goes to.";
     Err(Problem::new(ProblemKind::BadHeader, detail))
 }
 
-fn known(names: &[String], sent: &[u8]) -> Result<(), Problem> {
+fn check_host(allowed_names: &[String], raw_host: &[u8]) -> Result<(), Problem> {
     // The most common one, told without an allocation.
-    if str::from_utf8(sent).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
+    if str::from_utf8(raw_host).is_ok_and(|text| text.parse::<SocketAddrV4>().is_ok()) {
         return Ok(());
     }
-    let authority = Authority::try_from(sent).ok();
+    let authority = Authority::try_from(raw_host).ok();
     let host = authority.as_ref().map_or("", Authority::host).trim_end_matches('.').to_ascii_lowercase();
     let address = host.trim_start_matches('[').trim_end_matches(']');
-    let known = address.parse::<IpAddr>().is_ok()
+    let is_allowed = address.parse::<IpAddr>().is_ok()
         || host == "localhost"
         || host.ends_with(".localhost")
-        || names.iter().any(|name| name.eq_ignore_ascii_case(&host));
-    if known {
+        || allowed_names.iter().any(|name| name.eq_ignore_ascii_case(&host));
+    if is_allowed {
         return Ok(());
     }
-    let sent: String = String::from_utf8_lossy(sent).chars().take(100).collect();
+    let host_excerpt: String = String::from_utf8_lossy(raw_host).chars().take(100).collect();
     let detail = format!(
-        "This node is not called {sent:?}, and a web page could have such a name lead here. Use its IP address; or start it \
+        "This node is not called {host_excerpt:?}, and a web page could have such a name lead here. Use its IP address; or start it \
          with --http-names and the names that are its own."
     );
     Err(Problem::new(ProblemKind::UnknownHost, detail))
@@ -317,49 +325,49 @@ pub struct TracedRequest {
     /// Its own span.
     pub span: SpanRef,
     /// Its client's span; `None` where it begins the trace.
-    pub above: Option<SpanRef>,
+    pub parent: Option<SpanRef>,
     /// What the client wrote, so it may be any word.
     pub method: Method,
     /// The path as the documents have it, `/v1/kv/{key}`: which key it was is nobody's business. Empty where there is no such path.
     pub route: &'static str,
     /// How long it took until its answer began, which is now.
-    pub took: Duration,
+    pub duration: Duration,
     /// `None`: the client was gone before that.
     pub status: Option<StatusCode>,
 }
 
 /// A traced request under way. The service is told when this is dropped.
-struct Tracing<'a, S: Service> {
+struct SpanGuard<'a, S: Service> {
     service: &'a S,
-    since: Instant,
+    started_at: Instant,
     request: Option<TracedRequest>,
 }
 
-impl<'a, S: Service> Tracing<'a, S> {
+impl<'a, S: Service> SpanGuard<'a, S> {
     /// Begins the span of a request, if it is to have one; from then on its headers say that span in place of the client's.
-    pub fn begin(service: &'a S, (kind, route): (Kind, &'static str), parts: &mut Parts) -> Option<Self> {
+    pub fn start(service: &'a S, (kind, route): (Kind, &'static str), parts: &mut Parts) -> Option<Self> {
         // Machines ask these every few seconds, for ever.
         if kind == Kind::Probe {
             return None;
         }
-        let above = options::trace_parent(&parts.headers);
-        let span = service.span(above)?;
-        if let Ok(own) = HeaderValue::from_str(&span.to_string()) {
-            parts.headers.insert(TRACE_PARENT, own);
+        let parent = options::parse_trace_parent(&parts.headers);
+        let span = service.start_span(parent)?;
+        if let Ok(header_value) = HeaderValue::from_str(&span.to_string()) {
+            parts.headers.insert(TRACE_PARENT, header_value);
         }
         let request = TracedRequest {
             span,
-            above: above.map(|above| above.span),
+            parent: parent.map(|parent| parent.span),
             method: parts.method.clone(),
             route,
-            took: Duration::ZERO,
+            duration: Duration::ZERO,
             status: None,
         };
-        Some(Self { service, since: Instant::now(), request: Some(request) })
+        Some(Self { service, started_at: Instant::now(), request: Some(request) })
     }
 
     /// The answer begins. Whoever is turned away at the door has no span: strangers could fill the traces of others.
-    pub fn answered(mut self, status: StatusCode) {
+    pub fn finish(mut self, status: StatusCode) {
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::MISDIRECTED_REQUEST) {
             self.request = None;
         }
@@ -369,10 +377,10 @@ impl<'a, S: Service> Tracing<'a, S> {
     }
 }
 
-impl<S: Service> Drop for Tracing<'_, S> {
+impl<S: Service> Drop for SpanGuard<'_, S> {
     fn drop(&mut self) {
         if let Some(request) = self.request.take() {
-            self.service.traced(TracedRequest { took: self.since.elapsed(), ..request });
+            self.service.finish_span(TracedRequest { duration: self.started_at.elapsed(), ..request });
         }
     }
 }
@@ -381,16 +389,16 @@ impl<S: Service> Drop for Tracing<'_, S> {
 mod tests {
     use super::*;
 
-    fn admits(hosts: &Hosts, target: &str, sent: &[&str]) -> bool {
+    fn is_allowed(hosts: &AllowedHosts, target: &str, host_headers: &[&str]) -> bool {
         let request = axum::http::Request::builder().uri(target);
-        let request = sent.iter().fold(request, |request, host| request.header("host", *host));
-        hosts.admit(&request.body(()).unwrap().into_parts().0).is_ok()
+        let request = host_headers.iter().fold(request, |request, host| request.header("host", *host));
+        hosts.check(&request.body(()).unwrap().into_parts().0).is_ok()
     }
 
     #[test]
-    fn only_names_that_nobody_else_can_have_lead_here_are_taken() {
-        let hosts = Hosts::Named(vec!["Store.example".to_owned()]);
-        for own in [
+    fn rejects_host_names_vulnerable_to_dns_rebinding() {
+        let hosts = AllowedHosts::Named(vec!["Store.example".to_owned()]);
+        for allowed in [
             "127.0.0.1:7710",
             "10.0.0.7",
             "[::1]:7710",
@@ -399,9 +407,9 @@ mod tests {
             "n1.localhost:7710",
             "store.EXAMPLE.:443",
         ] {
-            assert!(admits(&hosts, "/", &[own]), "{own}");
+            assert!(is_allowed(&hosts, "/", &[allowed]), "{allowed}");
         }
-        for strange in [
+        for foreign in [
             "evil.example:7710",
             "127.0.0.1.evil.example",
             "localhost.evil.example",
@@ -410,11 +418,11 @@ mod tests {
             "",
             "a b",
         ] {
-            assert!(!admits(&hosts, "/", &[strange]), "{strange}");
-            assert!(admits(&Hosts::Any, "/", &[strange]), "{strange}");
+            assert!(!is_allowed(&hosts, "/", &[foreign]), "{foreign}");
+            assert!(is_allowed(&AllowedHosts::Any, "/", &[foreign]), "{foreign}");
         }
-        assert!(admits(&hosts, "/", &[]), "no browser leaves it out");
-        assert!(!admits(&hosts, "/", &["127.0.0.1", "evil.example"]));
-        assert!(!admits(&hosts, "http://evil.example/", &["127.0.0.1"]), "a target's own host counts");
+        assert!(is_allowed(&hosts, "/", &[]), "no browser leaves it out");
+        assert!(!is_allowed(&hosts, "/", &["127.0.0.1", "evil.example"]));
+        assert!(!is_allowed(&hosts, "http://evil.example/", &["127.0.0.1"]), "a target's own host counts");
     }
 }

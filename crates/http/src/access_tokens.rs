@@ -1,0 +1,236 @@
+//! `/v1/tokens`: who may come in over HTTP, and may do what.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::TokensView;
+use axum::extract::{FromRequestParts, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::response::Response;
+use model::prefix_from_percent;
+
+use crate::access::Rights;
+use crate::app::{App, json_response};
+use crate::body::{JsonBody, JsonFields, bad_field};
+use crate::options::parse_ttl;
+use crate::problem::{Problem, ProblemKind, bad_ttl};
+use crate::service::Service;
+use crate::target::NoQuery;
+
+/// The longest name of an access token, in bytes.
+pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 63;
+
+/// Prefixes that a token may have of each kind.
+const PREFIXES_MAX: usize = 16;
+
+/// An access token that is to be made.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AccessTokenRequest {
+    /// Its name: 1 to [`ACCESS_TOKEN_NAME_BYTES_MAX`] letters, digits, `.`, `_` and `-`, the first one not `.`.
+    pub name: String,
+    /// What it is to allow. Every token may see the cluster and its metrics.
+    pub rights: Rights,
+    /// After how long it ends by itself. `None`: it does not.
+    pub ttl: Option<Duration>,
+}
+
+/// Lists the access tokens that hold.
+pub(crate) async fn list<S: Service>(
+    _: AuthEnabled,
+    State(app): State<Arc<App<S>>>,
+) -> Result<Response, Problem> {
+    json_response(&TokensView { tokens: app.service.list_access_tokens().await? })
+}
+
+/// Makes one.
+pub(crate) async fn create<S: Service>(
+    _: AuthEnabled,
+    State(app): State<Arc<App<S>>>,
+    JsonBody(body): JsonBody,
+) -> Result<Response, Problem> {
+    let fields = JsonFields::parse(&body, &["name", "read", "write", "admin", "ttl"])?;
+    let mut response = json_response(&app.service.create_access_token(parse_request(fields)?).await?)?;
+    *response.status_mut() = StatusCode::CREATED;
+    // It is a secret.
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Ok(response)
+}
+
+/// Revokes one.
+pub(crate) async fn revoke<S: Service>(
+    _: AuthEnabled,
+    State(app): State<Arc<App<S>>>,
+    uri: Uri,
+) -> Result<StatusCode, Problem> {
+    let name = uri.path().strip_prefix("/v1/tokens/").unwrap_or_default();
+    app.service.revoke_access_token(name.to_owned()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// A node that asks for access tokens: others have none.
+pub(crate) struct AuthEnabled;
+
+impl<S: Service> FromRequestParts<Arc<App<S>>> for AuthEnabled {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App<S>>) -> Result<Self, Problem> {
+        NoQuery::from_request_parts(parts, app).await?;
+        if app.options.require_access_token {
+            return Ok(AuthEnabled);
+        }
+        let detail = "This node asks for no access tokens, so anybody could make one here. Start it with --require-token, or \
+                      ask a node that was.";
+        Err(Problem::new(ProblemKind::Forbidden, detail))
+    }
+}
+
+fn parse_request(mut fields: JsonFields) -> Result<AccessTokenRequest, Problem> {
+    let name = fields.take_string("name", "web")?;
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    // Clients fold `.` and `..` away in a path, so that such a token could not be revoked.
+    let has_valid_length = (1..=ACCESS_TOKEN_NAME_BYTES_MAX).contains(&name.len());
+    if !has_valid_length || !name.bytes().all(is_name_byte) || name.starts_with('.') {
+        return Err(bad_field(format!(
+            "'name' is 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} letters of A-Z and a-z, digits, '.', '_' and '-', and begins with no '.'. Send \
+             {{\"name\": \"web\"}}."
+        )));
+    }
+    let rights = Rights {
+        read: parse_prefixes(&mut fields, "read")?,
+        write: parse_prefixes(&mut fields, "write")?,
+        admin: fields.take_bool("admin")?,
+    };
+    let ttl = fields.take_optional_string("ttl")?.map(|text| parse_ttl(&text)).transpose();
+    let ttl = ttl.map_err(|error| bad_ttl(&error.to_string()))?;
+    Ok(AccessTokenRequest { name, rights, ttl })
+}
+
+fn parse_prefixes(fields: &mut JsonFields, name: &str) -> Result<Vec<Vec<u8>>, Problem> {
+    let encoded = fields.take_string_list(name)?;
+    if encoded.len() > PREFIXES_MAX {
+        return Err(bad_field(format!(
+            "'{name}' has at most {PREFIXES_MAX} beginnings of keys. Make several tokens."
+        )));
+    }
+    let to_problem = |error| bad_field(format!("'{name}' says how keys begin, percent-encoded: {error}."));
+    encoded.iter().map(|text| prefix_from_percent(text).map_err(to_problem)).collect()
+}
+
+#[cfg(test)]
+pub(crate) mod spec {
+    use super::PREFIXES_MAX;
+    use crate::openapi::builder::*;
+    use api::{NewAccessToken, TokensView};
+    use utoipa::openapi::schema::ArrayBuilder;
+
+    pub(crate) fn operations() -> Vec<Endpoint> {
+        vec![
+            Endpoint("/v1/tokens", Get, list()),
+            Endpoint("/v1/tokens", Post, create()),
+            Endpoint("/v1/tokens/{name}", Delete, revoke()),
+        ]
+    }
+
+    fn list() -> OperationSpec {
+        OperationSpec::new(
+            "tokens",
+            "List the access tokens",
+            "Those that hold, by name. Their secrets are kept nowhere.",
+        )
+        .tag(tag::ACCESS_TOKENS)
+        .json_response::<TokensView>("The tokens.")
+        .problems(&[STATUS_PROBLEMS, &[NotReady, Stopped]])
+    }
+
+    fn create() -> OperationSpec {
+        let description = "For `Authorization: Bearer`, at every node of the cluster that asks for tokens. Any token may see the cluster and \
+                     its metrics; `read` and `write` say how the keys begin that it may read, and write or delete.";
+        let prefixes = || ArrayBuilder::new().items(take::key()).max_items(Some(PREFIXES_MAX));
+        let body = strict_object()
+            .property("name", take::access_token_name())
+            .required("name")
+            .property("read", prefixes())
+            .property("write", prefixes())
+            .property("admin", take::boolean())
+            .property("ttl", take::duration());
+        OperationSpec::new("makeToken", "Make an access token", description)
+            .tag(tag::ACCESS_TOKENS)
+            .request_body(
+                "An empty text among the beginnings is for all keys. `ttl`: it ends by itself.",
+                [json_with_schema(body)],
+            )
+            .response(
+                StatusCode::CREATED,
+                "The token. Nobody can ask for it again.",
+                &[],
+                [json::<NewAccessToken>()],
+            )
+            .problems(&[
+                STATUS_PROBLEMS,
+                JSON_BODY_PROBLEMS,
+                &[BadTtl, AccessTokenExists, NotReady, Stopped, DiskNearlyFull],
+            ])
+    }
+
+    fn revoke() -> OperationSpec {
+        let description = "This node refuses it from now on, and every other as soon as that has come there.";
+        OperationSpec::new("revokeToken", "Revoke an access token", description)
+            .tag(tag::ACCESS_TOKENS)
+            .parameters([take::access_token_name_in_path()])
+            .response(StatusCode::NO_CONTENT, "It is revoked.", &[], [])
+            .problems(&[STATUS_PROBLEMS, &[NoSuchAccessToken, NotReady, Stopped]])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::view::AccessToken;
+    use crate::view::{NewAccessToken, UnixMillis};
+
+    fn parse(body: &str) -> Result<AccessTokenRequest, Problem> {
+        parse_request(JsonFields::parse(body.as_bytes(), &["name", "read", "write", "admin", "ttl"]).unwrap())
+    }
+
+    #[test]
+    fn parses_and_validates_access_token_request() {
+        let request = parse(r#"{"name":"web","read":["","a%2F"],"write":["app/"],"ttl":"90d"}"#).unwrap();
+        let rights =
+            Rights { read: vec![vec![], b"a/".to_vec()], write: vec![b"app/".to_vec()], admin: false };
+        let ttl = Some(Duration::from_secs(90 * 24 * 3600));
+        assert_eq!(request, AccessTokenRequest { name: "web".into(), rights, ttl });
+        for (body, kind) in [
+            (r#"{"read":[""]}"#, ProblemKind::BadField),
+            (r#"{"name":"","admin":true}"#, ProblemKind::BadField),
+            (r#"{"name":"a b","admin":true}"#, ProblemKind::BadField),
+            (r#"{"name":"..","admin":true}"#, ProblemKind::BadField),
+            (r#"{"name":"a","read":"app/"}"#, ProblemKind::BadField),
+            (r#"{"name":"a","read":["%"]}"#, ProblemKind::BadField),
+            (r#"{"name":"a","admin":true,"ttl":"soon"}"#, ProblemKind::BadTtl),
+        ] {
+            assert_eq!(parse(body).unwrap_err().kind, kind, "{body}");
+        }
+    }
+
+    #[test]
+    fn secret_appears_in_json_but_not_in_debug_output() {
+        let (name, created_at) = ("a".into(), Some(UnixMillis(0)));
+        let view = AccessToken {
+            name,
+            read: vec!["".into()],
+            write: vec![],
+            admin: false,
+            made: created_at,
+            expires: None,
+        };
+        let new_token = NewAccessToken { view, token: "the secret".into() };
+        assert!(!format!("{new_token:?}").contains("secret"));
+        let json = serde_json::to_value(&new_token).unwrap();
+        let expected = serde_json::json!({
+            "name": "a", "read": [""], "write": [], "admin": false, "made": "1970-01-01T00:00:00.000Z", "expires": null,
+            "token": "the secret",
+        });
+        assert_eq!(json, expected);
+    }
+}
