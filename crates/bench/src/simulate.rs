@@ -276,7 +276,7 @@ fn show_progress(bar: Option<&ProgressBar>, state: &mut State, all: u64) {
         bar.set_message(format!("{faults} faults"));
     } else if state.said.elapsed() >= LINE_EVERY {
         state.said = Instant::now();
-        output::say(&format!("{seeds} of {all} seeds, {faults} faults"));
+        output::print_stderr(&format!("{seeds} of {all} seeds, {faults} faults"));
     }
 }
 
@@ -433,13 +433,13 @@ fn told(screen: Screen, story: &Story) -> String {
         "Four servers keep the same files. A client gives server 1 a new one of {FILE_BYTES} bytes. Nobody is in charge: in each \
          round of {ms} ms every server that knows of it, and is not tired of telling, tells one other, drawn at random."
     );
-    let mut text = screen.wrapped(&begin, LINE_CHARS) + "\n\n";
+    let mut text = screen.wrap(&begin, LINE_CHARS) + "\n\n";
     text += &picture(screen, &[1], &[]);
     text += "server 1 has the file, and has acknowledged it: it is on its disk.\n";
     for round in &story.rounds {
         let _ = write!(text, "\n{}\n\n", screen.paint(Colour::Bold, &format!("Round {}", round.number)));
         text += &picture(screen, &round.holders, &round.deliveries);
-        text += &screen.wrapped(&words(round), LINE_CHARS);
+        text += &screen.wrap(&words(round), LINE_CHARS);
         text.push('\n');
     }
     text += &end(screen, story);
@@ -473,7 +473,7 @@ fn end(screen: Screen, story: &Story) -> String {
          the same. {:.1} s after the write every pair has compared:",
         story.verified_after.as_secs_f64()
     );
-    let mut text = format!("\n{}\n\n", screen.wrapped(&end, LINE_CHARS));
+    let mut text = format!("\n{}\n\n", screen.wrap(&end, LINE_CHARS));
     for (place, root) in roots.iter().enumerate() {
         let _ = writeln!(text, "  server {}  root {root}...", place + 1);
     }

@@ -15,11 +15,11 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio_util::sync::CancellationToken;
 
 use super::error::CliError;
-use super::logs::Follower;
+use super::logs::LogTail;
 
 /// A node that has ended.
 #[derive(Debug)]
-pub struct Ended {
+pub struct NodeExit {
     /// The number that it was started with.
     pub index: usize,
     /// How.
@@ -28,35 +28,36 @@ pub struct Ended {
 
 /// A node that was started.
 #[derive(Debug)]
-pub struct Node {
+pub struct ChildNode {
     /// What it was started with.
     pub plan: NodePlan,
     /// Its process.
     pub pid: u32,
     /// What it logs from its start on.
-    pub log: Follower,
+    pub log: LogTail,
     /// Whether its end was seen; whoever has the node says so here.
-    pub ended: bool,
+    pub has_exited: bool,
     /// Closed to ask the node to stop.
     stdin: Option<ChildStdin>,
     kill: CancellationToken,
 }
 
-impl Node {
+impl ChildNode {
     /// Starts the node, without the variables `unset` in its environment; its end will be told to `ends`.
     pub fn start(
         program: &Path,
         plan: NodePlan,
         index: usize,
-        ends: UnboundedSender<Ended>,
-        unset: &[impl AsRef<OsStr>],
+        exit_sender: UnboundedSender<NodeExit>,
+        unset_variables: &[impl AsRef<OsStr>],
     ) -> Result<Self, CliError> {
-        let failed =
+        let start_error =
             |error: std::io::Error| CliError::Failed(format!("{} cannot be started: {error}", plan.name));
-        let log = OpenOptions::new().create(true).append(true).open(&plan.log).map_err(failed)?;
-        let follower = Follower::at_end(&plan.log).map_err(failed)?;
+        let log_file =
+            OpenOptions::new().create(true).append(true).open(&plan.log_path).map_err(start_error)?;
+        let log_tail = LogTail::open_at_end(&plan.log_path).map_err(start_error)?;
         let mut command = Command::new(program);
-        for variable in unset {
+        for variable in unset_variables {
             command.env_remove(variable);
         }
         // Its ports were free a moment ago, and somebody looks on: what is in the way is told at once.
@@ -65,17 +66,17 @@ impl Node {
             .args(&plan.arguments)
             .arg("--stop-with-stdin")
             .stdin(Stdio::piped())
-            .stdout(log.try_clone().map_err(failed)?)
-            .stderr(log)
+            .stdout(log_file.try_clone().map_err(start_error)?)
+            .stderr(log_file)
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .map_err(failed)?;
+            .map_err(start_error)?;
         let stdin = child.stdin.take();
         let pid = child.id().unwrap_or_default();
         let kill = CancellationToken::new();
-        tokio::spawn(watch(child, index, kill.clone(), ends));
-        Ok(Self { plan, pid, log: follower, ended: false, stdin, kill })
+        tokio::spawn(wait_for_exit(child, index, kill.clone(), exit_sender));
+        Ok(Self { plan, pid, log: log_tail, has_exited: false, stdin, kill })
     }
 
     /// Asks the node to stop cleanly.
@@ -89,7 +90,12 @@ impl Node {
     }
 }
 
-async fn watch(mut child: Child, index: usize, kill: CancellationToken, ends: UnboundedSender<Ended>) {
+async fn wait_for_exit(
+    mut child: Child,
+    index: usize,
+    kill: CancellationToken,
+    exit_sender: UnboundedSender<NodeExit>,
+) {
     let status = tokio::select! {
         status = child.wait() => status,
         () = kill.cancelled() => {
@@ -98,11 +104,11 @@ async fn watch(mut child: Child, index: usize, kill: CancellationToken, ends: Un
             child.wait().await
         }
     };
-    let _ = ends.send(Ended { index, status });
+    let _ = exit_sender.send(NodeExit { index, status });
 }
 
 /// How a process ended.
-pub fn how(status: &std::io::Result<ExitStatus>) -> String {
+pub fn describe_exit(status: &std::io::Result<ExitStatus>) -> String {
     use std::os::unix::process::ExitStatusExt;
     let Ok(status) = status else { return "ended".to_owned() };
     match (status.signal(), status.code()) {
@@ -127,25 +133,25 @@ pub struct NodePlan {
     /// The folder for its data.
     pub data_dir: PathBuf,
     /// Where its log lines go.
-    pub log: PathBuf,
+    pub log_path: PathBuf,
     /// The arguments behind the program's name.
     pub arguments: Vec<OsString>,
 }
 
 impl NodePlan {
     /// The command that starts the node again, ready for a shell in any folder.
-    pub fn command(&self, program: &Path) -> String {
+    pub fn shell_command(&self, program: &Path) -> String {
         let words =
             std::iter::once(program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str));
-        words.map(quoted).collect::<Vec<_>>().join(" ")
+        words.map(shell_quote).collect::<Vec<_>>().join(" ")
     }
 }
 
 /// The word as a POSIX shell takes it.
-fn quoted(word: &OsStr) -> String {
+fn shell_quote(word: &OsStr) -> String {
     let word = word.to_string_lossy();
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte);
-    if !word.is_empty() && word.bytes().all(plain) {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte);
+    if !word.is_empty() && word.bytes().all(is_safe) {
         return word.into_owned();
     }
     format!("'{}'", word.replace('\'', r"'\''"))
@@ -156,9 +162,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_are_quoted_where_a_shell_would_split_them() {
-        assert_eq!(quoted(OsStr::new("a-b/c.d")), "a-b/c.d");
-        assert_eq!(quoted(OsStr::new("it's")), r"'it'\''s'");
-        assert_eq!(quoted(OsStr::new("")), "''");
+    fn quotes_words_that_shell_would_split() {
+        assert_eq!(shell_quote(OsStr::new("a-b/c.d")), "a-b/c.d");
+        assert_eq!(shell_quote(OsStr::new("it's")), r"'it'\''s'");
+        assert_eq!(shell_quote(OsStr::new("")), "''");
     }
 }

@@ -10,19 +10,19 @@ pub enum CliError {
     /// Tried, and failed. Exit code 1.
     Failed(String),
     /// Done, but for what was left out on purpose. Exit code 3.
-    Part(String),
+    Partial(String),
     /// What was compared differs, and that was said. Exit code 1.
     Differs,
     /// Whoever reads our output has seen enough (`mangrove list | head`): no error.
-    ReaderGone,
+    BrokenPipe,
 }
 
 impl CliError {
     /// The line for stderr, where there is something to say.
     pub fn message(&self) -> Option<String> {
         match self {
-            Self::Refused(text) | Self::Failed(text) | Self::Part(text) => Some(text.clone()),
-            Self::Differs | Self::ReaderGone => None,
+            Self::Refused(text) | Self::Failed(text) | Self::Partial(text) => Some(text.clone()),
+            Self::Differs | Self::BrokenPipe => None,
         }
     }
 
@@ -31,13 +31,13 @@ impl CliError {
         match self {
             Self::Refused(_) => EXIT_REFUSED,
             Self::Failed(_) | Self::Differs => EXIT_FAILED,
-            Self::Part(_) => EXIT_PART,
-            Self::ReaderGone => 0,
+            Self::Partial(_) => EXIT_PARTIAL,
+            Self::BrokenPipe => 0,
         }
     }
 
     /// The same of a command that compares: exit code 1 says there that something differs, 2 that nobody can tell.
-    pub fn cannot_tell(self) -> Self {
+    pub fn into_comparison_error(self) -> Self {
         match self {
             Self::Failed(text) => Self::Refused(text),
             other => other,
@@ -45,9 +45,9 @@ impl CliError {
     }
 
     /// The error for output that cannot be written.
-    pub fn output(error: &io::Error) -> Self {
+    pub fn from_output_error(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            return Self::ReaderGone;
+            return Self::BrokenPipe;
         }
         Self::Failed(format!("the output cannot be written: {error}"))
     }
@@ -63,7 +63,7 @@ pub const EXIT_FAILED: u8 = 1;
 pub const EXIT_REFUSED: u8 = 2;
 
 /// Exit code when all was done but what had to be left out, and that was said.
-pub const EXIT_PART: u8 = 3;
+pub const EXIT_PARTIAL: u8 = 3;
 
 /// Exit code after a second signal ended a stop that took too long.
 pub const EXIT_INTERRUPTED: u8 = 130;
@@ -73,6 +73,6 @@ pub const EXIT_CODES: [(u8, &str); 5] = [
     (0, "done"),
     (EXIT_FAILED, "failed, or the answer is no (no such key, a node that is not ready)"),
     (EXIT_REFUSED, "nothing was tried: an argument, a setting, a port or a folder forbids it"),
-    (EXIT_PART, "done in part: files or keys were left out, and the output says which and why"),
+    (EXIT_PARTIAL, "done in part: files or keys were left out, and the output says which and why"),
     (EXIT_INTERRUPTED, "stopped at once by a second signal"),
 ];

@@ -12,9 +12,9 @@
 
 pub mod child;
 pub mod error;
+pub mod explain;
 pub mod logs;
-pub mod outlet;
 pub mod output;
+pub mod output_file;
 pub mod progress;
 pub mod signals;
-pub mod why;

@@ -14,70 +14,74 @@ const LINE_CHARS_MAX: usize = 180;
 
 /// What one node writes from now on.
 #[derive(Debug)]
-pub struct Follower {
+pub struct LogTail {
     file: File,
-    unfinished: Vec<u8>,
-    last: Option<String>,
+    partial_line: Vec<u8>,
+    last_line: Option<String>,
     /// The last line that says what is wrong.
-    wrong: Option<String>,
+    last_error: Option<String>,
 }
 
-impl Follower {
+impl LogTail {
     /// Follows the file from its present end on.
-    pub fn at_end(path: &Path) -> io::Result<Self> {
+    pub fn open_at_end(path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         file.seek(SeekFrom::End(0))?;
-        Ok(Self { file, unfinished: Vec::new(), last: None, wrong: None })
+        Ok(Self { file, partial_line: Vec::new(), last_line: None, last_error: None })
     }
 
     /// The lines finished since the last call, shortened.
-    pub fn lines(&mut self) -> Vec<String> {
-        let mut read = Vec::new();
+    pub fn read_new_lines(&mut self) -> Vec<String> {
+        let mut new_bytes = Vec::new();
         // A log that cannot be read is no reason to stop a cluster.
-        let _ = self.file.by_ref().take(READ_BYTES_MAX).read_to_end(&mut read);
-        self.unfinished.append(&mut read);
-        let Some(end) = self.unfinished.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
-        let rest = self.unfinished.split_off(end + 1);
-        let finished = std::mem::replace(&mut self.unfinished, rest);
-        let text = String::from_utf8_lossy(&finished);
-        let lines: Vec<String> = text.lines().filter(|line| !line.trim().is_empty()).map(shortened).collect();
-        self.last = lines.last().cloned().or_else(|| self.last.take());
-        let wrong = |line: &&String| line.starts_with("error: ") || line.starts_with("mangrove: ");
-        self.wrong = lines.iter().rfind(wrong).cloned().or_else(|| self.wrong.take());
+        let _ = self.file.by_ref().take(READ_BYTES_MAX).read_to_end(&mut new_bytes);
+        self.partial_line.append(&mut new_bytes);
+        let Some(end) = self.partial_line.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
+        let rest = self.partial_line.split_off(end + 1);
+        let complete_lines = std::mem::replace(&mut self.partial_line, rest);
+        let text = String::from_utf8_lossy(&complete_lines);
+        let lines: Vec<String> = text.lines().filter(|line| !line.trim().is_empty()).map(shorten).collect();
+        self.last_line = lines.last().cloned().or_else(|| self.last_line.take());
+        let is_error = |line: &&String| line.starts_with("error: ") || line.starts_with("mangrove: ");
+        self.last_error = lines.iter().rfind(is_error).cloned().or_else(|| self.last_error.take());
         lines
     }
 
     /// Why a node ended, as far as it said so: the last line that says what is wrong, or the last one.
-    pub fn why(&self) -> Option<&str> {
-        self.wrong.as_deref().or(self.last.as_deref())
+    pub fn exit_reason(&self) -> Option<&str> {
+        self.last_error.as_deref().or(self.last_line.as_deref())
     }
 }
 
 /// The line without its date and without the module that wrote it.
-fn shortened(line: &str) -> String {
-    let line = super::output::harmless(line);
-    let words = match line.split_once(' ') {
-        Some((stamp, rest)) if is_stamp(stamp) => {
+fn shorten(line: &str) -> String {
+    let line = super::output::sanitize(line);
+    let formatted = match line.split_once(' ') {
+        Some((timestamp, rest)) if is_timestamp(timestamp) => {
             let (level, rest) = rest.trim_start().split_once(' ').unwrap_or((rest, ""));
-            format!("{} {level:>5} {}", stamp.get(11..19).unwrap_or_default(), message(rest.trim_start()))
+            format!(
+                "{} {level:>5} {}",
+                timestamp.get(11..19).unwrap_or_default(),
+                strip_target(rest.trim_start())
+            )
         }
         _ => line,
     };
-    if words.chars().count() <= LINE_CHARS_MAX {
-        return words;
+    if formatted.chars().count() <= LINE_CHARS_MAX {
+        return formatted;
     }
-    let cut: String = words.chars().take(LINE_CHARS_MAX - 1).collect();
-    format!("{cut}…")
+    let truncated: String = formatted.chars().take(LINE_CHARS_MAX - 1).collect();
+    format!("{truncated}…")
 }
 
 /// What comes behind the module, and behind the spans that it ran in.
-fn message(line: &str) -> &str {
+fn strip_target(line: &str) -> &str {
     let mut rest = line;
-    while let Some((word, behind)) = rest.split_once(": ").filter(|(word, _)| !word.contains(' ')) {
+    while let Some((word, after)) = rest.split_once(": ").filter(|(word, _)| !word.contains(' ')) {
         if word.contains("::") {
-            return behind;
+            return after;
         }
-        rest = behind;
+        rest = after;
     }
     match line.split_once(": ") {
         Some((module, message)) if !module.contains(' ') => message,
@@ -86,7 +90,7 @@ fn message(line: &str) -> &str {
 }
 
 /// Whether the word is the time of a log line, such as `2026-01-02T03:04:05.678Z`.
-fn is_stamp(word: &str) -> bool {
+fn is_timestamp(word: &str) -> bool {
     word.len() >= 20 && word.is_ascii() && word.get(10..11) == Some("T") && word.ends_with('Z')
 }
 
@@ -97,35 +101,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_lose_date_and_module() {
+    fn shorten_strips_date_and_module() {
         assert_eq!(
-            shortened("2026-01-02T03:04:05.678901Z  INFO node::driver: founded a cluster cluster=ab"),
+            shorten("2026-01-02T03:04:05.678901Z  INFO node::driver: founded a cluster cluster=ab"),
             "03:04:05  INFO founded a cluster cluster=ab"
         );
         assert_eq!(
-            shortened(
+            shorten(
                 "2026-01-02T03:04:05.678901Z  INFO session: gossip::core::endings: repaired peer=n3 why=\"a: b\""
             ),
             "03:04:05  INFO repaired peer=n3 why=\"a: b\""
         );
-        assert_eq!(shortened("thread 'main' panicked at: x"), "thread 'main' panicked at: x");
-        assert_eq!(shortened(&"ä".repeat(300)).chars().count(), LINE_CHARS_MAX);
+        assert_eq!(shorten("thread 'main' panicked at: x"), "thread 'main' panicked at: x");
+        assert_eq!(shorten(&"ä".repeat(300)).chars().count(), LINE_CHARS_MAX);
     }
 
     #[test]
-    fn only_new_and_finished_lines_are_shown() {
+    fn returns_only_new_complete_lines() {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         writeln!(file, "of an earlier start").unwrap();
-        let mut follower = Follower::at_end(file.path()).unwrap();
+        let mut tail = LogTail::open_at_end(file.path()).unwrap();
         write!(file, "one\ntwo\nthr").unwrap();
-        assert_eq!(follower.lines(), ["one", "two"]);
+        assert_eq!(tail.read_new_lines(), ["one", "two"]);
         writeln!(file, "ee").unwrap();
-        assert_eq!(follower.lines(), ["three"]);
-        assert!(follower.lines().is_empty());
-        assert_eq!(follower.why(), Some("three"));
+        assert_eq!(tail.read_new_lines(), ["three"]);
+        assert!(tail.read_new_lines().is_empty());
+        assert_eq!(tail.exit_reason(), Some("three"));
         writeln!(file, "error: unexpected argument '--fanou' found\n\nFor more information, try '--help'.")
             .unwrap();
-        follower.lines();
-        assert_eq!(follower.why(), Some("error: unexpected argument '--fanou' found"));
+        tail.read_new_lines();
+        assert_eq!(tail.exit_reason(), Some("error: unexpected argument '--fanou' found"));
     }
 }

@@ -10,44 +10,44 @@ use terminal_size::Width;
 use unicode_width::UnicodeWidthStr;
 
 use super::error::CliError;
-pub use super::outlet::writable;
+pub use super::output_file::check_writable;
 
 /// Where output goes and what it may look like there.
 #[derive(Debug, Clone, Copy)]
 pub struct Screen {
     /// Whether a person watches: long work gets a progress bar.
-    pub terminal: bool,
+    pub is_terminal: bool,
     /// Whether colour is wanted.
-    pub colour: bool,
+    pub use_colour: bool,
     /// How many characters a line has room for; `None` where it is no terminal's.
     pub width: Option<usize>,
 }
 
 /// Blanks between two columns.
-const GAP: usize = 2;
+const COLUMN_GAP: usize = 2;
 
 /// In front of what stands under a row.
-const UNDER: &str = "    ";
+const OVERFLOW_INDENT: &str = "    ";
 
 impl Screen {
     /// For what is written to stdout.
     pub fn stdout() -> Self {
         // NO_COLOR and CLICOLOR_FORCE as the help texts heed them, too.
-        let colour = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
-        let terminal = io::stdout().is_terminal();
+        let use_colour = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
+        let is_terminal = io::stdout().is_terminal();
         // Some terminals do not know, and say that they have none.
         let width = terminal_size::terminal_size()
             .map(|(Width(width), _)| usize::from(width))
-            .filter(|width| terminal && *width > 0);
-        Self { terminal, colour, width }
+            .filter(|width| is_terminal && *width > 0);
+        Self { is_terminal, use_colour, width }
     }
 
     /// Nothing but text: for pipes and for tests.
-    pub const PLAIN: Self = Self { terminal: false, colour: false, width: None };
+    pub const PLAIN: Self = Self { is_terminal: false, use_colour: false, width: None };
 
     /// The text in a colour, where colour is wanted.
     pub fn paint(self, colour: Colour, text: &str) -> String {
-        if !self.colour {
+        if !self.use_colour {
             return text.to_owned();
         }
         let code = match colour {
@@ -62,61 +62,64 @@ impl Screen {
 
     /// A table: columns and nothing else. Ends with a newline. On a terminal that is too narrow the last columns stand under each
     /// row, with their names: cells are never broken.
-    pub fn table(self, header: &[&str], mut rows: Vec<Vec<Coloured>>) -> String {
-        let (shown, folded) = header.split_at(self.columns_that_fit(header, &rows));
-        let fold = |row: &mut Vec<Coloured>| self.under(folded, &row.split_off(row.len().min(shown.len())));
-        let under: Vec<String> = iter::once(String::new()).chain(rows.iter_mut().map(fold)).collect();
-        let header: Vec<Coloured> = shown.iter().map(|name| Coloured::plain(*name)).collect();
-        let rows: Vec<Vec<Coloured>> = iter::once(header).chain(rows).collect();
+    pub fn table(self, header: &[&str], mut rows: Vec<Vec<TableCell>>) -> String {
+        let (visible, overflow_columns) = header.split_at(self.columns_that_fit(header, &rows));
+        let take_overflow = |row: &mut Vec<TableCell>| {
+            self.format_overflow(overflow_columns, &row.split_off(row.len().min(visible.len())))
+        };
+        let overflow: Vec<String> =
+            iter::once(String::new()).chain(rows.iter_mut().map(take_overflow)).collect();
+        let header: Vec<TableCell> = visible.iter().map(|name| TableCell::plain(*name)).collect();
+        let rows: Vec<Vec<TableCell>> = iter::once(header).chain(rows).collect();
         let mut widths: Vec<usize> = Vec::new();
         for row in &rows {
             widths.resize(widths.len().max(row.len()), 0);
             widths.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.text.width().max(*width));
         }
         let mut text = String::new();
-        for (row, under) in rows.iter().zip(&under) {
+        for (row, overflow) in rows.iter().zip(&overflow) {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
-                let shown = cell.colour.map(|colour| self.paint(colour, &cell.text));
-                line.push_str(shown.as_ref().unwrap_or(&cell.text));
-                line.extend(iter::repeat_n(' ', width + GAP - cell.text.width()));
+                let painted = cell.colour.map(|colour| self.paint(colour, &cell.text));
+                line.push_str(painted.as_ref().unwrap_or(&cell.text));
+                line.extend(iter::repeat_n(' ', width + COLUMN_GAP - cell.text.width()));
             }
             text.push_str(line.trim_end());
             text.push('\n');
-            text.push_str(under);
+            text.push_str(overflow);
         }
         text
     }
 
     /// How many columns a line has room for, and at least the first.
-    fn columns_that_fit(self, header: &[&str], rows: &[Vec<Coloured>]) -> usize {
+    fn columns_that_fit(self, header: &[&str], rows: &[Vec<TableCell>]) -> usize {
         let Some(width) = self.width else { return header.len() };
-        let width_of = |column: usize, name: &str| {
+        let column_width = |column: usize, name: &str| {
             let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.text.width());
             cells.max().unwrap_or_default().max(name.width())
         };
-        let mut used = 0;
+        let mut used_width = 0;
         let fits = |(column, name): &(usize, &&str)| {
-            used += width_of(*column, name) + GAP;
-            used <= width + GAP
+            used_width += column_width(*column, name) + COLUMN_GAP;
+            used_width <= width + COLUMN_GAP
         };
         header.iter().enumerate().take_while(fits).count().max(1)
     }
 
     /// What stands under a row: the cells that have something to say.
-    fn under(self, names: &[&str], cells: &[Coloured]) -> String {
-        let said = names.iter().zip(cells).filter(|(_, cell)| !matches!(cell.text.as_str(), "" | "-"));
-        let said: Vec<String> = said.map(|(name, cell)| format!("{name}: {}", cell.text)).collect();
-        if said.is_empty() {
+    fn format_overflow(self, names: &[&str], cells: &[TableCell]) -> String {
+        let fields = names.iter().zip(cells).filter(|(_, cell)| !matches!(cell.text.as_str(), "" | "-"));
+        let fields: Vec<String> = fields.map(|(name, cell)| format!("{name}: {}", cell.text)).collect();
+        if fields.is_empty() {
             return String::new();
         }
-        let width = self.width.unwrap_or(usize::MAX).saturating_sub(UNDER.len());
-        wrapped(&said.join("; "), width).lines().map(|line| format!("{UNDER}{line}\n")).collect()
+        let width = self.width.unwrap_or(usize::MAX).saturating_sub(OVERFLOW_INDENT.len());
+        wrap(&fields.join("; "), width).lines().map(|line| format!("{OVERFLOW_INDENT}{line}\n")).collect()
     }
 
     /// Text in lines of no more than so many characters, and no more than the terminal has, broken between words.
-    pub fn wrapped(self, text: &str, most: usize) -> String {
-        wrapped(text, self.width.map_or(most, |width| width.min(most)))
+    pub fn wrap(self, text: &str, width_max: usize) -> String {
+        wrap(text, self.width.map_or(width_max, |width| width.min(width_max)))
     }
 }
 
@@ -137,19 +140,19 @@ pub enum Colour {
 
 /// A text of a table and its colour.
 #[derive(Debug, Clone)]
-pub struct Coloured {
+pub struct TableCell {
     text: String,
     colour: Option<Colour>,
 }
 
-impl Coloured {
+impl TableCell {
     /// A text as it is.
     pub fn plain(text: impl Into<String>) -> Self {
         Self { text: text.into(), colour: None }
     }
 
     /// A text in this colour, where colour is wanted.
-    pub fn of(colour: Colour, text: impl Into<String>) -> Self {
+    pub fn coloured(colour: Colour, text: impl Into<String>) -> Self {
         Self { text: text.into(), colour: Some(colour) }
     }
 }
@@ -157,41 +160,44 @@ impl Coloured {
 /// Writes to stdout at once.
 pub fn print(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(bytes.as_ref()).and_then(|()| stdout.flush()).map_err(|error| CliError::output(&error))
+    stdout
+        .write_all(bytes.as_ref())
+        .and_then(|()| stdout.flush())
+        .map_err(|error| CliError::from_output_error(&error))
 }
 
 /// Writes one JSON document and a newline to stdout.
 pub fn print_json(document: &impl Serialize) -> Result<(), CliError> {
-    print(json(serde_json::to_string_pretty(document))?)
+    print(finish_json(serde_json::to_string_pretty(document))?)
 }
 
 /// A JSON document as one line.
 pub fn json_line(document: &impl Serialize) -> Result<String, CliError> {
-    json(serde_json::to_string(document))
+    finish_json(serde_json::to_string(document))
 }
 
-fn json(text: serde_json::Result<String>) -> Result<String, CliError> {
+fn finish_json(text: serde_json::Result<String>) -> Result<String, CliError> {
     text.map(|text| text + "\n")
         .map_err(|error| CliError::Failed(format!("the JSON output cannot be made: {error}")))
 }
 
 /// Writes a line to stderr; one that cannot be written is dropped, since nowhere is left to say so.
-pub fn say(text: &str) {
+pub fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
 /// Asks a person on a terminal whether that is to be done, unless they have said `--yes`. Where nobody can be asked it is
 /// done, or, if `must_say`, refused.
-pub fn confirm(yes: bool, must_say: bool, what: &str) -> Result<(), CliError> {
-    if yes {
+pub fn confirm(assume_yes: bool, require_yes: bool, prompt: &str) -> Result<(), CliError> {
+    if assume_yes {
         return Ok(());
     }
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        let refused = || CliError::Refused(format!("{what}: say --yes, since nobody can be asked here"));
-        return if must_say { Err(refused()) } else { Ok(()) };
+        let refusal = || CliError::Refused(format!("{prompt}: say --yes, since nobody can be asked here"));
+        return if require_yes { Err(refusal()) } else { Ok(()) };
     }
-    let _ = write!(io::stderr().lock(), "{what}. Go on? [y/N] ");
+    let _ = write!(io::stderr().lock(), "{prompt}. Go on? [y/N] ");
     let mut answer = String::new();
     // An answer that cannot be read is none.
     let _ = stdin.lock().take(ANSWER_BYTES_MAX).read_line(&mut answer);
@@ -205,12 +211,12 @@ pub fn confirm(yes: bool, must_say: bool, what: &str) -> Result<(), CliError> {
 const ANSWER_BYTES_MAX: u64 = 64;
 
 /// A number of things: `1 value`, `2 values`.
-pub fn counted(count: u64, one: &str, several: &str) -> String {
-    format!("{count} {}", if count == 1 { one } else { several })
+pub fn pluralize(count: u64, singular: &str, plural: &str) -> String {
+    format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
 /// The text with each of its lines broken between words. A word that is longer than a line is not broken: it may be copied.
-fn wrapped(text: &str, width: usize) -> String {
+fn wrap(text: &str, width: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
         lines.push(String::new());
@@ -229,23 +235,25 @@ fn wrapped(text: &str, width: usize) -> String {
 }
 
 /// A text from elsewhere as it may be shown: control characters could rewrite the terminal.
-pub fn harmless(text: &str) -> String {
-    text.chars().map(|letter| if letter.is_control() { '\u{fffd}' } else { letter }).collect()
+pub fn sanitize(text: &str) -> String {
+    text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character }).collect()
 }
 
 /// A value in one line: line breaks, other control characters and bytes that are no text as escapes. Whatever else there is stays, the
 /// backslash too, so that JSON goes through.
-pub fn escaped(value: &[u8]) -> String {
+pub fn escape(value: &[u8]) -> String {
     let mut line = String::with_capacity(value.len());
     for chunk in value.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
+        for character in chunk.valid().chars() {
+            match character {
                 '\n' => line.push_str(r"\n"),
                 '\r' => line.push_str(r"\r"),
                 '\t' => line.push_str(r"\t"),
-                _ if letter.is_ascii_control() => line.push_str(&format!(r"\x{:02x}", u32::from(letter))),
-                _ if letter.is_control() => line.push_str(&format!(r"\u{:04x}", u32::from(letter))),
-                _ => line.push(letter),
+                _ if character.is_ascii_control() => {
+                    line.push_str(&format!(r"\x{:02x}", u32::from(character)))
+                }
+                _ if character.is_control() => line.push_str(&format!(r"\u{:04x}", u32::from(character))),
+                _ => line.push(character),
             }
         }
         chunk.invalid().iter().for_each(|byte| line.push_str(&format!(r"\x{byte:02x}")));
@@ -258,10 +266,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piped_table_is_columns_and_nothing_else() {
+    fn piped_table_has_only_columns() {
         let rows = vec![
-            vec![Coloured::of(Colour::Green, "n1"), Coloured::plain("12")],
-            vec![Coloured::plain("a-longer-name"), Coloured::plain("7")],
+            vec![TableCell::coloured(Colour::Green, "n1"), TableCell::plain("12")],
+            vec![TableCell::plain("a-longer-name"), TableCell::plain("7")],
         ];
         insta::assert_snapshot!(Screen::PLAIN.table(&["name", "keys"], rows), @r"
         name           keys
@@ -271,33 +279,33 @@ mod tests {
     }
 
     #[test]
-    fn on_a_narrow_terminal_the_last_columns_stand_under_their_row_and_no_word_is_broken() {
-        let row = |why: &str| Vec::from(["n1", "12.5 KiB", why].map(Coloured::plain));
+    fn narrow_terminal_moves_last_columns_below_row() {
+        let row = |reason: &str| Vec::from(["n1", "12.5 KiB", reason].map(TableCell::plain));
         let rows = || vec![row("about 900 keys differ: cheapest by sketch"), row("-")];
-        let narrow =
+        let table_at_width =
             |width| Screen { width: Some(width), ..Screen::PLAIN }.table(&["name", "bytes", "why"], rows());
-        assert_eq!(narrow(60), Screen::PLAIN.table(&["name", "bytes", "why"], rows()));
-        insta::assert_snapshot!(narrow(30), @r"
+        assert_eq!(table_at_width(60), Screen::PLAIN.table(&["name", "bytes", "why"], rows()));
+        insta::assert_snapshot!(table_at_width(30), @r"
         name  bytes
         n1    12.5 KiB
             why: about 900 keys
             differ: cheapest by sketch
         n1    12.5 KiB
         ");
-        assert_eq!(wrapped("a bc d\n\nverylong e", 4), "a bc\nd\n\nverylong\ne");
+        assert_eq!(wrap("a bc d\n\nverylong e", 4), "a bc\nd\n\nverylong\ne");
     }
 
     #[test]
-    fn what_comes_from_elsewhere_cannot_steer_the_terminal() {
-        assert_eq!(harmless("a\u{1b}[2Jb\n"), "a\u{fffd}[2Jb\u{fffd}");
+    fn sanitize_replaces_control_characters() {
+        assert_eq!(sanitize("a\u{1b}[2Jb\n"), "a\u{fffd}[2Jb\u{fffd}");
     }
 
     #[test]
-    fn a_value_is_one_line_that_writes_nothing_but_text() {
-        assert_eq!(escaped("two\r\n\tlines, \u{fc}".as_bytes()), "two\\r\\n\\tlines, \u{fc}");
-        assert_eq!(escaped(b"\x1b[2J \\n \x7f\0 \xc2\x9b \xff"), r"\x1b[2J \n \x7f\x00 \u009b \xff");
-        let all: Vec<u8> = (0..=255).collect();
-        let line = escaped(&[&all[..], "\u{80}\u{9f}\u{2028}".as_bytes()].concat());
+    fn escape_yields_one_printable_line() {
+        assert_eq!(escape("two\r\n\tlines, \u{fc}".as_bytes()), "two\\r\\n\\tlines, \u{fc}");
+        assert_eq!(escape(b"\x1b[2J \\n \x7f\0 \xc2\x9b \xff"), r"\x1b[2J \n \x7f\x00 \u009b \xff");
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        let line = escape(&[&all_bytes[..], "\u{80}\u{9f}\u{2028}".as_bytes()].concat());
         assert!(!line.chars().any(char::is_control), "{line}");
     }
 }

@@ -13,24 +13,24 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use super::output;
 
 /// Between two lines where output is piped.
-const LINE_EVERY: Duration = Duration::from_secs(10);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One piece of long work. May be shared by threads.
 #[derive(Debug)]
 pub struct Progress {
-    what: String,
+    label: String,
     total: u64,
     done: AtomicU64,
     bar: Option<ProgressBar>,
-    last_line: Mutex<Instant>,
+    last_printed: Mutex<Instant>,
 }
 
 impl Progress {
     /// Begins to show work of `total` steps.
-    pub fn new(what: impl Into<String>, total: u64) -> Self {
-        let what = what.into();
-        let bar = std::io::stderr().is_terminal().then(|| bar(&what, total));
-        Self { what, total, done: AtomicU64::new(0), bar, last_line: Mutex::new(Instant::now()) }
+    pub fn new(label: impl Into<String>, total: u64) -> Self {
+        let label = label.into();
+        let bar = std::io::stderr().is_terminal().then(|| progress_bar(&label, total));
+        Self { label, total, done: AtomicU64::new(0), bar, last_printed: Mutex::new(Instant::now()) }
     }
 
     /// So many more steps are done.
@@ -45,11 +45,11 @@ impl Progress {
             // Drawing is limited by the bar itself.
             bar.set_position(done);
         } else if done.is_multiple_of(64)
-            && let Ok(mut last) = self.last_line.try_lock()
-            && last.elapsed() >= LINE_EVERY
+            && let Ok(mut last_printed) = self.last_printed.try_lock()
+            && last_printed.elapsed() >= PROGRESS_LINE_INTERVAL
         {
-            *last = Instant::now();
-            output::say(&format!("{}: {done} of {}", self.what, self.total));
+            *last_printed = Instant::now();
+            output::print_stderr(&format!("{}: {done} of {}", self.label, self.total));
         }
     }
 }
@@ -62,42 +62,42 @@ impl Drop for Progress {
     }
 }
 
-fn bar(what: &str, total: u64) -> ProgressBar {
+fn progress_bar(label: &str, total: u64) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
     let template = "{msg}  {wide_bar} {human_pos}/{human_len}  {per_sec}  {eta} left";
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
-    bar.set_message(what.to_owned());
+    bar.set_message(label.to_owned());
     bar
 }
 
 /// Between two lines of a [`StatusLine`] where output is piped.
-const STATUS_EVERY: Duration = Duration::from_secs(2);
+const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Long work in the words of whoever does it. Its end need not be known.
 #[derive(Debug)]
 pub struct StatusLine {
     bar: Option<ProgressBar>,
-    is_silent: bool,
-    last_line: Instant,
+    is_quiet: bool,
+    last_printed: Instant,
 }
 
 impl StatusLine {
-    /// Of work that is done at `whole`; 0 where that is not known. `is_silent`: no lines where there is no terminal.
-    pub fn new(whole: u64, is_silent: bool) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| status_bar(whole));
-        Self { bar, is_silent, last_line: Instant::now() }
+    /// Of work that is done at `whole`; 0 where that is not known. `is_quiet`: no lines where there is no terminal.
+    pub fn new(total: u64, is_quiet: bool) -> Self {
+        let bar = std::io::stderr().is_terminal().then(|| status_bar(total));
+        Self { bar, is_quiet, last_printed: Instant::now() }
     }
 
     /// So much is done. `text` is called only if it is shown.
-    pub fn show(&mut self, done: u64, text: impl FnOnce() -> String) {
+    pub fn update(&mut self, done: u64, text: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
             bar.set_message(text());
-        } else if !self.is_silent && self.last_line.elapsed() >= STATUS_EVERY {
-            self.last_line = Instant::now();
-            output::say(&text());
+        } else if !self.is_quiet && self.last_printed.elapsed() >= STATUS_LINE_INTERVAL {
+            self.last_printed = Instant::now();
+            output::print_stderr(&text());
         }
     }
 }
@@ -111,10 +111,10 @@ impl Drop for StatusLine {
     }
 }
 
-fn status_bar(whole: u64) -> ProgressBar {
+fn status_bar(total: u64) -> ProgressBar {
     let target = ProgressDrawTarget::stderr();
-    let bar = ProgressBar::with_draw_target(Some(whole).filter(|whole| *whole > 0), target);
-    let template = if whole > 0 { "{wide_bar} {msg}  {eta} left" } else { "{spinner} {msg}" };
+    let bar = ProgressBar::with_draw_target(Some(total).filter(|total| *total > 0), target);
+    let template = if total > 0 { "{wide_bar} {msg}  {eta} left" } else { "{spinner} {msg}" };
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }

@@ -8,7 +8,7 @@ use futures_util::future::try_join_all;
 use tokio::time::sleep;
 
 use super::super::error::CliError;
-use super::super::output::harmless;
+use super::super::output::sanitize;
 use super::data::Data;
 use super::progress::Progress;
 use super::wire::{Fault, Host, Wire};
@@ -119,7 +119,7 @@ pub(crate) fn refusal(status: u16, body: &[u8]) -> String {
     let detail = serde_json::from_slice::<serde_json::Value>(body).ok();
     let detail = detail.as_ref().and_then(|problem| problem.get("detail")).and_then(|detail| detail.as_str());
     match detail {
-        Some(detail) => harmless(detail),
+        Some(detail) => sanitize(detail),
         None => format!("answered {status}"),
     }
 }

@@ -19,7 +19,7 @@ use super::progress::Progress;
 use super::wire::Host;
 use super::{scenario, unless};
 use crate::error::CliError;
-use crate::output::{self, Colour, Coloured, Screen, format_bytes};
+use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
 /// The largest value that a benchmark writes: what a node takes without a setting.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
@@ -156,7 +156,7 @@ pub(crate) async fn run(arguments: Load, interrupted: impl Future<Output = ()>) 
     let needed =
         nodes::bytes_needed(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
     if let Some(warning) = nodes::check(arguments.dir.as_deref(), needed)? {
-        output::say(&warning);
+        output::print_stderr(&warning);
     }
     let mut nodes = Nodes::plan(count, Place::make(arguments.dir.as_deref())?)?;
     let outcome = match arguments.scenario {
@@ -331,7 +331,7 @@ async fn beside_repair(nodes: &mut Nodes, load: &Load) -> Result<(), CliError> {
     load.prepare(&hosts).await?;
 
     let unhindered = filled_alone(nodes, load).await?;
-    output::say(&format!("repair alone: {unhindered:.0} entries a second"));
+    output::print_stderr(&format!("repair alone: {unhindered:.0} entries a second"));
     let rate = match load.rate {
         Some(rate) => rate,
         None => {
@@ -523,7 +523,7 @@ impl Row {
         }
     }
 
-    fn cells(&self, name: &str) -> Vec<Coloured> {
+    fn cells(&self, name: &str) -> Vec<TableCell> {
         let failed: u64 = self.errors.values().sum();
         let colour = if failed == 0 { Colour::Dim } else { Colour::Red };
         let errors = if failed == 0 {
@@ -534,10 +534,10 @@ impl Row {
             parts.join(", ")
         };
         let times = [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];
-        let mut cells = vec![Coloured::plain(name), Coloured::plain(self.requests.to_string())];
-        cells.push(Coloured::of(Colour::Bold, format!("{:.0}", self.per_second)));
-        cells.extend(times.into_iter().map(|micros| Coloured::plain(millis(micros))));
-        cells.push(Coloured::of(colour, errors));
+        let mut cells = vec![TableCell::plain(name), TableCell::plain(self.requests.to_string())];
+        cells.push(TableCell::coloured(Colour::Bold, format!("{:.0}", self.per_second)));
+        cells.extend(times.into_iter().map(|micros| TableCell::plain(millis(micros))));
+        cells.push(TableCell::coloured(colour, errors));
         cells
     }
 }

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use command::child::{Ended, Node, NodePlan, how};
+use command::child::{ChildNode, NodeExit, NodePlan, describe_exit};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::time::{Instant, sleep, timeout};
@@ -45,11 +45,11 @@ struct Spot {
 pub(crate) struct Nodes {
     program: PathBuf,
     spots: Vec<Spot>,
-    running: Vec<Option<Node>>,
+    running: Vec<Option<ChildNode>>,
     /// The environment's own settings, which would be every node's.
     unset: Vec<OsString>,
-    ends: UnboundedReceiver<Ended>,
-    tell: UnboundedSender<Ended>,
+    ends: UnboundedReceiver<NodeExit>,
+    tell: UnboundedSender<NodeExit>,
     place: Place,
     /// Flags that every node gets.
     common: Vec<OsString>,
@@ -129,9 +129,15 @@ impl Nodes {
         }
         arguments.extend_from_slice(&self.common);
         arguments.extend(settings.iter().map(OsString::from));
-        let plan =
-            NodePlan { name: spot.name, http: spot.http, gossip: spot.gossip, data_dir, log, arguments };
-        let node = Node::start(&self.program, plan, index, self.tell.clone(), &self.unset)?;
+        let plan = NodePlan {
+            name: spot.name,
+            http: spot.http,
+            gossip: spot.gossip,
+            data_dir,
+            log_path: log,
+            arguments,
+        };
+        let node = ChildNode::start(&self.program, plan, index, self.tell.clone(), &self.unset)?;
         if let Some(slot) = self.running.get_mut(index) {
             *slot = Some(node);
         }
@@ -158,12 +164,12 @@ impl Nodes {
     }
 
     /// A node that ended without having been asked to is an error.
-    fn note(&mut self, ended: &Ended) -> Result<(), CliError> {
+    fn note(&mut self, ended: &NodeExit) -> Result<(), CliError> {
         let Some(mut node) = self.running.get_mut(ended.index).and_then(Option::take) else { return Ok(()) };
-        node.log.lines();
-        let why = node.log.why().unwrap_or("it said nothing");
+        node.log.read_new_lines();
+        let why = node.log.exit_reason().unwrap_or("it said nothing");
         let why = why.strip_prefix("mangrove: ").unwrap_or(why);
-        Err(CliError::Failed(format!("{} has {}: {why}", node.plan.name, how(&ended.status))))
+        Err(CliError::Failed(format!("{} has {}: {why}", node.plan.name, describe_exit(&ended.status))))
     }
 
     /// Stops a node as an operator would, and waits for its end.

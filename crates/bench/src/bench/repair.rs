@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Client, Liveness, RepairMethod, RepairOutcome, RepairSession};
-use command::why::explained_write;
+use command::explain::explain_write;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::report::{Cell, Row, Sample};
@@ -116,7 +116,7 @@ pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>
     let mut rows = Vec::new();
     let outcome = if arguments.cluster.is_empty() {
         if let Some(warning) = nodes::check(arguments.dir.as_deref(), plan.bytes_needed())? {
-            output::say(&warning);
+            output::print_stderr(&warning);
         }
         let mut nodes = Nodes::plan(plan.nodes, Place::make(arguments.dir.as_deref())?)?;
         if let Some(engine) = &arguments.engine {
@@ -302,7 +302,7 @@ fn places(arguments: &Repair, rtts: &[Duration], methods: &[Method]) -> Result<(
         }
     }
     let Some(path) = &arguments.plot else { return Ok(()) };
-    output::writable(path).map_err(|why| format!("--plot is {}: {why}", path.display()))?;
+    output::check_writable(path).map_err(|why| format!("--plot is {}: {why}", path.display()))?;
     Ok(())
 }
 
@@ -548,7 +548,7 @@ impl Repaired {
 
 /// Has a node repair itself with a member, and waits until a session has proven both identical.
 async fn repair(node: &Client, peer: &str, into: &mut Repaired) -> Result<(), CliError> {
-    let begun = node.repair(peer).await.map_err(explained_write)?;
+    let begun = node.repair(peer).await.map_err(explain_write)?;
     let deadline = Instant::now() + REPAIR_WITHIN;
     let mut pause = LOOK_FIRST;
     loop {
@@ -858,7 +858,7 @@ async fn wait_same(controls: &[Client], within: Duration) -> Result<(), CliError
                 Err(error) => error.message().unwrap_or_default(),
                 Ok(_) => "they do not hold the same yet".to_owned(),
             };
-            output::say(&format!("waiting for the nodes, for up to {left} s more: {why}"));
+            output::print_stderr(&format!("waiting for the nodes, for up to {left} s more: {why}"));
         }
         sleep(Duration::from_millis(200)).await;
     }
@@ -897,7 +897,7 @@ impl Cluster<'_> {
         let Some(last) = self.controls.last() else {
             return Err(CliError::Failed("there is no node to hold apart".to_owned()));
         };
-        let drill = last.drill_isolate(apart).await.map_err(explained_write)?;
+        let drill = last.drill_isolate(apart).await.map_err(explain_write)?;
         let left = drill.remaining_ms.map_or(apart, Duration::from_millis);
         let ends = Instant::now() + left;
         let progress = Progress::new(format!("making {differ} keys differ"), writes.len() as u64);

@@ -23,7 +23,7 @@ use super::progress::Progress;
 use super::wire::{Fault, Host, Wire};
 use crate::bench;
 use crate::error::CliError;
-use crate::output::{self, Coloured, Screen};
+use crate::output::{self, Screen, TableCell};
 
 /// How many nodes the cluster has.
 pub(crate) const NODES: usize = 3;
@@ -127,7 +127,7 @@ fn text(screen: Screen, title: &str, rows: &[Row]) -> String {
     let cells = |row: &Row| {
         let value =
             if row.value >= 100.0 { format!("{:.0}", row.value) } else { format!("{:.2}", row.value) };
-        [row.row.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(Coloured::plain).to_vec()
+        [row.row.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(TableCell::plain).to_vec()
     };
     screen.table(&[title, "", "", ""], rows.iter().map(cells).collect())
 }

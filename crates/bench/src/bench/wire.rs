@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{Client, ClientOptions};
-use command::why::no_client;
+use command::explain::explain_client_setup;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
@@ -56,7 +56,7 @@ impl Host {
             retry_time_max: Duration::ZERO,
             ..ClientOptions::default()
         };
-        Client::with([&self.url], options).map_err(no_client)
+        Client::with([&self.url], options).map_err(explain_client_setup)
     }
 
     /// From `host:port` or `http://host:port`; the name is looked up once.

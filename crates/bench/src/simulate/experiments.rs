@@ -16,7 +16,7 @@ use sim::experiments::spread::{SpreadConfig, SpreadReport, measure_spread};
 use sim::experiments::{FULL_NODES_MAX, Partition, RUMOR_NODES_MAX};
 
 use crate::error::CliError;
-use crate::output::{self, Coloured, Screen};
+use crate::output::{self, Screen, TableCell};
 
 /// Members of the clusters whose failure detection is measured: one that beats, and larger ones that probe.
 const DETECTION_NODES: [usize; 3] = [3, 10, 30];
@@ -113,7 +113,7 @@ pub(super) fn run(
     // Before hours of work, not after them.
     if let Some(path) = &experiments.plot {
         let refused = |why| CliError::Refused(format!("--plot is {}: {why}", path.display()));
-        output::writable(path).map_err(refused)?;
+        output::check_writable(path).map_err(refused)?;
     }
     let mut found = Found {
         loss: experiments.loss,
@@ -480,8 +480,8 @@ fn detection_table(screen: Screen, found: &Found) -> String {
     text
 }
 
-fn cells<const N: usize>(texts: [String; N]) -> Vec<Coloured> {
-    texts.into_iter().map(Coloured::plain).collect()
+fn cells<const N: usize>(texts: [String; N]) -> Vec<TableCell> {
+    texts.into_iter().map(TableCell::plain).collect()
 }
 
 fn ms(time: Duration) -> String {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use clap::Args;
 use client::BatchOptions;
-use command::why::explained_write;
+use command::explain::explain_write;
 use model::text::BOM;
 use serde::Deserialize;
 use serde_json::Value;
@@ -120,7 +120,7 @@ pub(crate) async fn run(arguments: Batch) -> Result<(), CliError> {
         }
         first = part.first + part.count;
         let answers = remote.client.batch_lines(Bytes::copy_from_slice(&part.lines), options).await;
-        let answers = answers.map_err(|error| match explained_write(error) {
+        let answers = answers.map_err(|error| match explain_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
                 "{name}, {}; {done} operations before them are done",
                 part.locate(form, &why)

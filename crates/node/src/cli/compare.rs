@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use super::endpoint::Remote;
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, harmless};
+use super::output::{self, Colour, Screen, TableCell, sanitize};
 
 /// Between two looks at the same.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -79,7 +79,7 @@ pub(crate) async fn compare(
     while !pending.is_empty() && looked.elapsed() < patience {
         tokio::time::sleep(PAUSE).await;
         let count = pending.len();
-        progress.show(WHOLE, || format!("{count} keys differ; looking again whether they stay so"));
+        progress.update(WHOLE, || format!("{count} keys differ; looking again whether they stay so"));
         let keys = pending.iter().map(|one| one.difference.key.clone()).collect();
         let now = look(nodes, keys).await?;
         pending = since_then(pending, now);
@@ -126,7 +126,7 @@ fn since_then(earlier: Vec<Pending>, mut later: Vec<Pending>) -> Vec<Pending> {
 /// An error of one of several nodes, with its name.
 pub(crate) fn of(node: &Node, error: CliError) -> CliError {
     let why = error.message().unwrap_or_default();
-    CliError::Refused(format!("{} cannot be compared: {why}", super::output::harmless(&node.name)))
+    CliError::Refused(format!("{} cannot be compared: {why}", super::output::sanitize(&node.name)))
 }
 
 // What was found by comparing, for people and for programs, and the exit code that follows.
@@ -189,7 +189,7 @@ impl Report {
         }
         if !self.not_compared.is_empty() {
             let absent =
-                self.not_compared.iter().map(|absent| format!("{}: {}", harmless(&absent.name), absent.why));
+                self.not_compared.iter().map(|absent| format!("{}: {}", sanitize(&absent.name), absent.why));
             let absent: Vec<String> = absent.collect();
             return Err(CliError::Refused(format!(
                 "not every member could be compared: {}",
@@ -206,7 +206,7 @@ impl Report {
     }
 
     fn text(&self, screen: Screen) -> String {
-        let names: Vec<String> = self.nodes.iter().map(|name| harmless(name)).collect();
+        let names: Vec<String> = self.nodes.iter().map(|name| sanitize(name)).collect();
         let names = names.join(", ");
         if self.differences.is_empty() {
             let root = self.root.as_ref().map_or_else(String::new, |root| format!(", by root {root}"));
@@ -222,7 +222,7 @@ impl Report {
             );
         }
         let cells =
-            |row: &Row| vec![Coloured::plain(harmless(&row.key)), Coloured::plain(harmless(&row.how))];
+            |row: &Row| vec![TableCell::plain(sanitize(&row.key)), TableCell::plain(sanitize(&row.how))];
         let table = screen.table(&["key", "value"], self.differences.iter().map(cells).collect());
         let count = self.differences.len();
         let line = match count {
@@ -309,7 +309,7 @@ async fn walk(nodes: &[Node], progress: &mut StatusLine) -> Result<Found, CliErr
                 }
             }
             let count = found.keys.len();
-            progress.show(done, || format!("compared {}%, {count} keys differ", done * 100 / WHOLE));
+            progress.update(done, || format!("compared {}%, {count} keys differ", done * 100 / WHOLE));
         }
         drop(ranges);
         open = next;

@@ -12,7 +12,7 @@ use command::progress::StatusLine;
 use storage::{ConversionProgress, DataDir, DataDirError, EngineError, EngineKind, EngineOptions};
 
 use super::error::CliError;
-use super::output::{self, Colour, Screen, counted};
+use super::output::{self, Colour, Screen, pluralize};
 use crate::settings::Settings;
 
 const NO_SPACE: &str = "No space left on device";
@@ -77,8 +77,9 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
     let (began, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
-    let mut show =
-        |done: ConversionProgress| progress.show(done.token_fraction, || counted(done.rows, "row", "rows"));
+    let mut show = |done: ConversionProgress| {
+        progress.update(done.token_fraction, || pluralize(done.rows, "row", "rows"))
+    };
     let converted = storage::convert(&dir.engine_path(), to, &options, &mut show);
     drop(progress);
     let ConversionProgress { rows, .. } = converted.map_err(|error| match error {
@@ -103,7 +104,7 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
     };
     let line = format!(
         "{shown} is {state}: {} copied and compared in {:.1} s",
-        counted(rows, "row", "rows"),
+        pluralize(rows, "row", "rows"),
         began.elapsed().as_secs_f64()
     );
     output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))

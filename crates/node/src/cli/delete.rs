@@ -4,8 +4,8 @@ use std::ffi::{OsStr, OsString};
 
 use clap::Args;
 use client::{DeleteOptions, KeyRange};
+use command::explain::explain_write;
 use command::progress::Progress;
-use command::why::explained_write;
 use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
@@ -68,9 +68,9 @@ pub(crate) async fn run(arguments: Delete) -> Result<(), CliError> {
     let key = keys::key(arguments.key.as_deref().unwrap_or_default())?;
     let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remain = remote.client.delete_with(&key, &options).await.map_err(explained_write)?.siblings;
+    let remain = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
     if remain > 0 {
-        output::say(&format!(
+        output::print_stderr(&format!(
             "{key} still has {remain} values that the context token does not cover; see them with: \
              mangrove get --siblings {key}"
         ));
@@ -94,7 +94,7 @@ async fn many(remote: &Remote, prefix: &OsStr, arguments: &Delete) -> Result<(),
     let mut deleted = 0;
     loop {
         let some = remote.client.delete_range(&range, arguments.all).await;
-        let some = some.map_err(|error| match explained_write(error) {
+        let some = some.map_err(|error| match explain_write(error) {
             CliError::Failed(why) => CliError::Failed(format!(
                 "{deleted} of {total} keys are deleted, then: {}. Run the command again to continue",
                 why.trim_end_matches('.')

@@ -9,7 +9,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use clap::Args;
-use command::child::{Ended, Node, NodePlan, how};
+use command::child::{ChildNode, NodeExit, NodePlan, describe_exit};
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
@@ -98,15 +98,15 @@ pub(crate) async fn run(arguments: Dev) -> Result<(), CliError> {
 /// The running nodes and what they report.
 struct Cluster {
     program: PathBuf,
-    nodes: Vec<Node>,
-    ends: UnboundedReceiver<Ended>,
+    nodes: Vec<ChildNode>,
+    ends: UnboundedReceiver<NodeExit>,
     signals: StopSignals,
 }
 
 impl Cluster {
     fn start(program: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
         let (sender, ends) = mpsc::unbounded_channel();
-        let start = |(index, plan)| Node::start(&program, plan, index, sender.clone(), &SAID_BY_FLAGS);
+        let start = |(index, plan)| ChildNode::start(&program, plan, index, sender.clone(), &SAID_BY_FLAGS);
         // On an error the nodes already started are dropped, which ends them.
         let nodes = plans.into_iter().enumerate().map(start).collect::<Result<Vec<_>, _>>()?;
         Ok(Self { program, nodes, ends, signals })
@@ -151,29 +151,30 @@ impl Cluster {
 
     fn show_logs(&mut self) {
         for node in &mut self.nodes {
-            for line in node.log.lines() {
+            for line in node.log.read_new_lines() {
                 show(&format!("{} | {line}\n", node.plan.name));
             }
         }
     }
 
-    fn tell_end(&self, ended: &Ended) {
+    fn tell_end(&self, ended: &NodeExit) {
         if let Some(node) = self.nodes.get(ended.index) {
             show(&ended_message(&self.program, &node.plan, &ended.status));
         }
     }
 
     /// The error for a node that ended before the cluster was up; its own last line says why.
-    fn never_ready(&self, ended: &Ended) -> CliError {
+    fn never_ready(&self, ended: &NodeExit) -> CliError {
         let Some(node) = self.nodes.get(ended.index) else {
             return CliError::Failed("a node ended before it was ready".to_owned());
         };
-        let why = node.log.why().unwrap_or("it said nothing");
+        let why = node.log.exit_reason().unwrap_or("it said nothing");
         let why = match why.strip_prefix("error: ") {
             Some(wrong) => format!("{wrong}; see mangrove serve --help"),
             None => why.strip_prefix("mangrove: ").unwrap_or(why).to_owned(),
         };
-        let text = format!("{} has {} before it was ready: {why}", node.plan.name, how(&ended.status));
+        let text =
+            format!("{} has {} before it was ready: {why}", node.plan.name, describe_exit(&ended.status));
         let code = ended.status.as_ref().ok().and_then(std::process::ExitStatus::code);
         if code == Some(i32::from(EXIT_REFUSED)) {
             return Fatal::Settings(text).into();
@@ -183,14 +184,14 @@ impl Cluster {
 
     /// Asks every node to stop, waits, and kills what is left at the deadline or at a second signal.
     async fn stop(&mut self) -> Result<(), CliError> {
-        if self.nodes.iter().all(|node| node.ended) {
+        if self.nodes.iter().all(|node| node.has_exited) {
             return Ok(());
         }
         show("stopping all nodes\n");
-        self.nodes.iter_mut().for_each(Node::stop);
+        self.nodes.iter_mut().for_each(ChildNode::stop);
         let deadline = Instant::now() + STOP_WITHIN;
         let mut killed = Vec::new();
-        while self.nodes.iter().any(|node| !node.ended) {
+        while self.nodes.iter().any(|node| !node.has_exited) {
             tokio::select! {
                 Some(ended) = self.ends.recv() => self.note_end(&ended),
                 () = sleep_until(deadline), if killed.is_empty() => killed = self.kill_rest(),
@@ -205,14 +206,14 @@ impl Cluster {
         Err(CliError::Failed(format!("{} did not stop in time and had to be killed", killed.join(", "))))
     }
 
-    fn note_end(&mut self, ended: &Ended) {
+    fn note_end(&mut self, ended: &NodeExit) {
         if let Some(node) = self.nodes.get_mut(ended.index) {
-            node.ended = true;
+            node.has_exited = true;
         }
     }
 
     fn kill_rest(&self) -> Vec<String> {
-        let rest = self.nodes.iter().filter(|node| !node.ended);
+        let rest = self.nodes.iter().filter(|node| !node.has_exited);
         rest.inspect(|node| node.kill()).map(|node| node.plan.name.clone()).collect()
     }
 }
@@ -374,7 +375,7 @@ fn nodes(count: u16, base: u16, dir: &Path, extra: &[OsString]) -> Result<Vec<No
             http: loopback(*http),
             gossip,
             data_dir: dir.join(&name),
-            log: dir.join(format!("{name}.log")),
+            log_path: dir.join(format!("{name}.log")),
             name,
             arguments: Vec::new(),
         };
@@ -440,7 +441,7 @@ fn started_message(screen: Screen, program: &Path, folder: &Path, nodes: &[(&Nod
             screen.paint(Colour::Bold, &plan.name),
             plan.http,
             plan.gossip,
-            screen.paint(Colour::Dim, &plan.command(program)),
+            screen.paint(Colour::Dim, &plan.shell_command(program)),
         ));
     }
     text.push('\n');
@@ -479,7 +480,12 @@ fn ready_message(screen: Screen, program: &Path, nodes: &[(&NodePlan, u32)]) -> 
 
 /// One node ended by itself or was killed.
 fn ended_message(program: &Path, plan: &NodePlan, status: &std::io::Result<ExitStatus>) -> String {
-    format!("{} has {}; start it again with:\n    {}\n", plan.name, how(status), plan.command(program))
+    format!(
+        "{} has {}; start it again with:\n    {}\n",
+        plan.name,
+        describe_exit(status),
+        plan.shell_command(program)
+    )
 }
 
 #[cfg(test)]
@@ -557,7 +563,7 @@ mod tests {
     fn three_nodes_step_by_ten_and_know_each_other() {
         let nodes = nodes(3, 7710, Path::new("/data/my dev"), &["--rumors".into(), "off".into()]).unwrap();
         let commands: Vec<String> =
-            nodes.iter().map(|node| node.command(Path::new("/bin/mangrove"))).collect();
+            nodes.iter().map(|node| node.shell_command(Path::new("/bin/mangrove"))).collect();
         insta::assert_snapshot!(commands.join("\n"), @r"
         /bin/mangrove serve --name n1 --data-dir '/data/my dev/n1' --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721,127.0.0.1:7731 --found --allow-drills --rumors off
         /bin/mangrove serve --name n2 --data-dir '/data/my dev/n2' --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711,127.0.0.1:7731 --allow-drills --rumors off

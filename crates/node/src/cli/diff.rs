@@ -39,8 +39,9 @@ pub(crate) async fn run(arguments: Diff) -> Result<(), CliError> {
     let mut nodes = Vec::new();
     let mut clusters = Vec::new();
     for wanted in [&arguments.one, &arguments.other] {
-        let remote = find(&arguments.endpoints, wanted).await.map_err(CliError::cannot_tell)?;
-        let root = remote.client.tree("").await.map_err(|error| CliError::from(error).cannot_tell())?;
+        let remote = find(&arguments.endpoints, wanted).await.map_err(CliError::into_comparison_error)?;
+        let root =
+            remote.client.tree("").await.map_err(|error| CliError::from(error).into_comparison_error())?;
         clusters.push((root.cluster, root.node_id));
         nodes.push(Node { name: root.node, remote });
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use client::Drills;
-use command::why::explained_write;
+use command::explain::explain_write;
 use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 use jiff::Timestamp;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::output::{self, harmless};
+use super::output::{self, sanitize};
 
 /// Practise a fault on a node that was started with --allow-drills
 #[derive(Debug, Args)]
@@ -50,7 +50,7 @@ pub(crate) async fn run(arguments: Drill) -> Result<(), CliError> {
         return Err(CliError::Refused(format!("--for is 1s to 10m, not {given}")));
     }
     let node = arguments.endpoints.find(&arguments.node).await?;
-    let drills = node.client.drill_isolate(arguments.time).await.map_err(explained_write)?;
+    let drills = node.client.drill_isolate(arguments.time).await.map_err(explain_write)?;
     if arguments.json {
         return output::print_json(&drills);
     }
@@ -64,7 +64,7 @@ fn said(drills: &Drills, time: Duration) -> String {
     let time = humantime::format_duration(time);
     format!(
         "{} is cut off from the other members for {time}{until}; it goes on serving clients, and the drill ends by itself",
-        harmless(&drills.node)
+        sanitize(&drills.node)
     )
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use client::{PutOptions, ReadOptions, Sibling, Siblings, Written};
-use command::why::explained_write;
+use command::explain::explain_write;
 use jiff::{SignedDuration, Timestamp};
 use model::Key;
 use serde::Serialize;
@@ -19,7 +19,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys::{self, Text};
-use super::output::{self, harmless};
+use super::output::{self, sanitize};
 use crate::settings::VALUE_BYTES_LIMIT;
 
 /// Change a value in your editor ($VISUAL, $EDITOR or vi)
@@ -78,12 +78,12 @@ pub(crate) async fn run(arguments: Edit) -> Result<(), CliError> {
         });
     }
     match written {
-        None => output::say(&format!("{key} is as it was: nothing was written")),
-        Some(Written { siblings, .. }) if siblings > 1 => output::say(&format!(
+        None => output::print_stderr(&format!("{key} is as it was: nothing was written")),
+        Some(Written { siblings, .. }) if siblings > 1 => output::print_stderr(&format!(
             "{key} was written by somebody else meanwhile: both values stay, {siblings} siblings now; merge them with: \
              mangrove edit {key}"
         )),
-        Some(_) => output::say(&format!("{key} was written")),
+        Some(_) => output::print_stderr(&format!("{key} was written")),
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ async fn change(
     let options = offer.options(Timestamp::now())?;
     // A Ctrl-C that came while the editor ran was the editor's; from now on it is ours.
     tokio::select! {
-        written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explained_write),
+        written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
         () = draft.interrupted() => Err(CliError::Failed(
             "stopped by a signal; the value may have been written: look before you repeat it".to_owned(),
         )),
@@ -293,7 +293,7 @@ fn remaining(expires: &str, now: Timestamp) -> Result<std::time::Duration, CliEr
     let at: Timestamp = expires.parse().map_err(|_| {
         CliError::Failed(format!(
             "the node says that the value expires at {}, which is no time",
-            harmless(expires)
+            sanitize(expires)
         ))
     })?;
     let left = at.duration_since(now);
@@ -318,7 +318,7 @@ fn parted(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
         let sign = if index == 0 { "<<<<<<<" } else { "=======" };
         let time = sibling.time.as_deref().unwrap_or("at an unknown time");
         let mark = format!("{sign} sibling {} of {count}, written {time} ({})", index + 1, sibling.dot);
-        part(&mut text, harmless(&mark));
+        part(&mut text, sanitize(&mark));
         text.extend_from_slice(&sibling.value);
     }
     part(&mut text, format!(">>>>>>> merge the {count} siblings into one value, and take out these lines"));

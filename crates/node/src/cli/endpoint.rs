@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use clap::{Args, ValueHint};
 use client::{Client, ClientOptions, ClusterView, MemberView, RemovedView};
-use command::why::no_client;
+use command::explain::explain_client_setup;
 
 use super::error::CliError;
 use super::keys::unusable;
-use super::output::harmless;
+use super::output::sanitize;
 use crate::named::named;
 use crate::settings::values::meant;
 use crate::settings::{self, Settings};
@@ -155,11 +155,11 @@ impl Endpoints {
         // Where HTTP is on 127.0.0.1 of each machine, that address is another node's on each.
         let answers = found.client.cluster().await?.node;
         if answers.id != member.id {
-            let (name, other) = (harmless(&member.name), harmless(&answers.name));
+            let (name, other) = (sanitize(&member.name), sanitize(&answers.name));
             return Err(CliError::Failed(format!(
                 "{name} is known at {}, but from here another node answers there, {other}; ask on {name}'s own machine, or name \
                  its address with --endpoint",
-                harmless(&address)
+                sanitize(&address)
             )));
         }
         Ok(found)
@@ -193,21 +193,21 @@ fn address(view: &ClusterView, wanted: &str) -> Result<String, CliError> {
     member(view, wanted)?.http.clone().ok_or_else(|| {
         CliError::Failed(format!(
             "nobody knows where the HTTP API of {} is; name it with --endpoint",
-            harmless(wanted)
+            sanitize(wanted)
         ))
     })
 }
 
 /// A name that no member has.
 fn no_such_member(view: &ClusterView, wanted: &str) -> CliError {
-    let names: Vec<String> = view.members.iter().map(|member| harmless(&member.name)).collect();
+    let names: Vec<String> = view.members.iter().map(|member| sanitize(&member.name)).collect();
     let removed = named(&view.removed, wanted, |removed| (removed.id, &removed.name));
     let what = match removed {
-        None => format!("no member is called {}", harmless(wanted)),
+        None => format!("no member is called {}", sanitize(wanted)),
         Some(RemovedView { id, name, at, by }) => {
             let at = at.as_ref().map_or_else(String::new, |at| format!(" at {at}"));
             let how = if name == by { format!("it left{at}") } else { format!("{by} removed it{at}") };
-            harmless(&format!("{name} ({id}) is no member any more: {how}"))
+            sanitize(&format!("{name} ({id}) is no member any more: {how}"))
         }
     };
     CliError::Failed(format!("{what}; the members are: {}", names.join(", ")))
@@ -234,7 +234,7 @@ fn hasty(time: Duration) -> ClientOptions {
 #[derive(Debug, Clone)]
 pub(crate) struct Remote {
     /// `?` explains the error of a request that only asks. That of one that changes something goes through
-    /// [`command::why::explained_write`], which says that it may have been done.
+    /// [`command::explain::explain_write`], which says that it may have been done.
     pub(crate) client: Client,
     options: ClientOptions,
 }
@@ -242,7 +242,7 @@ pub(crate) struct Remote {
 impl Remote {
     fn with(endpoints: &[String], options: ClientOptions) -> Result<Self, CliError> {
         let given = endpoints.iter().map(|endpoint| endpoint.trim()).filter(|endpoint| !endpoint.is_empty());
-        let client = Client::with(given, options.clone()).map_err(no_client)?;
+        let client = Client::with(given, options.clone()).map_err(explain_client_setup)?;
         Ok(Self { client, options })
     }
 
@@ -274,7 +274,7 @@ impl Remote {
             return Ok(());
         }
         let why = readiness.reason.unwrap_or_else(|| "it does not say why".to_owned());
-        Err(CliError::Failed(format!("the node is not ready: {}", harmless(&why))))
+        Err(CliError::Failed(format!("the node is not ready: {}", sanitize(&why))))
     }
 }
 

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use client::{ClusterView, Evicted};
-use command::why::explained_write;
+use command::explain::explain_write;
 use jiff::Timestamp;
 
 use super::endpoint::{self, Endpoints};
 use super::error::CliError;
-use super::output::{self, harmless};
+use super::output::{self, sanitize};
 use super::status::{liveness, since};
 
 /// Remove a member that is down for good
@@ -42,11 +42,11 @@ pub(crate) async fn run(arguments: Evict) -> Result<(), CliError> {
     if !view.members.is_empty() {
         let what = question(&view, &arguments, Timestamp::now())?;
         if arguments.force && arguments.yes {
-            output::say(&what);
+            output::print_stderr(&what);
         }
         output::confirm(arguments.yes, arguments.force, &what)?;
     }
-    let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explained_write)?;
+    let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explain_write)?;
     if arguments.json {
         return output::print_json(&evicted);
     }
@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: Evict) -> Result<(), CliError> {
 fn question(view: &ClusterView, arguments: &Evict, now: Timestamp) -> Result<String, CliError> {
     let wanted = &arguments.member;
     let member = endpoint::member(view, wanted)?;
-    let asked = harmless(&view.node.name);
+    let asked = sanitize(&view.node.name);
     let (state, lost) = if member.id == view.node.id {
         ("the node asked itself".to_owned(), "it leaves, handing nothing over".to_owned())
     } else {
@@ -73,7 +73,7 @@ fn question(view: &ClusterView, arguments: &Evict, now: Timestamp) -> Result<Str
         (liveness(member.liveness).to_owned(), lost)
     };
     let how = if arguments.force { ", without asking the other members" } else { "" };
-    let name = harmless(&member.name);
+    let name = sanitize(&member.name);
     Ok(format!("{name} ({state}) is removed from the cluster for ever{how}; {lost}"))
 }
 
@@ -86,7 +86,7 @@ fn told(evicted: &Evicted) -> String {
     let identical = evicted.last_identical.as_ref();
     let identical =
         identical.map_or_else(String::new, |at| format!(" It was last proven identical at {at}."));
-    harmless(&format!("{}{promised}{identical}", evicted.detail))
+    sanitize(&format!("{}{promised}{identical}", evicted.detail))
 }
 
 #[cfg(test)]

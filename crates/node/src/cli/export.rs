@@ -12,9 +12,9 @@ use std::time::Instant;
 
 use clap::Args;
 use client::{ImportOptions, KeyRange, Listed, Listing, Row, Show};
-use command::outlet::{Outlet, is_read_once, is_stdout};
+use command::explain;
+use command::output_file::{OutputFile, is_read_once, is_stdout};
 use command::progress::StatusLine;
-use command::why;
 use futures_util::StreamExt;
 use model::{
     EXPORT_RANGE_COUNT, ExportFormatError, ExportHeader, ExportItem, ExportReader, ExportTrailer, ShownHash,
@@ -25,7 +25,7 @@ use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::import::{self, Reason, Run, Skipped, SkippedView, Way};
 use super::keys;
-use super::output::{self, Colour, Screen, counted, format_bytes};
+use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
 
 /// Write all keys to a file, with siblings, expiries and history, or to a folder, or compare such a file with the cluster
@@ -83,10 +83,10 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
         ));
     }
     let remote = arguments.endpoints.one().await?;
-    let mut target = Outlet::open(&arguments.file, OWNER_ALONE).map_err(CliError::Refused)?;
-    let is_file = matches!(target, Outlet::New(..));
+    let mut target = OutputFile::open(&arguments.file, OWNER_ALONE).map_err(CliError::Refused)?;
+    let is_file = matches!(target, OutputFile::Atomic(..));
     let mut signals =
-        is_file.then(StopSignals::listen).transpose().map_err(|error| CliError::output(&error))?;
+        is_file.then(StopSignals::listen).transpose().map_err(|error| CliError::from_output_error(&error))?;
     let stopped = async {
         match &mut signals {
             Some(signals) => signals.next().await,
@@ -98,17 +98,17 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
         summary = export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stopped => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
-    target.keep(true).map_err(|error| CliError::output(&error))?;
+    target.commit(true).map_err(|error| CliError::from_output_error(&error))?;
     let line = format!(
         "exported {}, {}, in {:.1} s",
-        counted(summary.keys, "key", "keys"),
+        pluralize(summary.keys, "key", "keys"),
         format_bytes(summary.bytes),
         summary.seconds
     );
     if arguments.json {
         output::print_json(&summary)
     } else if to_stdout {
-        output::say(&line);
+        output::print_stderr(&line);
         Ok(())
     } else {
         output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
@@ -116,7 +116,12 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
 }
 
 /// Hands on what the node streams, and reads it along the way: only what is whole is an export.
-async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> Result<Summary, CliError> {
+async fn export(
+    remote: &Remote,
+    prefix: &[u8],
+    to: &mut OutputFile,
+    json: bool,
+) -> Result<Summary, CliError> {
     let began = Instant::now();
     let whole = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
     let mut progress = StatusLine::new(whole, json);
@@ -126,7 +131,7 @@ async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> 
     let again = "run the export again, or name another node with --endpoint";
     while let Some(piece) = pieces.next().await {
         let piece = piece.map_err(|error| {
-            let why = why::text(error, false);
+            let why = explain::error_message(error, false);
             CliError::Failed(format!("the export broke off after {} keys: {why}", reader.entry_count()))
         })?;
         reader.feed(&piece);
@@ -135,10 +140,10 @@ async fn export(remote: &Remote, prefix: &[u8], to: &mut Outlet, json: bool) -> 
                 cluster = head.cluster.to_string();
             }
         }
-        to.write(&piece).map_err(|error| CliError::output(&error))?;
+        to.write(&piece).map_err(|error| CliError::from_output_error(&error))?;
         bytes += piece.len() as u64;
         let keys = reader.entry_count();
-        progress.show(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
+        progress.update(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
     }
     reader.finish().map_err(|damage| broken(&damage, again))?;
     Ok(Summary { cluster, keys: reader.entry_count(), bytes, seconds: began.elapsed().as_secs_f64() })
@@ -287,8 +292,8 @@ async fn verify(path: &Path, json: bool, endpoints: &Endpoints) -> Result<(), Cl
             "an export is read twice to be compared: name a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.one().await.map_err(CliError::cannot_tell)?;
-    let report = compare(&remote, path, json).await.map_err(CliError::cannot_tell)?;
+    let remote = endpoints.one().await.map_err(CliError::into_comparison_error)?;
+    let report = compare(&remote, path, json).await.map_err(CliError::into_comparison_error)?;
     if json {
         output::print_json(&report)?;
     } else {
@@ -344,7 +349,7 @@ fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTraile
             end = last;
         }
         let offset = file.offset();
-        progress.show(offset, || format!("read {}", format_bytes(offset)));
+        progress.update(offset, || format!("read {}", format_bytes(offset)));
     }
     Ok((!file.head.prefix.is_empty(), file.head.cluster, end))
 }
@@ -364,7 +369,7 @@ async fn ranges(remote: &Remote, were: &[ShownHash]) -> Result<Vec<bool>, CliErr
 
 impl Report {
     fn text(&self, screen: Screen) -> String {
-        let keys = |count| counted(count, "key", "keys");
+        let keys = |count| pluralize(count, "key", "keys");
         if self.equal {
             let how = if self.by_root { ", by root" } else { "" };
             let line = format!("the cluster holds all that the export has: {}{how}", keys(self.keys));
@@ -373,7 +378,7 @@ impl Report {
         let mut lines = vec![format!("the cluster has changed since the export of {}:", keys(self.keys))];
         let mut tell = |count: u64, what: &str| {
             if count > 0 {
-                lines.push(format!("  {} {what}", counted(count, "value", "values")));
+                lines.push(format!("  {} {what}", pluralize(count, "value", "values")));
             }
         };
         tell(self.newer, "replaced by newer ones");
@@ -381,7 +386,7 @@ impl Report {
         tell(self.missing, "missing: `mangrove import` would write what is missing");
         tell(self.expired, "expired");
         if self.refused > 0 {
-            lines.push(format!("  {} that cannot be compared", counted(self.refused, "entry", "entries")));
+            lines.push(format!("  {} that cannot be compared", pluralize(self.refused, "entry", "entries")));
         }
         if let Some(now) = self.keys_now {
             lines.push(format!("  it has {} now", keys(now)));
@@ -421,7 +426,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
     let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
-            let (why, files) = (why::text(error, false), summary.files);
+            let (why, files) = (explain::error_message(error, false), summary.files);
             CliError::Failed(format!("it broke off after {files} files: {why}"))
         })?;
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
@@ -436,7 +441,7 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
             Err(reason) => left.push(Skipped { path: key.to_percent().into(), reason }),
         }
         let (files, bytes) = (summary.files, summary.bytes);
-        progress.show(files, || format!("{files} files, {}", format_bytes(bytes)));
+        progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
     summary.skipped = left.iter().map(Skipped::view).collect();
@@ -450,13 +455,13 @@ async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -
 
 impl FolderSummary {
     fn text(&self, folder: &Path, screen: Screen) -> String {
-        let (files, bytes) = (counted(self.files, "file", "files"), format_bytes(self.bytes));
+        let (files, bytes) = (pluralize(self.files, "file", "files"), format_bytes(self.bytes));
         let there = import::there(self.there);
         let line =
-            format!("exported {files}, {bytes}, to {}{there}", output::harmless(&folder.to_string_lossy()));
+            format!("exported {files}, {bytes}, to {}{there}", output::sanitize(&folder.to_string_lossy()));
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
         if self.with_siblings > 0 {
-            let keys = counted(self.with_siblings, "key has", "keys have");
+            let keys = pluralize(self.with_siblings, "key has", "keys have");
             text.push_str(&format!("{keys} siblings, of which the latest was written\n"));
         }
         text

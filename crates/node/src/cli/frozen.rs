@@ -26,13 +26,13 @@ fn every_command_and_flag_that_was_promised_is_there() {
 fn endings() -> [(&'static str, u8); 8] {
     let of_node = |fatal: Fatal| CliError::from(fatal).exit_code();
     [
-        ("the reader of the output has gone", CliError::ReaderGone.exit_code()),
+        ("the reader of the output has gone", CliError::BrokenPipe.exit_code()),
         ("a command failed", CliError::Failed(String::new()).exit_code()),
         ("what was compared differs", CliError::Differs.exit_code()),
         ("a node failed", of_node(Fatal::Failed(String::new()))),
         ("nothing was tried", CliError::Refused(String::new()).exit_code()),
         ("a node may not start", of_node(Fatal::DataDirInUse { path: "data".into() })),
-        ("done in part", CliError::Part(String::new()).exit_code()),
+        ("done in part", CliError::Partial(String::new()).exit_code()),
         ("stopped by a second signal", EXIT_INTERRUPTED),
     ]
 }

@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use client::{Sibling, Siblings};
-use command::outlet::{Outlet, is_stdout};
+use command::output_file::{OutputFile, is_stdout};
 use model::Key;
 use serde::Serialize;
 
@@ -15,7 +15,7 @@ use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::{self, Text};
 use super::options::ReadFlags;
-use super::output::{self, Coloured, Screen, escaped, format_bytes, harmless};
+use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
@@ -64,23 +64,23 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
         None => {
             output::print(&value)?;
             // A person's prompt should not stick to the value; a program gets it byte for byte.
-            if Screen::stdout().terminal && !value.ends_with(b"\n") {
+            if Screen::stdout().is_terminal && !value.ends_with(b"\n") {
                 output::print("\n")?;
             }
         }
         Some(path) => {
-            let mut file = Outlet::open(&path, 0o666).map_err(CliError::Failed)?;
-            let written = file.write(&value).and_then(|()| file.keep(true));
+            let mut file = OutputFile::open(&path, 0o666).map_err(CliError::Failed)?;
+            let written = file.write(&value).and_then(|()| file.commit(true));
             written.map_err(|error| {
                 CliError::Failed(format!("{} cannot be written: {error}", path.display()))
             })?;
         }
     }
-    if let Some(expires) = expires.filter(|_| Screen::stdout().terminal) {
-        output::say(&format!("{key} expires at {}", harmless(&expires)));
+    if let Some(expires) = expires.filter(|_| Screen::stdout().is_terminal) {
+        output::print_stderr(&format!("{key} expires at {}", sanitize(&expires)));
     }
     if got.siblings > 1 {
-        output::say(&format!(
+        output::print_stderr(&format!(
             "{key} has {} siblings, this is the latest; see all with: mangrove get --siblings {key}",
             got.siblings
         ));
@@ -95,13 +95,13 @@ fn text(screen: Screen, all: &SiblingsView) -> String {
         text.push_str(&format!(
             "\nto replace all of them: mangrove put {} VALUE --context {}\n",
             all.key,
-            harmless(context)
+            sanitize(context)
         ));
     }
     text
 }
 
-fn cells(sibling: &SiblingRow) -> Vec<Coloured> {
+fn cells(sibling: &SiblingRow) -> Vec<TableCell> {
     let texts = [
         sibling.time.as_deref().unwrap_or("?").to_owned(),
         format_bytes(sibling.bytes),
@@ -110,7 +110,7 @@ fn cells(sibling: &SiblingRow) -> Vec<Coloured> {
         sibling.dot.clone(),
         sibling.excerpt.clone(),
     ];
-    texts.into_iter().map(|text| Coloured::plain(harmless(&text))).collect()
+    texts.into_iter().map(|text| TableCell::plain(sanitize(&text))).collect()
 }
 
 // All concurrent values of a key, for people and for programs.
@@ -173,7 +173,7 @@ impl SiblingRow {
 fn excerpt(value: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(value) else { return "(no text)".to_owned() };
     let start: String = text.chars().take(EXCERPT_CHARS).collect();
-    escaped(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
+    escape(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
 }
 
 #[cfg(test)]

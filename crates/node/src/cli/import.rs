@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use clap::Args;
 use client::{Error, PutOptions};
-use command::why::{not_now, text};
+use command::explain::{error_message, is_retryable};
 use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
@@ -22,7 +22,7 @@ use self::walk::{Found, Outcome, PutError, Target, ToWrite};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys;
-use super::output::{self, Colour, Coloured, Screen, counted, format_bytes, harmless};
+use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// How many failures are shown one by one.
 const FAILURES_SHOWN: usize = 10;
@@ -183,7 +183,7 @@ impl Summary {
         let there = there(self.there);
         let line = format!(
             "imported {}, {}, in {:.1} s{there}",
-            counted(self.files, "file", "files"),
+            pluralize(self.files, "file", "files"),
             format_bytes(self.bytes),
             self.took.as_secs_f64()
         );
@@ -192,7 +192,7 @@ impl Summary {
             text.push_str(&format!("skipped {}:\n{}", self.skipped.len(), table(screen, &self.skipped)));
         }
         for (path, why) in self.failed.iter().take(FAILURES_SHOWN) {
-            let line = format!("not written: {}: {}", walk::shown(path), output::harmless(why));
+            let line = format!("not written: {}: {}", walk::shown(path), output::sanitize(why));
             text.push_str(&format!("{}\n", screen.paint(Colour::Red, &line)));
         }
         if let Some(more) = self.failed.len().checked_sub(FAILURES_SHOWN).filter(|more| *more > 0) {
@@ -211,8 +211,8 @@ impl Target for Remote {
         match self.client.put_with(&file.key, value, &options).await {
             Ok(_) => Ok(()),
             Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
-            Err(error) if not_now(&error) => Err(PutError::NotNow(text(error, true))),
-            Err(error) => Err(PutError::Failed(text(error, true))),
+            Err(error) if is_retryable(&error) => Err(PutError::NotNow(error_message(error, true))),
+            Err(error) => Err(PutError::Failed(error_message(error, true))),
         }
     }
 
@@ -289,7 +289,7 @@ impl FileProgress {
             bar.set_message(format!("{} of {} files", self.done, self.files));
         } else if self.last_line.elapsed() >= LINE_EVERY {
             self.last_line = Instant::now();
-            output::say(&format!("{} of {} files", self.done, self.files));
+            output::print_stderr(&format!("{} of {} files", self.done, self.files));
         }
     }
 
@@ -325,9 +325,10 @@ pub(crate) struct Skipped {
 pub(crate) fn told(left: &[Skipped], one: &str, several: &str) -> Result<(), CliError> {
     match left.len() as u64 {
         0 => Ok(()),
-        count => {
-            Err(CliError::Part(format!("{} left out, for the reasons given", counted(count, one, several))))
-        }
+        count => Err(CliError::Partial(format!(
+            "{} left out, for the reasons given",
+            pluralize(count, one, several)
+        ))),
     }
 }
 
@@ -367,7 +368,7 @@ impl Reason {
             Self::TooLarge => {
                 "larger than the node takes (--value-bytes-max, 1 MiB unless it was changed)".to_owned()
             }
-            Self::Unreadable(why) => format!("unreadable: {}", harmless(why)),
+            Self::Unreadable(why) => format!("unreadable: {}", sanitize(why)),
             Self::NoPath => "what follows the prefix is no path in a folder".to_owned(),
             Self::NameTooLong => "its name is longer than a file's may be".to_owned(),
             Self::InTheWay => "a folder, a link or another key's file is in its way".to_owned(),
@@ -409,7 +410,7 @@ pub(crate) fn table(screen: Screen, skipped: &[Skipped]) -> String {
     if rows.is_empty() {
         return String::new();
     }
-    let rows = rows.into_iter().map(|row| row.into_iter().map(Coloured::plain).collect()).collect();
+    let rows = rows.into_iter().map(|row| row.into_iter().map(TableCell::plain).collect()).collect();
     screen.table(&["skipped", "why", "path"], rows)
 }
 

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueHint};
-use command::outlet::{Outlet, is_stdout};
+use command::output_file::{OutputFile, is_stdout};
 
 use super::error::CliError;
 use super::output;
@@ -28,7 +28,7 @@ pub(crate) fn run(arguments: &Init) -> Result<(), CliError> {
         return output::print(setting::commented_file());
     }
     write(path, arguments.force)?;
-    output::say(&format!(
+    output::print_stderr(&format!(
         "wrote {path}; start a node with it: mangrove serve --config {path}",
         path = path.display()
     ));
@@ -45,6 +45,6 @@ fn write(path: &Path, force: bool) -> Result<(), CliError> {
         _ => CliError::Refused(format!("{} cannot be written: {error}", path.display())),
     };
     // Readable for the user that the node will run as; it holds no secrets.
-    let mut file = Outlet::open(path, 0o666).map_err(CliError::Refused)?;
-    file.write(setting::commented_file().as_bytes()).and_then(|()| file.keep(force)).map_err(failed)
+    let mut file = OutputFile::open(path, 0o666).map_err(CliError::Refused)?;
+    file.write(setting::commented_file().as_bytes()).and_then(|()| file.commit(force)).map_err(failed)
 }

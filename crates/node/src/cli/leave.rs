@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use client::{Leave as Leaving, LeaveState};
-use command::why::explained_write;
+use command::explain::explain_write;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, harmless};
+use super::output::{self, sanitize};
 
 /// Between two looks at a node that is leaving.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -41,23 +41,23 @@ pub(crate) struct Leave {
 pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
     let remote = find(&arguments).await?;
     let view = remote.client.cluster().await?;
-    let name = harmless(&view.node.name);
+    let name = sanitize(&view.node.name);
     let lost = if arguments.force { lost(&remote).await } else { String::new() };
     let what = format!("{name} leaves the cluster for ever{lost}");
     if arguments.force && arguments.yes {
-        output::say(&what);
+        output::print_stderr(&what);
     }
     output::confirm(arguments.yes, arguments.force, &what)?;
     let mut said = String::new();
-    let mut leaving = remote.client.leave(arguments.force).await.map_err(explained_write)?;
+    let mut leaving = remote.client.leave(arguments.force).await.map_err(explain_write)?;
     while leaving.state != LeaveState::Left {
         let line = told(&leaving);
         if line != said {
-            output::say(&line);
+            output::print_stderr(&line);
             said = line;
         }
         tokio::time::sleep(LOOK_EVERY).await;
-        leaving = match remote.client.leave(false).await.map_err(explained_write) {
+        leaving = match remote.client.leave(false).await.map_err(explain_write) {
             Ok(leaving) => leaving,
             // Its last answer was lost with it, or somebody has stopped it.
             Err(error) => return gone(&remote, &name, error).await,
@@ -111,5 +111,5 @@ fn told(leaving: &Leaving) -> String {
     let alone = alone.map_or_else(String::new, |keys| {
         format!(" Up to {keys} of its keys have values that nobody else is known to hold.")
     });
-    harmless(&format!("{}{alone}", leaving.detail))
+    sanitize(&format!("{}{alone}", leaving.detail))
 }

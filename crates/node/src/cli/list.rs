@@ -14,7 +14,7 @@ use serde::Serialize;
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::{self, Text};
-use super::output::{self, Coloured, Screen, escaped, harmless, json_line};
+use super::output::{self, Screen, TableCell, escape, json_line, sanitize};
 
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]
@@ -142,14 +142,14 @@ fn shown(screen: Screen, rows: Vec<Row>, arguments: &List) -> Result<String, Cli
             cells.extend(columns(row));
         }
         if let Row::Item(Listed { value: Some(value), .. }) = row {
-            cells.push(escaped(value));
+            cells.push(escape(value));
         }
-        cells.iter().map(|cell| harmless(cell)).collect()
+        cells.iter().map(|cell| sanitize(cell)).collect()
     };
-    if arguments.long && screen.terminal {
+    if arguments.long && screen.is_terminal {
         let mut header = vec!["key", "bytes", "written", "values", "content type", "expires"];
         header.extend(arguments.values.then_some("value"));
-        let row = |row: &Row| cells(row).into_iter().map(Coloured::plain).collect();
+        let row = |row: &Row| cells(row).into_iter().map(TableCell::plain).collect();
         return Ok(screen.table(&header, rows.iter().map(row).collect()));
     }
     Ok(rows.iter().map(|row| cells(row).join("\t") + "\n").collect())

@@ -50,7 +50,7 @@ pub(crate) fn man(arguments: &Man, program: Command) -> Result<(), CliError> {
     };
     let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
     written.map_err(|error| CliError::Failed(format!("{} cannot be written to: {error}", dir.display())))?;
-    output::say(&format!(
+    output::print_stderr(&format!(
         "wrote the pages to {dir}; read one with: man {dir}/mangrove.1",
         dir = dir.display()
     ));

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::output::{self, Coloured, Screen, harmless};
+use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{Row, heard, since};
 
 /// Show who belongs to the cluster, and who was removed
@@ -56,7 +56,7 @@ pub(crate) async fn run(arguments: Members) -> Result<(), CliError> {
         return output::print_json(&Document { forgetting: view.forgetting, members, removed: view.removed });
     }
     if view.cluster.is_none() {
-        output::say("not a member of a cluster yet");
+        output::print_stderr("not a member of a cluster yet");
     }
     output::print(text(Screen::stdout(), &rows) + &gone(&view.removed, Timestamp::now()))
 }
@@ -72,7 +72,7 @@ fn text(screen: Screen, rows: &[Row]) -> String {
             row.gossip.clone().unwrap_or_else(unknown),
             row.version.clone().unwrap_or_else(unknown),
         ];
-        texts.into_iter().map(|text| Coloured::plain(harmless(&text))).collect()
+        texts.into_iter().map(|text| TableCell::plain(sanitize(&text))).collect()
     };
     let header = ["name", "id", "liveness", "http", "gossip", "version"];
     screen.table(&header, rows.iter().map(cells).collect())
@@ -82,11 +82,11 @@ fn text(screen: Screen, rows: &[Row]) -> String {
 fn gone(removed: &[RemovedView], now: Timestamp) -> String {
     let line = |removed: &RemovedView| {
         let at = removed.at.as_deref().map_or_else(|| "?".to_owned(), |at| since(at, now));
-        let name = harmless(&removed.name);
+        let name = sanitize(&removed.name);
         let how = if removed.by == removed.name {
             "has left".to_owned()
         } else {
-            format!("was removed by {}", harmless(&removed.by))
+            format!("was removed by {}", sanitize(&removed.by))
         };
         format!("{name} ({}) {how}, {at}\n", removed.id)
     };

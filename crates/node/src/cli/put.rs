@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, ValueHint};
 use client::PutOptions;
-use command::why::explained_write;
+use command::explain::explain_write;
 use serde::Serialize;
 
 use super::endpoint::Endpoints;
@@ -81,13 +81,13 @@ pub(crate) async fn run(arguments: Put) -> Result<(), CliError> {
     let (context, ttl) = (arguments.context, arguments.ttl);
     let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
-    let written = remote.client.put_with(&key, value, &options).await.map_err(explained_write)?;
+    let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
     if arguments.json {
         let client::Written { etag, siblings, expires, .. } = written;
         return output::print_json(&PutView { key: key.to_percent(), bytes, etag, siblings, expires });
     }
     if written.siblings > 1 {
-        output::say(&format!(
+        output::print_stderr(&format!(
             "{key} now has {} siblings; see them with: mangrove get --siblings {key}",
             written.siblings
         ));
@@ -103,7 +103,7 @@ fn from_file(path: &Path) -> Result<Bytes, CliError> {
 fn from_stdin() -> Result<Bytes, CliError> {
     let stdin = std::io::stdin().lock();
     if stdin.is_terminal() {
-        output::say("reading the value from the terminal; end it with Ctrl-D");
+        output::print_stderr("reading the value from the terminal; end it with Ctrl-D");
     }
     limited(stdin, "stdin")
 }

@@ -9,7 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use client::{PutOptions, Siblings};
-use command::why::OfValue;
+use command::explain::ValueError;
 use http_api::rfc3339;
 use jiff::Timestamp;
 use model::{ClusterId, Key, Sibling};
@@ -19,7 +19,7 @@ use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
 use super::keys::{self, Text};
-use super::output::{self, Coloured, Screen, format_bytes};
+use super::output::{self, Screen, TableCell, format_bytes};
 
 /// The file's name in a data directory.
 const FILE_NAME: &str = "quarantine";
@@ -129,7 +129,7 @@ fn read(from: &From) -> Result<Told, CliError> {
                 values.extend(siblings.map(|sibling| Aside { at_ms, key: key.clone(), sibling }));
             }
             Err(error @ QuarantineError::Damaged { .. }) if from.up_to_damage => {
-                output::say(&format!("{error}; going on with what lies before"));
+                output::print_stderr(&format!("{error}; going on with what lies before"));
             }
             Err(error) => return Err(unusable(&error)),
         }
@@ -184,7 +184,7 @@ fn unusable(error: &QuarantineError) -> CliError {
 fn list(arguments: &List) -> Result<(), CliError> {
     let aside = arguments.from.moved_aside();
     if !aside.is_empty() {
-        output::say(&format!(
+        output::print_stderr(&format!(
             "files that were moved aside there, to be named by themselves: {}",
             aside.join(", ")
         ));
@@ -214,7 +214,7 @@ fn list(arguments: &List) -> Result<(), CliError> {
             quarantined.unwrap_or_else(unknown),
             dot,
         ];
-        cells.into_iter().map(|text| Coloured::plain(output::harmless(&text))).collect()
+        cells.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     });
     let header = ["key", "size", "type", "written", "put aside", "dot"];
     output::print(Screen::stdout().table(&header, rows.collect()))
@@ -386,13 +386,13 @@ async fn import(arguments: Import) -> Result<(), CliError> {
 async fn look_at(remote: &Remote, aside: &Aside) -> Result<Line, CliError> {
     let shown = row(aside);
     let held = remote.client.get_siblings(&aside.key).await;
-    let (fate, beside, why) = match held.map_err(|error| OfValue::of(error, false)) {
+    let (fate, beside, why) = match held.map_err(|error| ValueError::classify(error, false)) {
         Ok(held) => (fate(aside, &held), held.siblings.len(), None),
-        Err(OfValue::Refused(why)) => {
-            output::say(&format!("{} cannot be looked at: {why}", shown.key));
+        Err(ValueError::Refused(why)) => {
+            output::print_stderr(&format!("{} cannot be looked at: {why}", shown.key));
             (Fate::Refused, 0, Some(why))
         }
-        Err(OfValue::Failed(error)) => return Err(error),
+        Err(ValueError::Failed(error)) => return Err(error),
     };
     Ok(Line { key: shown.key, dot: shown.dot, written: shown.written, bytes: shown.bytes, fate, beside, why })
 }
@@ -403,11 +403,11 @@ async fn add_all(remote: &Remote, all: &[Aside], mut lines: Vec<Line>) -> Result
     for (aside, line) in all.iter().zip(&mut lines).filter(|(_, line)| line.fate == Fate::Brought) {
         match add(remote, aside).await {
             Ok(()) => {}
-            Err(OfValue::Refused(why)) => {
-                output::say(&format!("{} was refused: {why}", line.key));
+            Err(ValueError::Refused(why)) => {
+                output::print_stderr(&format!("{} was refused: {why}", line.key));
                 (line.fate, line.why) = (Fate::Refused, Some(why));
             }
-            Err(OfValue::Failed(error)) => return Err(stopped_at(line, error)),
+            Err(ValueError::Failed(error)) => return Err(stopped_at(line, error)),
         }
     }
     Ok(lines)
@@ -463,7 +463,7 @@ fn left(aside: &Aside) -> Option<Duration> {
     Some(Duration::from_millis(at.saturating_sub(now)))
 }
 
-async fn add(remote: &Remote, aside: &Aside) -> Result<(), OfValue> {
+async fn add(remote: &Remote, aside: &Aside) -> Result<(), ValueError> {
     let options = PutOptions {
         content_type: aside.sibling.content_type().map(str::to_owned),
         ttl: left(aside).map(|time| time.max(Duration::from_millis(1))),
@@ -471,7 +471,7 @@ async fn add(remote: &Remote, aside: &Aside) -> Result<(), OfValue> {
         ..PutOptions::default()
     };
     let written = remote.client.put_with(&aside.key, aside.sibling.value().clone(), &options).await;
-    written.map(drop).map_err(|error| OfValue::of(error, true))
+    written.map(drop).map_err(|error| ValueError::classify(error, true))
 }
 
 fn table(screen: Screen, lines: &[Line]) -> String {
@@ -485,7 +485,7 @@ fn table(screen: Screen, lines: &[Line]) -> String {
         };
         let written = line.written.clone().unwrap_or_else(|| "?".to_owned());
         let texts = [line.key.clone(), format_bytes(line.bytes as u64), written, becomes];
-        texts.into_iter().map(|text| Coloured::plain(output::harmless(&text))).collect()
+        texts.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     };
     screen.table(&["key", "size", "written", "becomes"], lines.iter().map(cells).collect())
 }

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use client::{RepairBegun, RepairOutcome, RepairSession, Repairs};
-use command::why::explained_write;
+use command::explain::explain_write;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, format_bytes, harmless};
+use super::output::{self, format_bytes, sanitize};
 use crate::cli::repairs::{left, method, seconds, share};
 
 /// Between two looks at the node.
@@ -43,7 +43,7 @@ pub(crate) struct Repair {
 pub(crate) async fn run(arguments: Repair) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let before = remote.client.repairs().await?;
-    let begun = remote.client.repair(&arguments.peer).await.map_err(explained_write)?;
+    let begun = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
     let running = before.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running: BTreeSet<String> = running.map(|session| session.id).collect();
     let mut follow = Follow::new(&begun, before.node_id, running);
@@ -96,14 +96,14 @@ async fn to_the_end(
             return Err(CliError::Failed(format!(
                 "no session with {} has begun within {} s: it may repair with another all the time, or not be reached; the logs \
                  say why, and: mangrove repairs",
-                output::harmless(&begun.peer),
+                output::sanitize(&begun.peer),
                 PATIENCE.as_secs()
             )));
         }
         // The wish ends with the peer's liveness, and with the node's run. Asking again says what is the matter.
         if quiet_since.elapsed() >= ASK_EVERY && asked.elapsed() >= ASK_EVERY {
             asked = Instant::now();
-            remote.client.repair(&begun.peer_id.to_string()).await.map_err(explained_write)?;
+            remote.client.repair(&begun.peer_id.to_string()).await.map_err(explain_write)?;
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -138,7 +138,7 @@ impl Bar {
 
     /// The node repairs with another first.
     fn wait_for(&mut self, first: &str) {
-        let text = format!("waits until the session with {} has ended", output::harmless(first));
+        let text = format!("waits until the session with {} has ended", output::sanitize(first));
         self.say(0, text);
     }
 
@@ -148,7 +148,7 @@ impl Bar {
             bar.set_message(text);
         } else if !self.silent && self.last_line.elapsed() >= LINE_EVERY {
             self.last_line = Instant::now();
-            output::say(&text);
+            output::print_stderr(&text);
         }
     }
 
@@ -289,7 +289,7 @@ impl Follow {
 impl Summary {
     /// All of it in one line.
     fn sentence(&self) -> String {
-        let peer = harmless(&self.peer);
+        let peer = sanitize(&self.peer);
         let bytes = self.bytes_sent.saturating_add(self.bytes_received);
         let overhead = match self.bytes_ideal {
             0 => String::new(),
@@ -305,7 +305,7 @@ impl Summary {
         let took = seconds(self.elapsed_ms);
         match &self.failure {
             Some(why) => {
-                let why = harmless(why);
+                let why = sanitize(why);
                 format!(
                     "the repair with {peer} failed after {took}: {why}; so far {moved}; run it again to go on"
                 )

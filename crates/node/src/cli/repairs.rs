@@ -7,12 +7,12 @@ use clap::Args;
 use client::{
     Brake, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs as RepairsView, Repairs as View,
 };
-use command::why;
+use command::explain;
 use jiff::Timestamp;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, format_bytes, harmless};
+use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 
 /// Between two looks at the node.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -44,7 +44,7 @@ pub(crate) async fn run(arguments: Repairs) -> Result<(), CliError> {
     match (arguments.watch, arguments.json) {
         (false, true) => output::print_json(&view),
         (false, false) => output::print(picture(screen, &view)),
-        (true, false) if screen.terminal => pictures(&remote, screen, view).await,
+        (true, false) if screen.is_terminal => pictures(&remote, screen, view).await,
         (true, json) => lines(&remote, view, json).await,
     }
 }
@@ -57,7 +57,7 @@ async fn pictures(remote: &Remote, screen: Screen, first: View) -> Result<(), Cl
         tokio::time::sleep(LOOK_EVERY).await;
         text = match remote.client.repairs().await {
             Ok(view) => picture(screen, &view),
-            Err(error) => screen.paint(Colour::Red, &why::text(error, false)) + "\n",
+            Err(error) => screen.paint(Colour::Red, &explain::error_message(error, false)) + "\n",
         };
     }
 }
@@ -75,7 +75,7 @@ async fn lines(remote: &Remote, first: View, json: bool) -> Result<(), CliError>
         let view = match remote.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
-                output::say(&why::text(error, false));
+                output::print_stderr(&explain::error_message(error, false));
                 continue;
             }
         };
@@ -118,9 +118,9 @@ fn picture(screen: Screen, view: &RepairsView) -> String {
         }
         text.push('\n');
     }
-    text.push_str(&screen.wrapped(&sentence(view), usize::MAX));
+    text.push_str(&screen.wrap(&sentence(view), usize::MAX));
     text.push('\n');
-    text.push_str(&screen.paint(governor_colour(view), &screen.wrapped(&governed(view), usize::MAX)));
+    text.push_str(&screen.paint(governor_colour(view), &screen.wrap(&governed(view), usize::MAX)));
     text.push('\n');
     text
 }
@@ -137,21 +137,21 @@ pub(crate) fn running(screen: Screen, view: &RepairsView) -> String {
 }
 
 fn sentence(view: &RepairsView) -> String {
-    let node = harmless(&view.node);
+    let node = sanitize(&view.node);
     let checks = match (view.repairs.is_empty(), view.checks) {
         (true, 0) => format!("{node} has had no session yet"),
         (true, checks) => format!("{node} had nothing to repair: {checks} sessions found equal roots"),
         (false, checks) => format!("besides, {checks} sessions of {node} found equal roots"),
     };
     let failures: Vec<String> =
-        view.failures.iter().map(|(reason, count)| format!("{} ({count})", harmless(reason))).collect();
+        view.failures.iter().map(|(reason, count)| format!("{} ({count})", sanitize(reason))).collect();
     if failures.is_empty() { checks } else { format!("{checks}; failed so far: {}", failures.join(", ")) }
 }
 
 /// How fast repair may go, as a sentence.
 fn governed(view: &RepairsView) -> String {
     let Some(governor) = &view.governor else { return "not a member of a cluster yet".to_owned() };
-    let reason = harmless(&governor.reason);
+    let reason = sanitize(&governor.reason);
     let latency = match (governor.p99_us, governor.baseline_p99_us) {
         (Some(p99), Some(baseline)) => {
             format!("; p99 {} ms, without repair {} ms", millis(p99), millis(baseline))
@@ -176,41 +176,41 @@ fn millis(micros: u64) -> String {
     format!("{:.1}", micros as f64 / 1_000.0)
 }
 
-fn running_cells(session: &RepairSession, node: &str) -> Vec<Coloured> {
-    let mut cells = vec![peer(session), Coloured::plain(begun_by(session, node))];
-    cells.push(Coloured::of(Colour::Green, phase(session.phase)));
+fn running_cells(session: &RepairSession, node: &str) -> Vec<TableCell> {
+    let mut cells = vec![peer(session), TableCell::plain(begun_by(session, node))];
+    cells.push(TableCell::coloured(Colour::Green, phase(session.phase)));
     cells.extend(counted(session));
     let rate = format!("{}/s", format_bytes(session.rate_bytes_per_second));
-    cells.extend([rate, bar(share(session)), left(session), why(session)].map(Coloured::plain));
+    cells.extend([rate, bar(share(session)), left(session), why(session)].map(TableCell::plain));
     cells
 }
 
-fn ended_cells(session: &RepairSession, view: &RepairsView) -> Vec<Coloured> {
+fn ended_cells(session: &RepairSession, view: &RepairsView) -> Vec<TableCell> {
     let ended = session.started_ms.saturating_add(session.elapsed_ms);
     let ago = view.now_ms.saturating_sub(ended) / 1_000;
-    let mut cells = vec![peer(session), Coloured::plain(begun_by(session, &view.node))];
-    cells.push(Coloured::plain(ago_shown(ago)));
+    let mut cells = vec![peer(session), TableCell::plain(begun_by(session, &view.node))];
+    cells.push(TableCell::plain(ago_shown(ago)));
     let colour = match session.outcome {
         Some(RepairOutcome::Identical) => Colour::Green,
         Some(RepairOutcome::More | RepairOutcome::Busy) => Colour::Yellow,
         _ => Colour::Red,
     };
-    cells.push(Coloured::of(colour, outcome(session)));
+    cells.push(TableCell::coloured(colour, outcome(session)));
     cells.extend(counted(session));
-    cells.extend([overhead(session), seconds(session.elapsed_ms), why(session)].map(Coloured::plain));
+    cells.extend([overhead(session), seconds(session.elapsed_ms), why(session)].map(TableCell::plain));
     cells
 }
 
-fn peer(session: &RepairSession) -> Coloured {
-    Coloured::plain(harmless(&session.peer))
+fn peer(session: &RepairSession) -> TableCell {
+    TableCell::plain(sanitize(&session.peer))
 }
 
 fn begun_by(session: &RepairSession, node: &str) -> String {
-    harmless(if session.initiated { node } else { &session.peer })
+    sanitize(if session.initiated { node } else { &session.peer })
 }
 
 /// Method, found, sent, received, bytes.
-fn counted(session: &RepairSession) -> [Coloured; 5] {
+fn counted(session: &RepairSession) -> [TableCell; 5] {
     let bytes = session.bytes_total();
     [
         method(session).to_owned(),
@@ -219,7 +219,7 @@ fn counted(session: &RepairSession) -> [Coloured; 5] {
         session.received.to_string(),
         format_bytes(bytes),
     ]
-    .map(Coloured::plain)
+    .map(TableCell::plain)
 }
 
 /// How what differs is found.
@@ -230,7 +230,7 @@ pub(crate) fn method(session: &RepairSession) -> &'static str {
 /// Why it was given up, or why it is done in this way.
 fn why(session: &RepairSession) -> String {
     let text = session.failure.as_deref().unwrap_or(&session.reason);
-    if text.is_empty() { UNKNOWN.to_owned() } else { harmless(text) }
+    if text.is_empty() { UNKNOWN.to_owned() } else { sanitize(text) }
 }
 
 fn phase(phase: RepairPhase) -> &'static str {
@@ -371,11 +371,11 @@ fn line(now_ms: u64, session: &RepairSession) -> String {
             format!("{} left_ms={left}", phase(session.phase))
         }
     };
-    let failure = session.failure.as_deref().map(|why| format!(" failure={}", harmless(why)));
+    let failure = session.failure.as_deref().map(|why| format!(" failure={}", sanitize(why)));
     format!(
         "{} {} {end} by={} found={} sent={} received={} bytes={} ms={}{}\n",
         time(now_ms),
-        harmless(&session.peer),
+        sanitize(&session.peer),
         method(session),
         session.found,
         session.sent,

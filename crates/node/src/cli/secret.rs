@@ -38,7 +38,7 @@ pub(crate) fn run(arguments: Secret) -> Result<(), CliError> {
     let Some(path) = file else { return output::print(ClusterSecret::random().encode() + "\n") };
     match write(&path) {
         Ok(()) => {
-            output::say(&format!(
+            output::print_stderr(&format!(
                 "wrote {path}; copy it to every node, and start them with: mangrove serve --secret-file {path}",
                 path = path.display()
             ));

@@ -10,7 +10,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, harmless};
+use super::output::{self, Colour, Screen, TableCell, sanitize};
 use super::signals::StopSignals;
 use crate::exit::{EXIT_INTERRUPTED, Fatal};
 use crate::settings::setting::Setting;
@@ -175,10 +175,14 @@ impl SettingRow {
         }
     }
 
-    fn cells(&self) -> Vec<Coloured> {
-        let by = self.said_by.as_deref().map_or_else(|| "default".to_owned(), harmless);
+    fn cells(&self) -> Vec<TableCell> {
+        let by = self.said_by.as_deref().map_or_else(|| "default".to_owned(), sanitize);
         let colour = if self.said_by.is_some() { Colour::Bold } else { Colour::Dim };
-        vec![Coloured::plain(self.key), Coloured::of(colour, harmless(&self.shown)), Coloured::plain(by)]
+        vec![
+            TableCell::plain(self.key),
+            TableCell::coloured(colour, sanitize(&self.shown)),
+            TableCell::plain(by),
+        ]
     }
 }
 
@@ -186,7 +190,7 @@ impl SettingRow {
 fn print_config(loaded: &Loaded, json: bool) -> Result<(), CliError> {
     let rows: Vec<SettingRow> = table::all().map(|setting| SettingRow::new(loaded, setting)).collect();
     for warning in &loaded.warnings {
-        output::say(&format!("mangrove: {}", harmless(warning)));
+        output::print_stderr(&format!("mangrove: {}", sanitize(warning)));
     }
     if json {
         return output::print_json(&rows);

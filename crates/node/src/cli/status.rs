@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::endpoint::{Endpoints, Remote};
 use super::error::CliError;
-use super::output::{self, Colour, Coloured, Screen, format_bytes, harmless};
+use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 use super::repairs::{self, method, share};
 use super::signals::StopSignals;
 
@@ -292,7 +292,7 @@ fn waiting(members: &[Row], now: Timestamp) -> Option<String> {
         kept => format!("{kept} tombstones"),
     };
     let wait = if forgetting.waiting.tombstones == 1 { "waits" } else { "wait" };
-    let (bytes, name) = (format_bytes(forgetting.waiting.tombstone_bytes), harmless(&waits.name));
+    let (bytes, name) = (format_bytes(forgetting.waiting.tombstone_bytes), sanitize(&waits.name));
     Some(format!("{upto}; {kept} ({bytes}) {wait} for {name}, last heard of {heard}{}", why(members, waits)))
 }
 
@@ -315,7 +315,7 @@ fn lag_ms(forgetting: &Forgetting, waits: &WaitsFor, now: Timestamp) -> Option<u
 
 /// Why the member has to be waited for, and what ends that.
 fn why(members: &[Row], waits: &WaitsFor) -> String {
-    let name = harmless(&waits.name);
+    let name = sanitize(&waits.name);
     match waits.why {
         Some(WaitsWhy::Down) => {
             let force = if is_majority_alive(members) { "" } else { " --force" };
@@ -349,7 +349,7 @@ fn why(members: &[Row], waits: &WaitsFor) -> String {
             format!(
                 "; what it said last is old beside what {} says: their clocks differ, or it has had no session for long: \
                  check both clocks, and `mangrove repairs` there",
-                harmless(asked)
+                sanitize(asked)
             )
         }
         Some(WaitsWhy::Apart) => {
@@ -385,7 +385,7 @@ const REST: &str = "\u{1b}[J";
 async fn watch(remote: &Remote, screen: Screen, json: bool) -> Result<(), CliError> {
     // Whom to ask is said before the screen is taken.
     report(remote).await?;
-    if json || !screen.terminal {
+    if json || !screen.is_terminal {
         return lines(remote, json).await;
     }
     let mut signals = StopSignals::listen().map_err(|error| CliError::Failed(error.to_string()))?;
@@ -438,18 +438,18 @@ fn pairs(screen: Screen, agreement: &AgreementView, now: Timestamp) -> Option<St
         let at =
             pair.and_then(|pair| pair.last_identical.as_ref()).and_then(|at| at.parse::<Timestamp>().ok());
         match at.map(|at| now.as_second().saturating_sub(at.as_second()).max(0)) {
-            _ if one == other => Coloured::of(Colour::Dim, "-"),
-            None => Coloured::of(Colour::Red, "never"),
-            Some(seconds @ ..120) => Coloured::of(Colour::Green, format!("{seconds} s ago")),
-            Some(seconds) => Coloured::of(Colour::Yellow, format!("{} min ago", seconds / 60)),
+            _ if one == other => TableCell::coloured(Colour::Dim, "-"),
+            None => TableCell::coloured(Colour::Red, "never"),
+            Some(seconds @ ..120) => TableCell::coloured(Colour::Green, format!("{seconds} s ago")),
+            Some(seconds) => TableCell::coloured(Colour::Yellow, format!("{} min ago", seconds / 60)),
         }
     };
     let row = |one: &&String| {
         let cells = names.iter().map(|other| cell(one, other));
-        [Coloured::plain(harmless(one))].into_iter().chain(cells).collect()
+        [TableCell::plain(sanitize(one))].into_iter().chain(cells).collect()
     };
     let header: Vec<String> =
-        [String::new()].into_iter().chain(names.iter().map(|name| harmless(name))).collect();
+        [String::new()].into_iter().chain(names.iter().map(|name| sanitize(name))).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();
     Some(screen.table(&header, names.iter().map(row).collect()))
 }
@@ -533,7 +533,7 @@ impl Report {
         let header = ["name", "liveness", "keys", "root", proven, "repair", "http"];
         let mut text = screen.table(&header, rows) + "\n";
         let mut say = |colour: Option<Colour>, line: &str| {
-            let line = screen.wrapped(line, usize::MAX);
+            let line = screen.wrap(line, usize::MAX);
             text += &colour.map_or_else(|| line.clone(), |colour| screen.paint(colour, &line));
             text.push('\n');
         };
@@ -544,7 +544,7 @@ impl Report {
         }
         for row in self.members.iter().filter(|row| row.ready == Some(false)) {
             let reason = row.reason.as_deref().unwrap_or("it does not say why");
-            say(Some(Colour::Red), &format!("{} is not ready: {}", harmless(&row.name), harmless(reason)));
+            say(Some(Colour::Red), &format!("{} is not ready: {}", sanitize(&row.name), sanitize(reason)));
         }
         for row in &self.members {
             let lines = [row.disk_shown(), row.damage_shown(now), row.clock_shown()];
@@ -557,9 +557,9 @@ impl Report {
         {
             let line = format!(
                 "{} cannot connect to {}, and deletes wait for that: {}; run programs of one version",
-                harmless(&row.name),
-                harmless(other),
-                harmless(why)
+                sanitize(&row.name),
+                sanitize(other),
+                sanitize(why)
             );
             say(Some(Colour::Red), &line);
         }
@@ -575,12 +575,12 @@ impl Report {
     fn sentence(&self) -> (Colour, String) {
         let all = self.belonging().count();
         let silent: Vec<String> =
-            self.belonging().filter(|row| !row.answered).map(|row| harmless(&row.name)).collect();
+            self.belonging().filter(|row| !row.answered).map(|row| sanitize(&row.name)).collect();
         if self.cluster.is_none() {
             return (Colour::Yellow, "not a member of a cluster yet".to_owned());
         }
         if let Some(removed) = self.members.iter().find(|row| row.liveness == REMOVED) {
-            let name = harmless(&removed.name);
+            let name = sanitize(&removed.name);
             let said = format!(
                 "{name} is no member any more, and knows the others only as they were then: ask one of them, with \
                  --endpoint"
@@ -626,8 +626,8 @@ impl Row {
     }
 
     /// `when` says a moment in words.
-    fn cells(&self, common: Option<&str>, when: &dyn Fn(&str) -> String) -> Vec<Coloured> {
-        let name = harmless(&self.name);
+    fn cells(&self, common: Option<&str>, when: &dyn Fn(&str) -> String) -> Vec<TableCell> {
+        let name = sanitize(&self.name);
         let liveness = match self.liveness.as_str() {
             "alive" => Colour::Green,
             "suspect" => Colour::Yellow,
@@ -639,19 +639,21 @@ impl Row {
             None => "never".to_owned(),
         };
         vec![
-            Coloured::plain(name),
+            TableCell::plain(name),
             match self.ready {
                 _ if self.leaving => {
-                    Coloured::of(Colour::Yellow, format!("{}, leaving", harmless(&self.liveness)))
+                    TableCell::coloured(Colour::Yellow, format!("{}, leaving", sanitize(&self.liveness)))
                 }
-                Some(false) => Coloured::of(Colour::Red, format!("{}, not ready", harmless(&self.liveness))),
-                _ => Coloured::of(liveness, harmless(&self.liveness)),
+                Some(false) => {
+                    TableCell::coloured(Colour::Red, format!("{}, not ready", sanitize(&self.liveness)))
+                }
+                _ => TableCell::coloured(liveness, sanitize(&self.liveness)),
             },
-            Coloured::plain(self.keys.map_or_else(|| "?".to_owned(), |keys| keys.to_string())),
+            TableCell::plain(self.keys.map_or_else(|| "?".to_owned(), |keys| keys.to_string())),
             self.root_cell(common),
-            Coloured::plain(identical),
-            Coloured::plain(self.repair_shown()),
-            Coloured::plain(self.http.as_deref().map_or_else(|| "?".to_owned(), harmless)),
+            TableCell::plain(identical),
+            TableCell::plain(self.repair_shown()),
+            TableCell::plain(self.http.as_deref().map_or_else(|| "?".to_owned(), sanitize)),
         ]
     }
 
@@ -663,13 +665,13 @@ impl Row {
     fn warnings_shown(&self, now: Timestamp) -> impl Iterator<Item = String> {
         self.warnings.iter().map(move |Warning { since: began, detail, .. }| {
             let began = began.as_deref().map_or_else(String::new, |at| format!(", since {}", since(at, now)));
-            format!("{} warns{began}: {}", harmless(&self.name), harmless(detail))
+            format!("{} warns{began}: {}", sanitize(&self.name), sanitize(detail))
         })
     }
 
     /// That clients cannot store values there.
     fn disk_shown(&self) -> Option<String> {
-        let name = harmless(&self.name);
+        let name = sanitize(&self.name);
         self.disk_nearly_full.then(|| {
             format!(
                 "the disk of {name} is nearly full: it refuses values, and accepts only deletes and repair"
@@ -690,19 +692,19 @@ impl Row {
             }
         };
         let kept = damage.kept_in.as_deref().map_or_else(String::new, |file| {
-            format!("; the damaged bytes are kept in {} there", harmless(file))
+            format!("; the damaged bytes are kept in {} there", sanitize(file))
         });
         Some(format!(
             "{} lost records, {found}: {}; {became}{kept}",
-            harmless(&self.name),
-            harmless(&damage.what)
+            sanitize(&self.name),
+            sanitize(&damage.what)
         ))
     }
 
     /// That its clock, or the asked node's, is wrong.
     fn clock_shown(&self) -> Option<String> {
         let ahead = self.clock_ahead_ms.div_ceil(1_000);
-        let name = harmless(&self.name);
+        let name = sanitize(&self.name);
         (ahead > 0).then(|| {
             format!(
                 "timestamps from {name} were {ahead} s ahead of the asked node's clock; check both clocks"
@@ -711,23 +713,23 @@ impl Row {
     }
 
     fn repair_shown(&self) -> String {
-        let state = self.repair.as_deref().map_or_else(|| "-".to_owned(), harmless);
+        let state = self.repair.as_deref().map_or_else(|| "-".to_owned(), sanitize);
         match &self.progress {
             Some(progress) => format!("{state}, {progress}"),
             None => state,
         }
     }
 
-    fn root_cell(&self, common: Option<&str>) -> Coloured {
+    fn root_cell(&self, common: Option<&str>) -> TableCell {
         let Some(root) = self.root.as_deref().filter(|root| !root.is_empty()) else {
-            return Coloured::of(Colour::Yellow, "?");
+            return TableCell::coloured(Colour::Yellow, "?");
         };
         let agrees = common == Some(root);
-        let short: String = harmless(root).chars().take(ROOT_CHARS).collect();
+        let short: String = sanitize(root).chars().take(ROOT_CHARS).collect();
         let mark = if agrees { "=" } else { "≠" };
         let heard = if self.answered { "" } else { " (heard)" };
         let colour = if agrees && self.answered { Colour::Green } else { Colour::Yellow };
-        Coloured::of(colour, format!("{short} {mark}{heard}"))
+        TableCell::coloured(colour, format!("{short} {mark}{heard}"))
     }
 }
 
@@ -735,13 +737,13 @@ impl Row {
 pub(crate) fn since(moment: &str, now: Timestamp) -> String {
     match moment.parse::<Timestamp>() {
         Ok(then) => format!("{} ({then:.0})", ago(moment, now)),
-        Err(_) => harmless(moment),
+        Err(_) => sanitize(moment),
     }
 }
 
 /// A moment relative to `now`.
 fn ago(moment: &str, now: Timestamp) -> String {
-    let Ok(then) = moment.parse::<Timestamp>() else { return harmless(moment) };
+    let Ok(then) = moment.parse::<Timestamp>() else { return sanitize(moment) };
     let seconds = now.as_second().saturating_sub(then.as_second());
     match seconds {
         ..0 => "just now".to_owned(),

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueHint};
 use client::{AccessToken, AccessTokenOptions};
-use command::why::explained_write;
+use command::explain::explain_write;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::unusable;
-use super::output::{self, Coloured, Screen, harmless};
+use super::output::{self, Screen, TableCell, sanitize};
 use crate::access_token::AccessToken as Token;
 use crate::secret::Secrets;
 
@@ -112,8 +112,8 @@ pub(crate) async fn run(arguments: TokenCommand) -> Result<(), CliError> {
         What::Revoke(Revoke { name, endpoints }) => {
             // Who has the token, and nothing else of it, means that one.
             let name = Token::parse(&name).map_or(name, |token| token.name);
-            endpoints.connect()?.client.revoke_token(&name).await.map_err(explained_write)?;
-            output::say(&format!(
+            endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
+            output::print_stderr(&format!(
                 "revoked {name}; a node that does not answer now refuses it once it is back and repaired"
             ));
             Ok(())
@@ -125,12 +125,15 @@ pub(crate) async fn run(arguments: TokenCommand) -> Result<(), CliError> {
 async fn new(arguments: New) -> Result<(), CliError> {
     let New { name, read, write, admin, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let made = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explained_write)?;
+    let made = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write)?;
     if json {
         return output::print_json(&made);
     }
     output::print(format!("{}\n", made.token))?;
-    output::say(&format!("{name} may {}; this is the only time that its token is shown", allows(&made.view)));
+    output::print_stderr(&format!(
+        "{name} may {}; this is the only time that its token is shown",
+        allows(&made.view)
+    ));
     Ok(())
 }
 
@@ -143,7 +146,7 @@ async fn list(arguments: List) -> Result<(), CliError> {
         let time = |time: &Option<String>, none: &str| time.clone().unwrap_or_else(|| none.to_owned());
         let cells =
             [token.name.clone(), allows(token), time(&token.made, "?"), time(&token.expires, "never")];
-        cells.iter().map(|text| Coloured::plain(harmless(text))).collect()
+        cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
     let header = ["name", "may", "made", "ends"];
     output::print(Screen::stdout().table(&header, tokens.iter().map(row).collect()))

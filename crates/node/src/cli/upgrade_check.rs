@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::endpoint::Endpoints;
 use super::error::CliError;
-use super::output::{self, Coloured, Screen, harmless};
+use super::output::{self, Screen, TableCell, sanitize};
 use super::status::{Row, heard};
 
 /// Members that differ for longer than this, and a little for each of them, wait for something.
@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: UpgradeCheck) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let view = remote.client.cluster().await?;
     if view.cluster.is_none() {
-        let asked = harmless(&view.node.name);
+        let asked = sanitize(&view.node.name);
         return Err(CliError::Failed(format!("{asked} is not a member of a cluster yet: wait until it is")));
     }
     let (rows, heard) = heard(&remote, &view).await;
@@ -77,7 +77,7 @@ pub(crate) async fn run(arguments: UpgradeCheck) -> Result<(), CliError> {
         return Err(CliError::Failed(format!("not now: {}", document.obstacles.join("; "))));
     }
     output::print(text(Screen::stdout(), &document))?;
-    output::say(&format!(
+    output::print_stderr(&format!(
         "restart one node with mangrove {}, wait until `mangrove health` says that it is ready, and ask again before the next",
         document.version
     ));
@@ -101,12 +101,12 @@ fn obstacles(view: &ClusterView, rows: &[Row], heard: &BTreeMap<String, ClusterV
 }
 
 fn of_member(row: &Row, heard: &BTreeMap<String, ClusterView>) -> Option<String> {
-    let name = harmless(&row.name);
+    let name = sanitize(&row.name);
     let Some(word) = heard.get(&row.id) else {
         let next = if row.liveness == "down" {
             format!("start it, or remove it for good with `mangrove evict {name}`")
         } else {
-            let http = harmless(row.http.as_deref().unwrap_or("?"));
+            let http = sanitize(row.http.as_deref().unwrap_or("?"));
             format!("it is {}, but from here {http} cannot be asked", row.liveness)
         };
         return Some(format!("{name} does not answer: {next}"));
@@ -116,7 +116,7 @@ fn of_member(row: &Row, heard: &BTreeMap<String, ClusterView>) -> Option<String>
     }
     if row.ready == Some(false) {
         let why = row.reason.as_deref().unwrap_or("it does not say why").trim_end_matches('.');
-        return Some(format!("{name} is not ready: {}", harmless(why)));
+        return Some(format!("{name} is not ready: {}", sanitize(why)));
     }
     let [oldest, newest] = word.node.wire?;
     let understood = (oldest..=newest).contains(&WIRE_VERSION);
@@ -134,7 +134,7 @@ fn text(screen: Screen, document: &Document) -> String {
         });
         let ready = if line.ready { "yes" } else { "no" }.to_owned();
         let cells = [line.name.clone(), line.version.clone().unwrap_or_else(unknown), wire, ready];
-        cells.iter().map(|text| Coloured::plain(harmless(text))).collect()
+        cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
     let table =
         screen.table(&["name", "version", "protocol", "ready"], document.members.iter().map(cells).collect());

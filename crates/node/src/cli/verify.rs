@@ -30,7 +30,7 @@ pub(crate) struct Verify {
 }
 
 pub(crate) async fn run(arguments: Verify) -> Result<(), CliError> {
-    let (remote, view) = arguments.endpoints.member().await.map_err(CliError::cannot_tell)?;
+    let (remote, view) = arguments.endpoints.member().await.map_err(CliError::into_comparison_error)?;
     if view.members.is_empty() {
         return Err(CliError::Refused(
             "the node is no member of a cluster yet: try again, or name another".into(),

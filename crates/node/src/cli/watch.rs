@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::endpoint::Endpoints;
 use super::error::CliError;
 use super::keys::{self, Text};
-use super::output::{self, Colour, Screen, escaped, harmless};
+use super::output::{self, Colour, Screen, escape, sanitize};
 use super::signals::StopSignals;
 
 /// Show what changes under a prefix, until Ctrl-C
@@ -80,7 +80,7 @@ async fn follow(arguments: &Watch) -> Result<(), CliError> {
     let screen = Screen::stdout();
     // From here on nothing is missed: whoever starts a write behind it waits for this line.
     if !arguments.json {
-        output::say("watching; Ctrl-C ends it");
+        output::print_stderr("watching; Ctrl-C ends it");
     }
     while let Some(event) = events.next().await {
         let event = event?;
@@ -93,7 +93,7 @@ async fn follow(arguments: &Watch) -> Result<(), CliError> {
         }
         match line(screen, &event.change) {
             Ok(line) => output::print(line)?,
-            Err(said) => output::say(&said),
+            Err(said) => output::print_stderr(&said),
         }
     }
     Ok(())
@@ -115,9 +115,9 @@ fn line(screen: Screen, change: &Change) -> Result<String, String> {
         Change::Put { listed, value } => {
             let mut line = format!("{}\t{}", screen.paint(Colour::Green, "put"), listed.key.to_percent());
             let time = listed.time.as_deref().unwrap_or("?");
-            line += &format!("\t{}\t{}", listed.size, harmless(time));
+            line += &format!("\t{}\t{}", listed.size, sanitize(time));
             if let Some(value) = value {
-                line += &format!("\t{}", escaped(value));
+                line += &format!("\t{}", escape(value));
             }
             Ok(line + "\n")
         }
@@ -125,9 +125,9 @@ fn line(screen: Screen, change: &Change) -> Result<String, String> {
             Ok(format!("{}\t{}\n", screen.paint(Colour::Red, "delete"), key.to_percent()))
         }
         Change::Reset { reason } => {
-            Err(format!("changes may be missing here ({}): list the keys again", harmless(reason)))
+            Err(format!("changes may be missing here ({}): list the keys again", sanitize(reason)))
         }
-        Change::Disconnected { reason } => Err(format!("connecting again: {}", harmless(reason))),
+        Change::Disconnected { reason } => Err(format!("connecting again: {}", sanitize(reason))),
     }
 }
 

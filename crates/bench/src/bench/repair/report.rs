@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{Costs, Plan, Repair, Repaired, fixed_segments};
 use crate::bench::measure::per_second;
 use crate::error::CliError;
-use crate::output::{self, Colour, Coloured, Screen, format_bytes};
+use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
 /// What was measured under which circumstances.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -186,7 +186,10 @@ pub(crate) fn each(arguments: &Repair, rows: &mut Vec<Row>, row: Row) -> Result<
         let found_by = row.found_by();
         let how = if found_by.is_empty() { String::new() } else { format!(", {found_by}") };
         let (cell, wall) = (&row.cell, row.median("wall_ms"));
-        output::say(&format!("{} of {} differ ({}{how}): {wall:.1} ms", cell.differ, cell.keys, cell.shape));
+        output::print_stderr(&format!(
+            "{} of {} differ ({}{how}): {wall:.1} ms",
+            cell.differ, cell.keys, cell.shape
+        ));
     }
     rows.push(row);
     Ok(())
@@ -231,7 +234,7 @@ pub(crate) fn table(screen: Screen, rows: &[Row]) -> String {
         }
     );
     text.push_str(&screen.table(&HEADER, rows.iter().map(cells).collect()));
-    text + &screen.wrapped(LEGEND, 97) + "\n"
+    text + &screen.wrap(LEGEND, 97) + "\n"
 }
 
 /// What the columns mean.
@@ -241,7 +244,7 @@ trips: round trips until both sides know what differs; to find: the bytes of tha
 names: who holds what of it; total: whole frames, both ways, and what that is of the ideal: the keys and encoded siblings that each \
 side lacked, nothing else; wall: of the sessions, or with --cluster from the end of the drill until the roots are equal; CPU: of all nodes";
 
-fn cells(row: &Row) -> Vec<Coloured> {
+fn cells(row: &Row) -> Vec<TableCell> {
     let bytes = |measure: &str| format_bytes(row.median(measure) as u64);
     let (total, ideal) = (row.median("bytes_total"), row.median("bytes_ideal"));
     let ratio = if ideal > 0.0 { format!(" ({:.2}x)", total / ideal) } else { String::new() };
@@ -250,18 +253,18 @@ fn cells(row: &Row) -> Vec<Coloured> {
         found => found,
     };
     vec![
-        Coloured::of(Colour::Bold, row.cell.differ.to_string()),
-        Coloured::plain(row.cell.shape),
-        Coloured::plain(method),
-        Coloured::plain(row.cell.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", rtt.as_millis()))),
-        Coloured::plain(row.median("round_trips").to_string()),
-        Coloured::plain(bytes("bytes_find")),
-        Coloured::plain(bytes("bytes_names")),
-        Coloured::plain(bytes("bytes_total") + &ratio),
-        Coloured::plain(bytes("bytes_ideal")),
-        Coloured::plain(time(row.median("wall_ms"))),
-        Coloured::of(Colour::Bold, format!("{:.0}", row.median("keys_per_second"))),
-        Coloured::plain(row.spread("cpu_ms").map_or("-".to_owned(), |spread| time(spread.median))),
+        TableCell::coloured(Colour::Bold, row.cell.differ.to_string()),
+        TableCell::plain(row.cell.shape),
+        TableCell::plain(method),
+        TableCell::plain(row.cell.rtt.map_or("-".to_owned(), |rtt| format!("{} ms", rtt.as_millis()))),
+        TableCell::plain(row.median("round_trips").to_string()),
+        TableCell::plain(bytes("bytes_find")),
+        TableCell::plain(bytes("bytes_names")),
+        TableCell::plain(bytes("bytes_total") + &ratio),
+        TableCell::plain(bytes("bytes_ideal")),
+        TableCell::plain(time(row.median("wall_ms"))),
+        TableCell::coloured(Colour::Bold, format!("{:.0}", row.median("keys_per_second"))),
+        TableCell::plain(row.spread("cpu_ms").map_or("-".to_owned(), |spread| time(spread.median))),
     ]
 }
 

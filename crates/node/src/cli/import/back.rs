@@ -14,9 +14,9 @@ use client::{
     Changed, Client, DeleteOptions, Error, ImportOptions, Imported, KeyRange, Listing, Operation, Refused,
     Show,
 };
-use command::outlet::is_read_once;
+use command::explain::{explain_read, explain_write, is_retryable};
+use command::output_file::is_read_once;
 use command::progress::StatusLine;
-use command::why::{explained, explained_write, not_now};
 use futures_util::{StreamExt, TryStreamExt};
 use http_api::IMPORT_BYTES_MAX;
 use model::{ExportEntry, ExportHeader, ExportItem, ExportWriter, Key, Token};
@@ -26,7 +26,7 @@ use crate::cli::endpoint::{Endpoints, Remote};
 use crate::cli::error::CliError;
 use crate::cli::export::ExportFile;
 use crate::cli::keys;
-use crate::cli::output::{self, Colour, Coloured, Screen, counted, format_bytes, harmless};
+use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// A request ends with the entry that brings it to this many bytes, or to so many entries.
 const PART_BYTES: usize = 1 << 20;
@@ -99,7 +99,7 @@ async fn bring(run: &Run<'_>, how: &Back) -> Result<Outcome, CliError> {
     let mut outcome =
         run.all(Way::Import(ImportOptions { bring_back, dry_run: how.dry_run }), |_| true).await?;
     if how.bring_back && !how.dry_run && outcome.values.deleted > 0 {
-        let deleted = counted(outcome.values.deleted, "value", "values");
+        let deleted = pluralize(outcome.values.deleted, "value", "values");
         let what = format!("this brings back {deleted} whose keys were deleted since the export");
         output::confirm(how.yes, true, &what)?;
         let again = Way::Import(ImportOptions { bring_back: true, dry_run: false });
@@ -145,7 +145,7 @@ impl Run<'_> {
                 let sent = std::mem::replace(&mut part, Part { offset, ..Part::new(&file) });
                 sent.send(self.remote, way, &mut outcome).await?;
                 let done = outcome.entries;
-                progress.show(offset, || format!("{done} keys, {}", format_bytes(offset)));
+                progress.update(offset, || format!("{done} keys, {}", format_bytes(offset)));
             }
             match next {
                 Ok(Some(ExportItem::Entry(entry))) => {
@@ -300,9 +300,9 @@ async fn pass(run: &Run<'_>, delete_added: bool, dry_run: bool) -> Result<Outcom
 async fn delete_all(client: &Client, keys: &[Key]) -> Result<(), CliError> {
     let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
     let all: Vec<Operation> = keys.iter().map(delete).collect();
-    let outcomes = client.batch(&all).await.map_err(explained_write)?;
+    let outcomes = client.batch(&all).await.map_err(explain_write)?;
     match outcomes.into_iter().find_map(Result::err) {
-        Some(problem) => Err(explained_write(Error::Problem(Box::new(problem)))),
+        Some(problem) => Err(explain_write(Error::Problem(Box::new(problem)))),
         None => Ok(()),
     }
 }
@@ -333,7 +333,7 @@ impl Way {
     /// was written since.
     fn may_repeat(self, error: &Error) -> bool {
         let harmless = self.is_dry() || matches!(self, Self::Import(_));
-        not_now(error) || (harmless && matches!(error, Error::Unreachable { .. }))
+        is_retryable(error) || (harmless && matches!(error, Error::Unreachable { .. }))
     }
 }
 
@@ -348,7 +348,7 @@ pub(super) async fn answers(client: &Client) -> Result<(), CliError> {
         }
     }
     match client.healthy().await {
-        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explained(error)),
+        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explain_read(error)),
         _ => Ok(()),
     }
 }
@@ -361,10 +361,10 @@ async fn import_part(client: &Client, part: Bytes, way: Way) -> Result<Imported,
             Err(error) if way.may_repeat(&error) => {
                 tokio::time::sleep(Duration::from_millis(wait)).await;
             }
-            Err(error) => return Err(explained_write(error)),
+            Err(error) => return Err(explain_write(error)),
         }
     }
-    take_back(client, part, way).await.map_err(explained_write)
+    take_back(client, part, way).await.map_err(explain_write)
 }
 
 async fn take_back(client: &Client, part: Bytes, way: Way) -> Result<Imported, Error> {
@@ -438,7 +438,8 @@ impl Outcome {
 
     /// How far it is, in words.
     fn done(&self, dry_run: bool) -> String {
-        let (values, keys) = (counted(self.total, "value", "values"), counted(self.entries, "key", "keys"));
+        let (values, keys) =
+            (pluralize(self.total, "value", "values"), pluralize(self.entries, "key", "keys"));
         let (written, there) = (self.written(), self.values.there);
         let done = if dry_run { "to be written" } else { "written" };
         format!("{values} of {keys} looked at, {written} {done}, {there} there already")
@@ -453,7 +454,7 @@ impl Outcome {
             (self.deleted_added, "deletes", "that came since", "key", "keys"),
         ];
         let said = |&(count, does, which, one, several): &(u64, &str, &str, &str, &str)| {
-            (count > 0).then(|| format!("{does} {} {which}", counted(count, one, several)))
+            (count > 0).then(|| format!("{does} {} {which}", pluralize(count, one, several)))
         };
         let parts: Vec<String> = parts.iter().filter_map(said).collect();
         (!parts.is_empty()).then(|| format!("this {} (--dry-run names them)", parts.join(", ")))
@@ -465,7 +466,7 @@ impl Outcome {
         let mut lines = vec![screen.paint(Colour::Green, &self.done(dry_run))];
         let mut tell = |count: u64, what: &str| {
             if count > 0 {
-                lines.push(format!("{} {what}", counted(count, "value", "values")));
+                lines.push(format!("{} {what}", pluralize(count, "value", "values")));
             }
         };
         tell(*newer, "left out: replaced by newer ones since; to write over these say --restore");
@@ -475,10 +476,10 @@ impl Outcome {
         tell(self.total.saturating_sub(said), "left out: refused");
         if self.deleted_added > 0 {
             let (done, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.deleted_added);
-            lines.push(format!("{done}: {} that came since the export", counted(keys, "key", "keys")));
+            lines.push(format!("{done}: {} that came since the export", pluralize(keys, "key", "keys")));
         }
         lines.extend(refused.iter().map(|one| {
-            screen.paint(Colour::Red, &harmless(&format!("refused: {}: {}", one.key, one.reason)))
+            screen.paint(Colour::Red, &sanitize(&format!("refused: {}: {}", one.key, one.reason)))
         }));
         self.changes(screen) + &lines.join("\n") + "\n"
     }
@@ -494,11 +495,12 @@ impl Outcome {
             "brought_back" => "brought back: it was deleted since".to_owned(),
             "restored" => "as it was: written over what is newer".to_owned(),
             DELETED => "deleted: it came since".to_owned(),
-            other => harmless(other),
+            other => sanitize(other),
         };
-        let mut rows: Vec<_> = changes.iter().map(|one| (harmless(&one.key), becomes(&one.change))).collect();
+        let mut rows: Vec<_> = changes.iter().map(|one| (sanitize(&one.key), becomes(&one.change))).collect();
         rows.sort();
-        let rows = rows.into_iter().map(|(key, change)| vec![Coloured::plain(key), Coloured::plain(change)]);
+        let rows =
+            rows.into_iter().map(|(key, change)| vec![TableCell::plain(key), TableCell::plain(change)]);
         let table = screen.table(&["key", "becomes"], rows.collect());
         let more =
             if changes.len() < DRY_RUN_CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };

@@ -135,7 +135,7 @@ impl Found {
 /// The path as it is shown, without bytes that could steer a terminal.
 pub(crate) fn shown(path: &Path) -> String {
     match path.to_str() {
-        Some(text) => super::super::output::harmless(text),
+        Some(text) => super::super::output::sanitize(text),
         None => keys::shown(path.as_os_str().as_bytes()),
     }
 }

@@ -3,39 +3,43 @@
 use client::Error;
 
 use super::error::CliError;
-use super::output::harmless;
+use super::output::sanitize;
 
-const WRONG_PORT: &str = "does --endpoint name a node's HTTP address (7710, not gossip's 7711)?";
+const WRONG_PORT_HINT: &str = "does --endpoint name a node's HTTP address (7710, not gossip's 7711)?";
 
-const TRY_AGAIN: &str = "try again, or name another node with --endpoint";
+const RETRY_HINT: &str = "try again, or name another node with --endpoint";
 
-const LOOK_FIRST: &str = "what was asked for may have been done: look before you repeat it";
+const MAYBE_APPLIED_HINT: &str = "what was asked for may have been done: look before you repeat it";
 
 /// Why one of several values was not brought.
 #[derive(Debug)]
-pub enum OfValue {
+pub enum ValueError {
     /// For what it is itself: others may do better.
     Refused(String),
     /// For another reason, which the next would meet, too.
     Failed(CliError),
 }
 
-impl OfValue {
+impl ValueError {
     /// The error of a request with one value; `writes` if it changes something.
-    pub fn of(error: Error, writes: bool) -> Self {
-        let is_its_own = match &error {
+    pub fn classify(error: Error, is_write: bool) -> Self {
+        let is_value_specific = match &error {
             Error::Problem(problem) => {
                 matches!(problem.status, 400 | 409 | 413) && !problem.slug().is_empty()
             }
             Error::BadRequest { .. } | Error::AnswerTooLarge { .. } => true,
             _ => false,
         };
-        if is_its_own { Self::Refused(text(error, writes)) } else { Self::Failed(told(error, writes)) }
+        if is_value_specific {
+            Self::Refused(error_message(error, is_write))
+        } else {
+            Self::Failed(to_cli_error(error, is_write))
+        }
     }
 }
 
 /// The error for endpoints that cannot be asked at all.
-pub fn no_client(error: Error) -> CliError {
+pub fn explain_client_setup(error: Error) -> CliError {
     match error {
         Error::BadRequest { .. } => CliError::Refused(error.to_string()),
         _ => CliError::Refused(format!("{error}; correct --endpoint or MANGROVE_ENDPOINTS")),
@@ -44,7 +48,7 @@ pub fn no_client(error: Error) -> CliError {
 
 /// Whether nothing was stored and another attempt may do better. A request that was sent and not answered is
 /// not repeated: it may still be stored, and then twice, as two siblings.
-pub fn not_now(error: &Error) -> bool {
+pub fn is_retryable(error: &Error) -> bool {
     match error {
         Error::Problem(problem) => problem.status == 503 && problem.stored_nothing(),
         Error::Unreachable { sent, .. } => !sent,
@@ -52,66 +56,73 @@ pub fn not_now(error: &Error) -> bool {
     }
 }
 
-/// The error of a request that only asks; that of one that changes something is made by [`explained_write`].
+/// The error of a request that only asks; that of one that changes something is made by [`explain_write`].
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
-        explained(error)
+        explain_read(error)
     }
 }
 
 /// The error of a request that only asks.
-pub fn explained(error: Error) -> CliError {
-    told(error, false)
+pub fn explain_read(error: Error) -> CliError {
+    to_cli_error(error, false)
 }
 
 /// The error of a request that changes something.
-pub fn explained_write(error: Error) -> CliError {
-    told(error, true)
+pub fn explain_write(error: Error) -> CliError {
+    to_cli_error(error, true)
 }
 
-fn told(error: Error, writes: bool) -> CliError {
+fn to_cli_error(error: Error, is_write: bool) -> CliError {
     match error {
         Error::BadEndpoint { .. } | Error::NoEndpoint | Error::BadRequest { .. } => {
-            CliError::Refused(text(error, writes))
+            CliError::Refused(error_message(error, is_write))
         }
-        error => CliError::Failed(text(error, writes)),
+        error => CliError::Failed(error_message(error, is_write)),
     }
 }
 
 /// The error in one line that says what to do next.
-pub fn text(error: Error, writes: bool) -> String {
+pub fn error_message(error: Error, is_write: bool) -> String {
     let line = match &error {
         // The detail of a node's problem document says what to do itself.
         Error::Problem(problem) if !problem.detail.is_empty() => problem.detail.clone(),
         Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
-            interruption(endpoint, reason, *sent, writes)
+            describe_interruption(endpoint, reason, *sent, is_write)
         }
-        Error::Unreachable { endpoint, reason, sent } => no_answer(endpoint, reason, *sent, writes),
-        Error::Decode { endpoint, reason } => format!("{error}; {}", next(endpoint, reason, writes)),
+        Error::Unreachable { endpoint, reason, sent } => {
+            describe_unreachable(endpoint, reason, *sent, is_write)
+        }
+        Error::Decode { endpoint, reason } => {
+            format!("{error}; {}", unexpected_response_hint(endpoint, reason, is_write))
+        }
         _ => error.to_string(),
     };
-    harmless(&line)
+    sanitize(&line)
 }
 
 /// The innermost cause is the one that a person can do something about.
-fn innermost(reason: &str) -> &str {
+fn root_cause(reason: &str) -> &str {
     reason.rsplit(": ").next().unwrap_or(reason)
 }
 
 /// The endpoint has answered before, so neither its port nor its protocol is in question.
-fn interruption(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
+fn describe_interruption(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
     // The libraries describe an early end of the stream by the state of their parser.
-    let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|words| reason.contains(words));
-    let cause = if is_closed { "the connection was closed" } else { innermost(reason) };
-    let what = if sent { "gave no whole answer" } else { "cannot be reached any more" };
-    format!("{endpoint} {what}: {cause}; {}", if sent && writes { LOOK_FIRST } else { TRY_AGAIN })
+    let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
+    let cause = if is_closed { "the connection was closed" } else { root_cause(reason) };
+    let summary = if sent { "gave no whole answer" } else { "cannot be reached any more" };
+    format!(
+        "{endpoint} {summary}: {cause}; {}",
+        if sent && is_write { MAYBE_APPLIED_HINT } else { RETRY_HINT }
+    )
 }
 
-fn no_answer(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
-    if let Some(trouble) = trouble(reason, sent) {
-        return format!("{endpoint} {trouble}");
+fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
+    if let Some(message) = describe_tls_error(reason, sent) {
+        return format!("{endpoint} {message}");
     }
-    let cause = innermost(reason);
+    let cause = root_cause(reason);
     if !sent {
         return format!(
             "{endpoint} cannot be reached: {cause}; is a node running? Start some with: mangrove dev; or name one with --endpoint"
@@ -122,35 +133,39 @@ fn no_answer(endpoint: &str, reason: &str, sent: bool, writes: bool) -> String {
         return format!("{endpoint} does not answer in plain HTTP; write https:// in place of http://");
     }
     // What gossip's port does with a request, and some servers of HTTPS with a plain one.
-    let cut_off = cause.contains("before message completed") || cause.contains("reset");
-    let next = match (writes, cut_off) {
-        (true, _) => LOOK_FIRST.to_owned(),
+    let is_cut_off = cause.contains("before message completed") || cause.contains("reset");
+    let hint = match (is_write, is_cut_off) {
+        (true, _) => MAYBE_APPLIED_HINT.to_owned(),
         (false, true) if endpoint.starts_with("http:") => {
-            format!("{WRONG_PORT} Where it speaks HTTPS, write https://")
+            format!("{WRONG_PORT_HINT} Where it speaks HTTPS, write https://")
         }
-        (false, true) => WRONG_PORT.to_owned(),
-        (false, false) => TRY_AGAIN.to_owned(),
+        (false, true) => WRONG_PORT_HINT.to_owned(),
+        (false, false) => RETRY_HINT.to_owned(),
     };
-    format!("{endpoint} gave no whole answer: {cause}; {next}")
+    format!("{endpoint} gave no whole answer: {cause}; {hint}")
 }
 
 // What keeps HTTPS from coming about: the cause and the next step, for each way in which the TLS library says it.
 
-const KNOWN_BY: &str =
+const UNKNOWN_CA_HINT: &str =
     "name the authority that made it with --ca; or is that gossip's port (7711, not 7710)?";
 
-const NO_CERTIFICATE: &str = "this program has none to show: name a node's HTTP address (7710, not gossip's 7711), or an address of \
+const CLIENT_CERTIFICATE_HINT: &str = "this program has none to show: name a node's HTTP address (7710, not gossip's 7711), or an address of \
                               the proxy where none is wanted";
 
 /// What the library says, what that means of the server, and what to do.
-const TROUBLES: &[(&str, &str, &str)] = &[
+const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "CaUsedAsEndEntity",
         "is not trusted: its certificate may only sign others",
         "make one with basicConstraints=CA:FALSE (docs/security.md)",
     ),
-    ("UnknownIssuer", "is not trusted: nobody who is known here made its certificate", KNOWN_BY),
-    ("BadSignature", "is not trusted: another authority of the same name made its certificate", KNOWN_BY),
+    ("UnknownIssuer", "is not trusted: nobody who is known here made its certificate", UNKNOWN_CA_HINT),
+    (
+        "BadSignature",
+        "is not trusted: another authority of the same name made its certificate",
+        UNKNOWN_CA_HINT,
+    ),
     (
         "certificate expired",
         "is not trusted: its certificate has expired",
@@ -182,42 +197,42 @@ const TROUBLES: &[(&str, &str, &str)] = &[
         "ended the connection as HTTPS began",
         "name a node's HTTP address (7710, not gossip's 7711), and write http:// if it speaks no HTTPS",
     ),
-    (WANTS_CERTIFICATE, "wants a certificate from its clients", NO_CERTIFICATE),
-    ("HandshakeFailure", "refuses HTTPS, maybe for want of a client's certificate", NO_CERTIFICATE),
+    (CERTIFICATE_REQUIRED_ALERT, "wants a certificate from its clients", CLIENT_CERTIFICATE_HINT),
+    ("HandshakeFailure", "refuses HTTPS, maybe for want of a client's certificate", CLIENT_CERTIFICATE_HINT),
     ("UnrecognisedName", "serves nothing under this name", "name it as its certificate does"),
-    ("ProtocolVersion", OLD, NEWER),
-    ("peer is incompatible", OLD, NEWER),
+    ("ProtocolVersion", TLS_VERSION_DIAGNOSIS, TLS_VERSION_HINT),
+    ("peer is incompatible", TLS_VERSION_DIAGNOSIS, TLS_VERSION_HINT),
 ];
 
-const OLD: &str = "speaks neither TLS 1.2 nor 1.3 as this program does";
-const NEWER: &str = "allow them there, or name the node itself with --endpoint";
+const TLS_VERSION_DIAGNOSIS: &str = "speaks neither TLS 1.2 nor 1.3 as this program does";
+const TLS_VERSION_HINT: &str = "allow them there, or name the node itself with --endpoint";
 
 /// This alone comes once a request is on its way. Nobody has read that.
-const WANTS_CERTIFICATE: &str = "CertificateRequired";
+const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
 /// What is wrong with a server, and what to do; none where HTTPS is not to blame.
-fn trouble(reason: &str, sent: bool) -> Option<String> {
-    if sent && !reason.contains(WANTS_CERTIFICATE) {
+fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
+    if sent && !reason.contains(CERTIFICATE_REQUIRED_ALERT) {
         return None;
     }
     if reason.contains("not valid for name") {
-        return Some(of_another_name(reason));
+        return Some(describe_name_mismatch(reason));
     }
-    if let Some((_, what, next)) = TROUBLES.iter().find(|(says, ..)| reason.contains(says)) {
-        return Some(format!("{what}; {next}"));
+    if let Some((_, diagnosis, hint)) = TLS_ERRORS.iter().find(|(pattern, ..)| reason.contains(pattern)) {
+        return Some(format!("{diagnosis}; {hint}"));
     }
     let (_, cause) = reason.split_once("invalid peer certificate: ")?;
     Some(format!("is not trusted: {cause}; docs/security.md says what its certificate must have"))
 }
 
-fn of_another_name(reason: &str) -> String {
+fn describe_name_mismatch(reason: &str) -> String {
     let Some((_, names)) = reason.split_once("only valid for ") else {
         return "is not trusted: its certificate has no name; make one with this name as its subjectAltName"
             .to_owned();
     };
     // The library writes DnsName("a.example") or IpAddress(10.0.0.1).
-    let marks = ["DnsName(", "IpAddress(", "\"", ")"];
-    let names = marks.iter().fold(names.to_owned(), |names, mark| names.replace(mark, ""));
+    let decorations = ["DnsName(", "IpAddress(", "\"", ")"];
+    let names = decorations.iter().fold(names.to_owned(), |names, decoration| names.replace(decoration, ""));
     format!(
         "is not trusted: its certificate is for {names}; name it so with --endpoint, or make one for this name, too"
     )
@@ -226,9 +241,9 @@ fn of_another_name(reason: &str) -> String {
 // What to do about an answer that no node gives: somebody stands between, or in its place.
 
 /// The next step, by the status of the answer. A proxy that could not wait for its node has handed it the request all the same.
-fn next(endpoint: &str, reason: &str, writes: bool) -> String {
+fn unexpected_response_hint(endpoint: &str, reason: &str, is_write: bool) -> String {
     let status = reason.strip_prefix("status ").and_then(|rest| rest.get(..3)?.parse::<u16>().ok());
-    let next = match status {
+    let hint = match status {
         Some(300..=399) => "name the address to which it sends you with --endpoint",
         Some(400) if endpoint.starts_with("http:") => {
             "where it speaks HTTPS, write https:// in place of http://"
@@ -243,17 +258,17 @@ fn next(endpoint: &str, reason: &str, writes: bool) -> String {
             "a proxy takes nothing of this size, and the node was not asked: raise the proxy's limit, or name the node itself \
              with --endpoint"
         }
-        Some(408 | 500..=599) if writes => {
-            return format!("a proxy answers for a node that it may have asked: {LOOK_FIRST}");
+        Some(408 | 500..=599) if is_write => {
+            return format!("a proxy answers for a node that it may have asked: {MAYBE_APPLIED_HINT}");
         }
         Some(500..=599) => {
             "a proxy answers for a node that it did not reach, or that took too long: try again, or name the node itself with \
              --endpoint"
         }
-        None if writes => return format!("{WRONG_PORT} If it does, {LOOK_FIRST}"),
-        _ => WRONG_PORT,
+        None if is_write => return format!("{WRONG_PORT_HINT} If it does, {MAYBE_APPLIED_HINT}"),
+        _ => WRONG_PORT_HINT,
     };
-    next.to_owned()
+    hint.to_owned()
 }
 
 #[cfg(test)]
@@ -261,35 +276,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_cannot_be_reached_and_what_to_do() {
+    fn unreachable_error_suggests_next_step() {
         let error = |sent| Error::Unreachable {
             endpoint: "http://127.0.0.1:7710".into(),
             reason: "client error (Connect): tcp connect error: connection refused".into(),
             sent,
         };
         assert_eq!(
-            text(error(false), true),
+            error_message(error(false), true),
             "http://127.0.0.1:7710 cannot be reached: connection refused; is a node running? Start some with: \
              mangrove dev; or name one with --endpoint"
         );
-        assert!(not_now(&error(false)) && !not_now(&error(true)));
-        assert!(text(error(true), true).ends_with("look before you repeat it"));
-        assert!(text(error(true), false).ends_with("name another node with --endpoint"));
-        let gossip = Error::Unreachable {
+        assert!(is_retryable(&error(false)) && !is_retryable(&error(true)));
+        assert!(error_message(error(true), true).ends_with("look before you repeat it"));
+        assert!(error_message(error(true), false).ends_with("name another node with --endpoint"));
+        let gossip_port_error = Error::Unreachable {
             endpoint: "http://127.0.0.1:7711".into(),
             reason: "connection closed before message completed".into(),
             sent: true,
         };
-        assert!(text(gossip, false).contains("7710, not gossip's 7711"));
+        assert!(error_message(gossip_port_error, false).contains("7710, not gossip's 7711"));
     }
 
     #[test]
-    fn an_authority_that_is_not_known_can_be_named() {
+    fn unknown_issuer_suggests_ca_flag() {
         let error = Error::Unreachable {
             endpoint: "https://127.0.0.1:7710".into(),
             reason: "client error (Connect): invalid peer certificate: UnknownIssuer".into(),
             sent: false,
         };
-        assert!(text(error, false).contains("; name the authority that made it with --ca"));
+        assert!(error_message(error, false).contains("; name the authority that made it with --ca"));
     }
 }

@@ -1,0 +1,199 @@
+//! Files that commands write: by whatever links their names lead there, into devices and pipes as these are, and of an ordinary
+//! file all or nothing.
+
+use std::fs::{File, Metadata, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use tempfile::NamedTempFile;
+
+/// Links that are followed from a name, as many as Linux follows.
+const SYMLINKS_MAX: usize = 40;
+
+/// Where output goes.
+pub enum OutputFile {
+    /// What the command was started with.
+    Stdout,
+    /// A device or a pipe, or a file that has no name any more: it is written into.
+    InPlace(File),
+    /// An ordinary file, which has its name once it is whole and on the disk.
+    Atomic(NamedTempFile, PathBuf),
+}
+
+impl OutputFile {
+    /// Opens what a path leads to; `-` is stdout. A new file gets this mode, less what the process masks; one that takes another's
+    /// place has its.
+    pub fn open(path: &Path, mode: u32) -> Result<Self, String> {
+        let write_error =
+            |error: io::Error| format!("{} cannot be written: {error}; name another file", path.display());
+        if is_stdout(path) {
+            return Ok(Self::Stdout);
+        }
+        let target = resolve_symlinks(path);
+        let open_in_place = || OpenOptions::new().write(true).truncate(true).open(path).map(Self::InPlace);
+        match path.metadata() {
+            Ok(metadata) if metadata.is_dir() => {
+                Err(format!("{} is a folder: name a file in it", path.display()))
+            }
+            Ok(metadata) if !metadata.is_file() => open_in_place().map_err(write_error),
+            // A link of /proc to an open file may say a name that it has no more.
+            Ok(metadata)
+                if !target
+                    .metadata()
+                    .is_ok_and(|target_metadata| is_same_file(&target_metadata, &metadata)) =>
+            {
+                open_in_place().map_err(write_error)
+            }
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(write_error(error)),
+            _ => {
+                let directory = target.parent().filter(|directory| !directory.as_os_str().is_empty());
+                let temp_file = tempfile::Builder::new()
+                    .permissions(Permissions::from_mode(mode))
+                    .tempfile_in(directory.unwrap_or(Path::new(".")))
+                    .map_err(write_error)?;
+                if let Ok(metadata) = target.metadata() {
+                    temp_file.as_file().set_permissions(metadata.permissions()).map_err(write_error)?;
+                }
+                Ok(Self::Atomic(temp_file, target))
+            }
+        }
+    }
+
+    /// Writes so many bytes more.
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self {
+            Self::Stdout => {
+                let mut stdout = io::stdout().lock();
+                stdout.write_all(bytes).and_then(|()| stdout.flush())
+            }
+            Self::InPlace(file) => file.write_all(bytes),
+            Self::Atomic(file, _) => file.write_all(bytes),
+        }
+    }
+
+    /// Ends it. Unless it `replaces`, an ordinary file that is there stays, and is an error.
+    pub fn commit(self, overwrite: bool) -> io::Result<()> {
+        let Self::Atomic(file, path) = self else { return Ok(()) };
+        file.as_file().sync_all()?;
+        let result = if overwrite { file.persist(path) } else { file.persist_noclobber(path) };
+        result.map(drop).map_err(|error| error.error)
+    }
+}
+
+/// Whether a file that is to be written after long work can be, before it. What it holds stays; one that is not there is
+/// not left behind.
+pub fn check_writable(path: &Path) -> Result<(), String> {
+    if path == Path::new("-") {
+        return Err("the chart is not written to stdout: name a file (one of that name is ./-)".to_owned());
+    }
+    // Behind a link something may not be there yet; a pipe would take this for its end.
+    let path = resolve_symlinks(path);
+    let metadata = path.metadata().ok();
+    if metadata.as_ref().is_some_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
+        return Ok(());
+    }
+    let opened = OpenOptions::new().append(true).create(true).open(&path);
+    opened.map_err(|error| format!("it cannot be written: {error}; name another file"))?;
+    if metadata.is_none() {
+        let _ = std::fs::remove_file(&path);
+    }
+    Ok(())
+}
+
+/// Whether what stands at a path is gone once it was read.
+pub fn is_read_once(path: &Path) -> bool {
+    path == Path::new("-") || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
+}
+
+/// Whether a path is `-`, or leads to what stdout is: opened again, a file there would lose what was written to it.
+pub fn is_stdout(path: &Path) -> bool {
+    let stdout = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
+    path == Path::new("-")
+        || path
+            .metadata()
+            .ok()
+            .zip(stdout())
+            .is_some_and(|(metadata, stdout)| is_same_file(&metadata, &stdout))
+}
+
+/// The name at the end of all links, also where nothing has it yet.
+fn resolve_symlinks(path: &Path) -> PathBuf {
+    let mut target = path.to_owned();
+    for _ in 0..SYMLINKS_MAX {
+        let Ok(next) = target.read_link() else { break };
+        target = target.parent().unwrap_or(Path::new("")).join(next);
+    }
+    target
+}
+
+fn is_same_file(a: &Metadata, b: &Metadata) -> bool {
+    (a.dev(), a.ino()) == (b.dev(), b.ino())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn check_writable_has_no_side_effects() {
+        let dir = tempfile::tempdir().unwrap();
+        let path_to = |name: &str| dir.path().join(name);
+        std::fs::write(path_to("there"), "x").unwrap();
+        std::os::unix::fs::symlink("new", path_to("link")).unwrap();
+        for name in ["there", "link", "other"] {
+            check_writable(&path_to(name)).unwrap();
+        }
+        assert!(check_writable(dir.path()).is_err() && check_writable(Path::new("-")).is_err());
+        assert_eq!(std::fs::read_to_string(path_to("there")).unwrap(), "x");
+        assert!(path_to("link").is_symlink() && !path_to("new").exists() && !path_to("other").exists());
+    }
+
+    fn write_file(path: &Path, text: &str) -> Result<(), String> {
+        let mut output = OutputFile::open(path, 0o600)?;
+        output.write(text.as_bytes()).unwrap();
+        output.commit(true).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn writes_through_symlinks_and_preserves_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let path_to = |name: &str| dir.path().join(name);
+        fs::create_dir(path_to("nas")).unwrap();
+        fs::write(path_to("nas/old"), "old").unwrap();
+        for (target, link) in
+            [("nas/old", "a"), ("a", "b"), ("nas/new", "c"), ("loop", "loop"), ("nas", "folder")]
+        {
+            symlink(target, path_to(link)).unwrap();
+        }
+        write_file(&path_to("b"), "one").unwrap();
+        write_file(&path_to("c"), "two").unwrap();
+        assert!(["a", "b", "c"].iter().all(|link| path_to(link).is_symlink()));
+        assert_eq!(
+            ["nas/old", "nas/new"].map(|name| fs::read_to_string(path_to(name)).unwrap()),
+            ["one", "two"]
+        );
+        assert!(write_file(&path_to("loop"), "").unwrap_err().contains("cannot be written"));
+        assert!(write_file(&path_to("folder"), "").unwrap_err().contains("is a folder"));
+        assert_eq!(fs::read_dir(path_to("nas")).unwrap().count(), 2, "nothing is left over");
+        fs::set_permissions(path_to("nas/old"), Permissions::from_mode(0o640)).unwrap();
+        write_file(&path_to("a"), "three").unwrap();
+        assert_eq!(path_to("nas/old").metadata().unwrap().mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn writes_in_place_to_unlinked_open_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        let proc_path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&file));
+        write_file(Path::new(&proc_path), "text").unwrap();
+        assert_eq!(io::read_to_string(file).unwrap(), "text");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+}
