@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use mangrove_benches::{Disk, EngineUnderTest, key, value};
+use mangrove_benches::{EngineUnderTest, TempEngine, key, value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{Batch, Engine, Space, ValuePart};
@@ -17,80 +17,90 @@ use storage::{Batch, Engine, Space, ValuePart};
 const KEYS: u64 = 100_000;
 const RECORD_BYTES: usize = 200;
 /// Calls timed together.
-const CALLS: u64 = 256;
+const CALLS_PER_ITERATION: u64 = 256;
 /// Of a record, what a search reads.
 const DIGEST_BYTES: usize = 16;
 
-fn at(number: u64) -> Box<[u8]> {
+fn storage_key(number: u64) -> Box<[u8]> {
     let key = key(number);
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }
 
-fn put(number: u64, value: &Bytes) -> Batch {
+fn put_batch(number: u64, value: &Bytes) -> Batch {
     let mut batch = Batch::new();
-    batch.put(Space::Entries, at(number), value.clone());
+    batch.put(Space::Entries, storage_key(number), value.clone());
     batch
 }
 
 /// An engine with all keys in it, and the same random numbers in each run.
-struct Filled {
-    disk: Disk,
+struct Fixture {
+    temp_engine: TempEngine,
     value: Bytes,
     rng: RefCell<StdRng>,
 }
 
-impl Filled {
-    fn new(kind: EngineUnderTest) -> Filled {
-        let (disk, value) = (kind.open(), value(RECORD_BYTES));
+impl Fixture {
+    fn new(kind: EngineUnderTest) -> Fixture {
+        let (temp_engine, value) = (kind.open(), value(RECORD_BYTES));
         for number in 0..KEYS {
-            disk.engine.apply(&put(number, &value)).unwrap();
+            temp_engine.engine.apply(&put_batch(number, &value)).unwrap();
         }
-        disk.engine.flush().unwrap();
-        Filled { disk, value, rng: RefCell::new(StdRng::seed_from_u64(1)) }
+        temp_engine.engine.flush().unwrap();
+        Fixture { temp_engine, value, rng: RefCell::new(StdRng::seed_from_u64(1)) }
     }
 
-    fn some(&self, count: u64) -> Vec<u64> {
+    fn random_key_numbers(&self, count: u64) -> Vec<u64> {
         let mut rng = self.rng.borrow_mut();
         (0..count).map(|_| rng.random_range(0..KEYS)).collect()
     }
 
     /// Overwrites of random keys, all that came before flushed.
-    fn puts(&self, count: u64) -> Vec<Batch> {
-        self.disk.engine.flush().unwrap();
-        self.some(count).into_iter().map(|number| put(number, &self.value)).collect()
+    fn prepare_puts(&self, count: u64) -> Vec<Batch> {
+        self.temp_engine.engine.flush().unwrap();
+        self.random_key_numbers(count).into_iter().map(|number| put_batch(number, &self.value)).collect()
     }
 
     fn apply(&self, batches: &[Batch]) {
-        batches.iter().for_each(|batch| self.disk.engine.apply(batch).unwrap());
+        batches.iter().for_each(|batch| self.temp_engine.engine.apply(batch).unwrap());
     }
 }
 
-fn single(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
-    let engine = &filled.disk.engine;
+fn bench_point_operations(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
+    let engine = &fixture.temp_engine.engine;
     let mut group = c.benchmark_group(format!("engine/{}", kind.name()));
-    group.throughput(Throughput::Elements(CALLS));
+    group.throughput(Throughput::Elements(CALLS_PER_ITERATION));
     group.bench_function("get", |b| {
         b.iter_batched_ref(
-            || filled.some(CALLS).into_iter().map(at).collect::<Vec<_>>(),
+            || {
+                fixture
+                    .random_key_numbers(CALLS_PER_ITERATION)
+                    .into_iter()
+                    .map(storage_key)
+                    .collect::<Vec<_>>()
+            },
             |keys| keys.iter().filter(|key| engine.get(Space::Entries, key).unwrap().is_some()).count(),
             BatchSize::PerIteration,
         );
     });
     group.bench_function("put", |b| {
-        b.iter_batched_ref(|| filled.puts(CALLS), |batches| filled.apply(batches), BatchSize::PerIteration);
+        b.iter_batched_ref(
+            || fixture.prepare_puts(CALLS_PER_ITERATION),
+            |batches| fixture.apply(batches),
+            BatchSize::PerIteration,
+        );
     });
     group.finish();
 }
 
 /// The digests of so many neighbours in token order: ten are about a leaf.
-fn scan(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
+fn bench_scan(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
     let mut group = c.benchmark_group(format!("engine/{}/scan", kind.name()));
     for rows in [10, 1_000] {
         group.throughput(Throughput::Elements(rows));
         group.bench_function(rows.to_string(), |b| {
             b.iter_batched_ref(
-                || at(filled.rng.borrow_mut().random_range(0..KEYS)),
-                |from| digests(&*filled.disk.engine, from, rows),
+                || storage_key(fixture.rng.borrow_mut().random_range(0..KEYS)),
+                |from| scan_digests(&*fixture.temp_engine.engine, from, rows),
                 BatchSize::SmallInput,
             );
         });
@@ -98,25 +108,25 @@ fn scan(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
     group.finish();
 }
 
-fn digests(engine: &dyn Engine, from: &[u8], rows: u64) -> usize {
-    let (mut left, mut bytes) = (rows, 0);
+fn scan_digests(engine: &dyn Engine, from: &[u8], rows: u64) -> usize {
+    let (mut remaining, mut bytes) = (rows, 0);
     let mut visit = |_: &[u8], record: &[u8]| {
         bytes += record.len();
-        left -= 1;
-        if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        remaining -= 1;
+        if remaining == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     let (from, part) = (Bound::Included(from), ValuePart::Prefix(DIGEST_BYTES));
     engine.range(Space::Entries, from, Bound::Unbounded, part, &mut visit).unwrap();
     bytes
 }
 
-fn flush(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
+fn bench_flush(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
     let mut group = c.benchmark_group(format!("engine/{}/flush_after_puts", kind.name()));
     for puts in [1, 100, 1_000] {
         group.bench_function(puts.to_string(), |b| {
             b.iter_batched(
-                || filled.apply(&filled.puts(puts)),
-                |()| filled.disk.engine.flush().unwrap(),
+                || fixture.apply(&fixture.prepare_puts(puts)),
+                |()| fixture.temp_engine.engine.flush().unwrap(),
                 BatchSize::PerIteration,
             );
         });
@@ -124,12 +134,12 @@ fn flush(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
     group.finish();
 }
 
-fn engines(c: &mut Criterion) {
+fn bench_engines(c: &mut Criterion) {
     for kind in EngineUnderTest::ALL {
-        let filled = Filled::new(kind);
-        single(c, kind, &filled);
-        scan(c, kind, &filled);
-        flush(c, kind, &filled);
+        let fixture = Fixture::new(kind);
+        bench_point_operations(c, kind, &fixture);
+        bench_scan(c, kind, &fixture);
+        bench_flush(c, kind, &fixture);
     }
 }
 
@@ -139,6 +149,6 @@ criterion_group! {
         .sample_size(20)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = engines
+    targets = bench_engines
 }
 criterion_main!(benches);

@@ -5,29 +5,33 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use mangrove_benches::{DIGEST_KEY, dot, entry, key, overwritten, value, written};
+use mangrove_benches::{DIGEST_KEY, apply_overwrite, apply_write, dot, entry, key, value};
 use model::{
     ClientContext, ClusterId, Context, ContextTokenKey, Entry, Expiry, canonical, context_token, stored,
 };
 
 const SIZES: [(&str, usize); 2] = [("128B", 128), ("1MiB", 1 << 20)];
 
-fn merge(c: &mut Criterion) {
+fn bench_merge(c: &mut Criterion) {
     let first = entry(dot(1, 1), value(128));
     let concurrent = entry(dot(2, 2), value(128));
-    let newer = overwritten(first.clone(), dot(3, 2), value(128));
+    let newer = apply_overwrite(first.clone(), dot(3, 2), value(128));
     let cases: [(&str, &Entry, &Entry); 3] =
         [("equal", &first, &first), ("disjoint_siblings", &first, &concurrent), ("replaced", &first, &newer)];
     let mut group = c.benchmark_group("model/merge");
-    for (name, mine, theirs) in cases {
+    for (name, local, remote) in cases {
         group.bench_function(name, |b| {
-            b.iter_batched_ref(|| mine.clone(), |mine| mine.merge(black_box(theirs)), BatchSize::SmallInput);
+            b.iter_batched_ref(
+                || local.clone(),
+                |local| local.merge(black_box(remote)),
+                BatchSize::SmallInput,
+            );
         });
     }
     group.finish();
 }
 
-fn canonical_bytes(c: &mut Criterion) {
+fn bench_canonical(c: &mut Criterion) {
     let mut group = c.benchmark_group("model/canonical");
     for (name, bytes) in SIZES {
         let value = value(bytes);
@@ -44,35 +48,41 @@ fn canonical_bytes(c: &mut Criterion) {
     });
 }
 
-fn stored_form(c: &mut Criterion) {
+fn bench_stored_encoding(c: &mut Criterion) {
     let mut group = c.benchmark_group("model/stored");
     for (name, bytes) in SIZES {
         let entry = entry(dot(1, 1), value(bytes));
-        let form = stored::encode(&entry);
+        let encoded = stored::encode(&entry);
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(format!("encode/{name}"), |b| b.iter(|| stored::encode(black_box(&entry))));
         group.bench_function(format!("decode/{name}"), |b| {
-            b.iter(|| stored::decode(black_box(&form)).unwrap());
+            b.iter(|| stored::decode(black_box(&encoded)).unwrap());
         });
     }
     group.finish();
 }
 
-fn tokens(c: &mut Criterion) {
-    let (token_key, cluster, key) = (ContextTokenKey::derive(&DIGEST_KEY), ClusterId([9; 16]), key(1));
+fn bench_context_tokens(c: &mut Criterion) {
+    let (signing_key, cluster, key) = (ContextTokenKey::derive(&DIGEST_KEY), ClusterId([9; 16]), key(1));
     let mut entry = Entry::default();
     for writer in 1..=3 {
-        entry = written(entry, &Context::default(), dot(writer, writer), value(16));
+        entry = apply_write(entry, &Context::default(), dot(writer, writer), value(16));
     }
-    let token = context_token::mint(&token_key, &cluster, &key, &ClientContext::from_entry(&entry, 1));
+    let context_token =
+        context_token::mint(&signing_key, &cluster, &key, &ClientContext::from_entry(&entry, 1));
     let mut group = c.benchmark_group("model/context_token/3_writers");
     group.bench_function("mint", |b| {
         b.iter(|| {
-            context_token::mint(&token_key, &cluster, &key, &ClientContext::from_entry(black_box(&entry), 1))
+            context_token::mint(
+                &signing_key,
+                &cluster,
+                &key,
+                &ClientContext::from_entry(black_box(&entry), 1),
+            )
         });
     });
     group.bench_function("open", |b| {
-        b.iter(|| context_token::verify(&token_key, &cluster, &key, black_box(&token)).unwrap());
+        b.iter(|| context_token::verify(&signing_key, &cluster, &key, black_box(&context_token)).unwrap());
     });
     group.finish();
 }
@@ -83,6 +93,6 @@ criterion_group! {
         .sample_size(30)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_millis(1_500));
-    targets = merge, canonical_bytes, stored_form, tokens
+    targets = bench_merge, bench_canonical, bench_stored_encoding, bench_context_tokens
 }
 criterion_main!(benches);

@@ -23,7 +23,7 @@ use storage::{MemoryEngine, Store};
 const KEYS: u64 = 20_000;
 const VALUE_BYTES: usize = 128;
 const NOW: Now = Now { mono: Duration::ZERO, wall_ms: 0 };
-const ID: SessionId = SessionId { initiator: NodeId(1), number: 1 };
+const SESSION_ID: SessionId = SessionId { initiator: NodeId(1), number: 1 };
 
 /// Frames and bytes of both sides.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,23 +32,23 @@ struct Traffic {
     bytes: usize,
 }
 
-struct Side<'a> {
+struct SessionDriver<'a> {
     store: &'a Store,
     peer: NodeId,
     session: Option<Session>,
-    identical: bool,
+    is_identical: bool,
 }
 
-impl<'a> Side<'a> {
-    fn new(store: &'a Store, peer: u64) -> Side<'a> {
-        Side { store, peer: NodeId(peer), session: None, identical: false }
+impl<'a> SessionDriver<'a> {
+    fn new(store: &'a Store, peer: u64) -> SessionDriver<'a> {
+        SessionDriver { store, peer: NodeId(peer), session: None, is_identical: false }
     }
 
     fn session_env(&self) -> SessionEnv<'a> {
         SessionEnv { now: NOW, store: self.store, budget: RepairBudget::UNLIMITED }
     }
 
-    fn begin(&self) -> SessionParams {
+    fn session_params(&self) -> SessionParams {
         SessionParams {
             peer: self.peer,
             membership_version: MembershipVersion([0; 16]),
@@ -60,20 +60,27 @@ impl<'a> Side<'a> {
     }
 
     /// Begins the session, or takes in one frame, and does all that follows; what is said goes to `sent`.
-    fn handle(&mut self, bytes: Option<&Bytes>, sent: &mut VecDeque<Bytes>) {
-        let steps = match (bytes.map(|bytes| wire::decode(bytes).unwrap()), &mut self.session) {
+    fn handle(&mut self, bytes: Option<&Bytes>, outgoing: &mut VecDeque<Bytes>) {
+        let actions = match (bytes.map(|bytes| wire::decode(bytes).unwrap()), &mut self.session) {
             (None, _) => {
-                let (session, steps) = Session::initiate(ID, self.begin(), self.session_env()).unwrap();
+                let (session, actions) =
+                    Session::initiate(SESSION_ID, self.session_params(), self.session_env()).unwrap();
                 self.session = Some(session);
-                steps
+                actions
             }
             (Some(Frame::Session { body: SessionFrame::Open(open), .. }), None) => {
-                let (session, steps) =
-                    Session::respond(ID, self.begin(), &open, None, false, self.session_env())
-                        .unwrap()
-                        .unwrap();
+                let (session, actions) = Session::respond(
+                    SESSION_ID,
+                    self.session_params(),
+                    &open,
+                    None,
+                    false,
+                    self.session_env(),
+                )
+                .unwrap()
+                .unwrap();
                 self.session = Some(session);
-                steps
+                actions
             }
             (Some(Frame::Session { body, .. }), Some(session)) => session.handle_frame(
                 body,
@@ -81,20 +88,21 @@ impl<'a> Side<'a> {
             ),
             (frame, _) => panic!("{frame:?} out of place"),
         };
-        self.act(steps, sent);
+        self.execute(actions, outgoing);
     }
 
-    fn act(&mut self, steps: Vec<SessionAction>, sent: &mut VecDeque<Bytes>) {
-        let mut steps = VecDeque::from(steps);
+    fn execute(&mut self, actions: Vec<SessionAction>, outgoing: &mut VecDeque<Bytes>) {
+        let mut actions = VecDeque::from(actions);
         let session_env = self.session_env();
-        while let Some(step) = steps.pop_front() {
-            let more = match step {
+        while let Some(action) = actions.pop_front() {
+            let follow_up = match action {
                 SessionAction::Send { frame, after_durable: after } => {
                     // It may leave only once what it rests on is durable.
                     if after > self.store.durable_seq() {
                         self.store.flush().unwrap();
                     }
-                    sent.push_back(wire::encode(&Frame::Session { id: ID, body: frame }).unwrap());
+                    outgoing
+                        .push_back(wire::encode(&Frame::Session { id: SESSION_ID, body: frame }).unwrap());
                     Vec::new()
                 }
                 SessionAction::Merge(entries) => {
@@ -107,42 +115,42 @@ impl<'a> Side<'a> {
                     self.store.flush().unwrap();
                     self.session.as_mut().unwrap().handle_flushed(seq, session_env)
                 }
-                SessionAction::End(ending) => {
-                    assert!(matches!(ending, SessionOutcome::Identical), "{ending:?}");
-                    self.identical = true;
+                SessionAction::End(outcome) => {
+                    assert!(matches!(outcome, SessionOutcome::Identical), "{outcome:?}");
+                    self.is_identical = true;
                     self.session.as_ref().unwrap().release_snapshot(self.store);
                     Vec::new()
                 }
             };
-            steps.extend(more);
+            actions.extend(follow_up);
         }
     }
 }
 
 /// One session, from the opening until both sides have proof that they are identical.
-fn session(stores: &[Store; 2]) -> Traffic {
+fn run_session(stores: &[Store; 2]) -> Traffic {
     let [first, second] = stores;
-    let (mut initiator, mut responder) = (Side::new(first, 2), Side::new(second, 1));
+    let (mut initiator, mut responder) = (SessionDriver::new(first, 2), SessionDriver::new(second, 1));
     let (mut to_initiator, mut to_responder) = (VecDeque::new(), VecDeque::new());
     initiator.handle(None, &mut to_responder);
     let mut traffic = Traffic::default();
     loop {
         if let Some(bytes) = to_responder.pop_front() {
-            traffic.count(&bytes);
+            traffic.record(&bytes);
             responder.handle(Some(&bytes), &mut to_initiator);
         } else if let Some(bytes) = to_initiator.pop_front() {
-            traffic.count(&bytes);
+            traffic.record(&bytes);
             initiator.handle(Some(&bytes), &mut to_responder);
         } else {
             break;
         }
     }
-    assert!(initiator.identical && responder.identical, "the session came to no end");
+    assert!(initiator.is_identical && responder.is_identical, "the session came to no end");
     traffic
 }
 
 impl Traffic {
-    fn count(&mut self, bytes: &Bytes) {
+    fn record(&mut self, bytes: &Bytes) {
         self.frames += 1;
         self.bytes += bytes.len();
     }
@@ -158,7 +166,7 @@ fn diverge(stores: &[Store; 2], differing: u64, millis: u64, value: &Bytes) {
     stores.iter().for_each(|store| _ = store.flush().unwrap());
 }
 
-fn sessions(c: &mut Criterion) {
+fn bench_sessions(c: &mut Criterion) {
     let value = value(VALUE_BYTES);
     let stores = [(); 2].map(|()| open_store(Arc::new(MemoryEngine::new())));
     stores.iter().for_each(|store| fill(store, KEYS, &value));
@@ -170,12 +178,12 @@ fn sessions(c: &mut Criterion) {
     let mut group = c.benchmark_group("session/20k");
     for differing in [0, 1_000] {
         diverge(differing);
-        eprintln!("session/20k: {differing} differ: {:?}", session(&stores));
+        eprintln!("session/20k: {differing} differ: {:?}", run_session(&stores));
         if differing > 0 {
             group.throughput(Throughput::Elements(differing));
         }
         group.bench_function(format!("{differing}_differ"), |b| {
-            b.iter_batched(|| diverge(differing), |()| session(&stores), BatchSize::PerIteration);
+            b.iter_batched(|| diverge(differing), |()| run_session(&stores), BatchSize::PerIteration);
         });
     }
     group.finish();
@@ -188,6 +196,6 @@ criterion_group! {
         .sample_size(20)
         .warm_up_time(Duration::from_millis(500))
         .measurement_time(Duration::from_secs(4));
-    targets = sessions
+    targets = bench_sessions
 }
 criterion_main!(benches);

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use mangrove_benches::{Lazy, Pair, StorePair};
+use mangrove_benches::{LazyPair, ReplicaPair, StorePair};
 use merkle::{DecodeStatus, MethodPreference, SketchCells, SketchDecoder, SketchField};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -18,7 +18,7 @@ const CELLS: usize = 3 << 17;
 const DIFFERING: [u64; 7] = [0, 1, 100, 1_000, 10_000, 100_000, 500_000];
 
 /// The sketch alone: `tree` has tree and sketch together.
-fn change(c: &mut Criterion) {
+fn bench_change(c: &mut Criterion) {
     let mut rng = StdRng::seed_from_u64(1);
     let changes: Vec<(u64, u128, u128)> =
         (0..10_000).map(|_| (rng.random(), rng.random(), rng.random())).collect();
@@ -35,7 +35,7 @@ fn change(c: &mut Criterion) {
     group.finish();
 }
 
-fn decode(c: &mut Criterion) {
+fn bench_decode(c: &mut Criterion) {
     let mut group = c.benchmark_group("sketch/decode");
     for differing in [1, 100, 1_000, 10_000, 100_000] {
         let mut rng = StdRng::seed_from_u64(differing);
@@ -58,16 +58,16 @@ fn decode(c: &mut Criterion) {
     group.finish();
 }
 
-fn search(c: &mut Criterion) {
-    let pair = RefCell::new(Lazy::<StorePair>::new(KEYS));
+fn bench_search(c: &mut Criterion) {
+    let pair = RefCell::new(LazyPair::<StorePair>::new(KEYS));
     let mut group = c.benchmark_group("search/store/1M");
     for differing in DIFFERING {
-        for (way, prefer) in [("tree", MethodPreference::Tree), ("auto", MethodPreference::Auto)] {
+        for (method, preference) in [("tree", MethodPreference::Tree), ("auto", MethodPreference::Auto)] {
             group.throughput(Throughput::Elements(differing));
-            group.bench_function(format!("{way}/{differing}"), |b| {
+            group.bench_function(format!("{method}/{differing}"), |b| {
                 let mut pair = pair.borrow_mut();
-                let pair = pair.apart(way, differing, prefer);
-                b.iter(|| pair.search(prefer));
+                let pair = pair.diverged_by(method, differing, preference);
+                b.iter(|| pair.search(preference));
             });
         }
     }
@@ -80,6 +80,6 @@ criterion_group! {
         .sample_size(10)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = change, decode, search
+    targets = bench_change, bench_decode, bench_search
 }
 criterion_main!(benches);

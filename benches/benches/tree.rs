@@ -12,31 +12,31 @@ use rand::{RngExt, SeedableRng};
 const SIZES: [(&str, u64); 3] = [("1k", 1_000), ("100k", 100_000), ("1M", 1_000_000)];
 /// Spread over the tree, and more than a small cache holds of it.
 const CHANGES_MAX: u64 = 10_000;
-const RECORDED: usize = 1_000;
+const SNAPSHOT_CHANGES: usize = 1_000;
 
 /// Updates of entries that go back and forth between two digests, so that the tree never drifts.
 #[derive(Clone)]
 struct Update {
     token: u64,
-    is: u128,
+    current: u128,
     next: u128,
 }
 
 impl Update {
     fn apply(&mut self, tree: &mut Tree) {
-        tree.update(self.token, Some(self.is), Some(self.next));
-        std::mem::swap(&mut self.is, &mut self.next);
+        tree.update(self.token, Some(self.current), Some(self.next));
+        std::mem::swap(&mut self.current, &mut self.next);
     }
 }
 
 /// A tree of this many keys, and updates of some of them.
-fn filled(keys: u64) -> (Tree, Vec<Update>) {
+fn build_tree(keys: u64) -> (Tree, Vec<Update>) {
     let mut rng = StdRng::seed_from_u64(keys);
     let mut tree = Tree::with_capacity(keys);
     let mut updates = Vec::new();
     for number in 0..keys {
-        let update = Update { token: rng.random(), is: rng.random(), next: rng.random() };
-        tree.update(update.token, None, Some(update.is));
+        let update = Update { token: rng.random(), current: rng.random(), next: rng.random() };
+        tree.update(update.token, None, Some(update.current));
         if number < CHANGES_MAX {
             updates.push(update);
         }
@@ -44,10 +44,10 @@ fn filled(keys: u64) -> (Tree, Vec<Update>) {
     (tree, updates)
 }
 
-fn change(c: &mut Criterion) {
+fn bench_change(c: &mut Criterion) {
     let mut group = c.benchmark_group("tree/change");
     for (name, keys) in SIZES {
-        let (mut tree, mut updates) = filled(keys);
+        let (mut tree, mut updates) = build_tree(keys);
         group.throughput(Throughput::Elements(updates.len() as u64));
         group.bench_function(name, |b| {
             b.iter(|| updates.iter_mut().for_each(|update| update.apply(&mut tree)));
@@ -57,27 +57,27 @@ fn change(c: &mut Criterion) {
     group.finish();
 }
 
-fn root(c: &mut Criterion) {
-    let (tree, _) = filled(1_000_000);
+fn bench_root(c: &mut Criterion) {
+    let (tree, _) = build_tree(1_000_000);
     c.bench_function("tree/root of 1M", |b| b.iter(|| std::hint::black_box(&tree).root()));
 }
 
 /// What a write costs while a session is open.
-fn view(c: &mut Criterion) {
-    let (tree, mut updates) = filled(1_000_000);
-    updates.truncate(RECORDED);
-    let keys: Vec<[u8; 16]> = (0..RECORDED as u128).map(u128::to_be_bytes).collect();
+fn bench_snapshot(c: &mut Criterion) {
+    let (tree, mut updates) = build_tree(1_000_000);
+    updates.truncate(SNAPSHOT_CHANGES);
+    let keys: Vec<[u8; 16]> = (0..SNAPSHOT_CHANGES as u128).map(u128::to_be_bytes).collect();
     let (tree, updates) = (RefCell::new(tree), RefCell::new(updates));
     let mut group = c.benchmark_group("tree/view/1M");
     group.bench_function("freeze", |b| b.iter(|| TreeSnapshot::new(&tree.borrow(), 262_144)));
-    group.throughput(Throughput::Elements(RECORDED as u64));
+    group.throughput(Throughput::Elements(SNAPSHOT_CHANGES as u64));
     group.bench_function("change_and_record", |b| {
         b.iter_batched_ref(
             || TreeSnapshot::new(&tree.borrow(), 262_144),
-            |view| {
+            |snapshot| {
                 let (tree, updates) = (&mut *tree.borrow_mut(), &mut *updates.borrow_mut());
                 for (update, key) in updates.iter_mut().zip(&keys) {
-                    view.record_change(update.token, key, Some(update.is), Some(update.next));
+                    snapshot.record_change(update.token, key, Some(update.current), Some(update.next));
                     update.apply(tree);
                 }
             },
@@ -93,6 +93,6 @@ criterion_group! {
         .sample_size(30)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = change, root, view
+    targets = bench_change, bench_root, bench_snapshot
 }
 criterion_main!(benches);

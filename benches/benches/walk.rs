@@ -8,28 +8,28 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use mangrove_benches::{Lazy, Pair, SortedPair};
+use mangrove_benches::{LazyPair, ReplicaPair, SortedPair};
 use merkle::MethodPreference;
 
 const DIFFERING: [u64; 4] = [1, 100, 1_000, 10_000];
 
-fn walk(c: &mut Criterion, name: &str, keys: u64) {
-    let pair = RefCell::new(Lazy::<SortedPair>::new(keys));
+fn bench_walk(c: &mut Criterion, name: &str, keys: u64) {
+    let pair = RefCell::new(LazyPair::<SortedPair>::new(keys));
     let mut group = c.benchmark_group(name);
     for differing in DIFFERING {
         group.throughput(Throughput::Elements(differing));
         group.bench_function(differing.to_string(), |b| {
             let mut pair = pair.borrow_mut();
-            let pair = pair.apart(name, differing, MethodPreference::Tree);
+            let pair = pair.diverged_by(name, differing, MethodPreference::Tree);
             b.iter(|| pair.search(MethodPreference::Tree));
         });
     }
     group.finish();
 }
 
-fn sorted(c: &mut Criterion) {
-    walk(c, "walk/sorted/100k", 100_000);
-    walk(c, "walk/sorted/1M", 1_000_000);
+fn bench_sorted(c: &mut Criterion) {
+    bench_walk(c, "walk/sorted/100k", 100_000);
+    bench_walk(c, "walk/sorted/1M", 1_000_000);
 }
 
 criterion_group! {
@@ -38,6 +38,6 @@ criterion_group! {
         .sample_size(20)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(3));
-    targets = sorted
+    targets = bench_sorted
 }
 criterion_main!(benches);

@@ -6,7 +6,7 @@ use storage::{Engine, EngineKind, EngineOptions, MemoryEngine};
 use tempfile::TempDir;
 
 /// An engine and, if it has one, the folder it lives in, which goes with it.
-pub struct Disk {
+pub struct TempEngine {
     /// The engine.
     pub engine: Arc<dyn Engine>,
     _dir: Option<TempDir>,
@@ -38,14 +38,16 @@ impl EngineUnderTest {
     }
 
     /// An empty engine of this kind.
-    pub fn open(self) -> Disk {
+    pub fn open(self) -> TempEngine {
         let kind = match self {
-            EngineUnderTest::Memory => return Disk { engine: Arc::new(MemoryEngine::new()), _dir: None },
+            EngineUnderTest::Memory => {
+                return TempEngine { engine: Arc::new(MemoryEngine::new()), _dir: None };
+            }
             EngineUnderTest::Sled => EngineKind::Sled,
             EngineUnderTest::Fjall => EngineKind::Fjall,
         };
         let dir = tempfile::tempdir().unwrap();
         let opened = kind.open(&dir.path().join("engine"), &EngineOptions::default()).unwrap();
-        Disk { engine: opened.engine, _dir: Some(dir) }
+        TempEngine { engine: opened.engine, _dir: Some(dir) }
     }
 }

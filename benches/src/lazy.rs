@@ -2,19 +2,19 @@
 
 use merkle::MethodPreference;
 
-use crate::{Cost, Differs, Pair};
+use crate::{KeyDifference, ReplicaPair, SearchCost};
 
 /// A pair that is made when first needed, and diverges further from one bench to the next.
-pub struct Lazy<P: Pair> {
+pub struct LazyPair<P: ReplicaPair> {
     keys: u64,
     pair: Option<P>,
-    told: Vec<(u64, MethodPreference)>,
+    reported: Vec<(u64, MethodPreference)>,
 }
 
-impl<P: Pair> Lazy<P> {
+impl<P: ReplicaPair> LazyPair<P> {
     /// A pair of replicas of so many keys.
-    pub fn new(keys: u64) -> Lazy<P> {
-        Lazy { keys, pair: None, told: Vec::new() }
+    pub fn new(keys: u64) -> LazyPair<P> {
+        LazyPair { keys, pair: None, reported: Vec::new() }
     }
 
     /// The pair with exactly `differing` keys apart, provided that it is asked for rising numbers only. What a search
@@ -22,24 +22,29 @@ impl<P: Pair> Lazy<P> {
     ///
     /// # Panics
     /// When the search does not find what differs.
-    pub fn apart(&mut self, name: &str, differing: u64, prefer: MethodPreference) -> &P {
+    pub fn diverged_by(&mut self, name: &str, differing: u64, preference: MethodPreference) -> &P {
         let keys = self.keys;
         let pair = self.pair.get_or_insert_with(|| P::new(keys));
         pair.diverge_to(differing);
-        if !self.told.contains(&(differing, prefer)) {
-            self.told.push((differing, prefer));
-            report(name, differing, prefer, pair.search(prefer));
+        if !self.reported.contains(&(differing, preference)) {
+            self.reported.push((differing, preference));
+            verify_and_report(name, differing, preference, pair.search(preference));
         }
         pair
     }
 }
 
-fn report(name: &str, differing: u64, prefer: MethodPreference, cost: Cost) {
-    let named = (0..differing).map(|number| Differs::of(number).holders()).sum::<usize>();
+fn verify_and_report(name: &str, differing: u64, preference: MethodPreference, cost: SearchCost) {
+    let reported_min =
+        (0..differing).map(|number| KeyDifference::for_key(number).holder_count()).sum::<usize>();
     // Units hold a few more keys than those that differ.
-    let most = if prefer == MethodPreference::Tree { named } else { named + named / 4 + 2 };
-    assert!((named..=most).contains(&cost.named), "not what differs was found: {cost:?}");
-    let Cost { bytes, messages, turns, .. } = cost;
+    let reported_max =
+        if preference == MethodPreference::Tree { reported_min } else { reported_min + reported_min / 4 + 2 };
+    assert!(
+        (reported_min..=reported_max).contains(&cost.reported_entries),
+        "not what differs was found: {cost:?}"
+    );
+    let SearchCost { bytes, messages, turns, .. } = cost;
     let per_key = bytes as f64 / differing.max(1) as f64;
     eprintln!(
         "{name}: {differing} differ: {bytes} bytes ({per_key:.1} a key), {messages} messages in {turns} turns, \

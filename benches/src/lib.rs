@@ -12,11 +12,11 @@ mod store_pair;
 use bytes::Bytes;
 use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 
-pub use engines::{Disk, EngineUnderTest};
-pub use lazy::Lazy;
-pub use pair::{Differs, Pair};
-pub use search::{Cost, search};
-pub use sorted_pair::{Sorted, SortedPair};
+pub use engines::{EngineUnderTest, TempEngine};
+pub use lazy::LazyPair;
+pub use pair::{KeyDifference, ReplicaPair};
+pub use search::{SearchCost, search};
+pub use sorted_pair::{SortedPair, SortedReplica};
 pub use store_pair::{StorePair, fill, open_store, overwrite};
 
 /// As in the program: see its `main`.
@@ -33,7 +33,7 @@ pub fn key(number: u64) -> Key {
 
 /// A value of this many bytes.
 pub fn value(bytes: usize) -> Bytes {
-    (0..bytes).map(|at| (at % 251) as u8).collect()
+    (0..bytes).map(|index| (index % 251) as u8).collect()
 }
 
 /// The id of the write that a writer makes at this millisecond.
@@ -43,17 +43,17 @@ pub fn dot(millis: u64, writer: u64) -> Dot {
 
 /// An entry with one value, as after the first write of its key.
 pub fn entry(dot: Dot, value: Bytes) -> Entry {
-    written(Entry::default(), &Context::default(), dot, value)
+    apply_write(Entry::default(), &Context::default(), dot, value)
 }
 
 /// `held` after a client's write that replaces what `seen` covers.
-pub fn written(mut held: Entry, seen: &Context, dot: Dot, value: Bytes) -> Entry {
-    held.write(seen, dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
-    held
+pub fn apply_write(mut stored_entry: Entry, context: &Context, dot: Dot, value: Bytes) -> Entry {
+    stored_entry.write(context, dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
+    stored_entry
 }
 
 /// `held` after a client's write that replaces all of it.
-pub fn overwritten(held: Entry, dot: Dot, value: Bytes) -> Entry {
-    let seen = held.context().clone();
-    written(held, &seen, dot, value)
+pub fn apply_overwrite(stored_entry: Entry, dot: Dot, value: Bytes) -> Entry {
+    let context = stored_entry.context().clone();
+    apply_write(stored_entry, &context, dot, value)
 }

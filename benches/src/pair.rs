@@ -2,12 +2,12 @@
 
 use merkle::MethodPreference;
 
-use crate::Cost;
+use crate::SearchCost;
 
 /// How one of the keys that differ does so. Of each four, two are updated and one is missing on each side: the mix
 /// that the targets are stated for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Differs {
+pub enum KeyDifference {
     /// The second side holds a newer entry.
     Updated,
     /// The first side lacks the key.
@@ -16,27 +16,27 @@ pub enum Differs {
     MissingInSecond,
 }
 
-impl Differs {
+impl KeyDifference {
     /// How the key with this number differs.
-    pub fn of(number: u64) -> Differs {
+    pub fn for_key(number: u64) -> KeyDifference {
         match number % 4 {
-            0 => Differs::MissingInFirst,
-            1 => Differs::MissingInSecond,
-            _ => Differs::Updated,
+            0 => KeyDifference::MissingInFirst,
+            1 => KeyDifference::MissingInSecond,
+            _ => KeyDifference::Updated,
         }
     }
 
     /// How many sides hold the key, and so name it.
-    pub fn holders(self) -> usize {
+    pub fn holder_count(self) -> usize {
         match self {
-            Differs::Updated => 2,
-            Differs::MissingInFirst | Differs::MissingInSecond => 1,
+            KeyDifference::Updated => 2,
+            KeyDifference::MissingInFirst | KeyDifference::MissingInSecond => 1,
         }
     }
 }
 
 /// Two replicas of the keys numbered from 0 on, of which the first few differ; their tokens lie anywhere.
-pub trait Pair {
+pub trait ReplicaPair {
     /// Two equal replicas of so many keys of 16 bytes.
     fn new(keys: u64) -> Self;
 
@@ -44,5 +44,5 @@ pub trait Pair {
     fn diverge_to(&mut self, differing: u64);
 
     /// Searches for what differs in the way that the second side prefers, with both sides in this thread.
-    fn search(&self, prefer: MethodPreference) -> Cost;
+    fn search(&self, preference: MethodPreference) -> SearchCost;
 }

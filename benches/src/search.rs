@@ -4,7 +4,7 @@ use merkle::{DiffError, DiffMessage, DiffSearch, DigestWidth, MethodPreference, 
 
 /// What a search came to, messages and openings as they would travel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cost {
+pub struct SearchCost {
     /// Bytes of all messages of both sides, openings left out.
     pub bytes: usize,
     /// Messages of both sides, openings left out.
@@ -12,31 +12,31 @@ pub struct Cost {
     /// Times that the word changed sides.
     pub turns: usize,
     /// Entries that either side named: its own of each key that differs, by the sketch of each unit that differs.
-    pub named: usize,
+    pub reported_entries: usize,
 }
 
-struct Side<'a, F> {
-    frozen: &'a F,
-    finder: DiffSearch,
+struct SearchDriver<'a, F> {
+    snapshot: &'a F,
+    search: DiffSearch,
 }
 
-impl<F: SnapshotReader> Side<'_, F> {
+impl<F: SnapshotReader> SearchDriver<'_, F> {
     /// The first step, or the one after a message, and all the work that follows. What is said goes to `said`.
     fn step(
         &mut self,
-        heard: Option<DiffMessage>,
-        said: &mut Vec<DiffMessage>,
-        cost: &mut Cost,
+        incoming: Option<DiffMessage>,
+        outgoing: &mut Vec<DiffMessage>,
+        cost: &mut SearchCost,
     ) -> Result<(), DiffError> {
-        let mut step = match heard {
-            None => self.finder.start(self.frozen)?,
-            Some(message) => self.finder.handle_message(self.frozen, message)?,
+        let mut step = match incoming {
+            None => self.search.start(self.snapshot)?,
+            Some(message) => self.search.handle_message(self.snapshot, message)?,
         };
         loop {
-            cost.named += step.differing.len();
-            said.extend(step.message);
+            cost.reported_entries += step.differing.len();
+            outgoing.extend(step.message);
             match step.next {
-                NextAction::Resume => step = self.finder.resume(self.frozen)?,
+                NextAction::Resume => step = self.search.resume(self.snapshot)?,
                 NextAction::Wait | NextAction::Done => return Ok(()),
             }
         }
@@ -47,29 +47,33 @@ impl<F: SnapshotReader> Side<'_, F> {
 ///
 /// # Errors
 /// A view was lost; it does not happen while nobody writes.
-pub fn search<F: SnapshotReader>(mine: &F, theirs: &F, prefer: MethodPreference) -> Result<Cost, DiffError> {
-    let (my_opening, their_opening) = (mine.tree_summary()?, theirs.tree_summary()?);
-    let mut initiator = Side {
-        frozen: mine,
-        finder: DiffSearch::initiator(&my_opening, &their_opening, DigestWidth::Truncated),
+pub fn search<F: SnapshotReader>(
+    local: &F,
+    remote: &F,
+    preference: MethodPreference,
+) -> Result<SearchCost, DiffError> {
+    let (local_summary, remote_summary) = (local.tree_summary()?, remote.tree_summary()?);
+    let mut initiator = SearchDriver {
+        snapshot: local,
+        search: DiffSearch::initiator(&local_summary, &remote_summary, DigestWidth::Truncated),
     };
-    let mut responder = Side {
-        frozen: theirs,
-        finder: DiffSearch::responder(&their_opening, &my_opening, DigestWidth::Truncated, prefer),
+    let mut responder = SearchDriver {
+        snapshot: remote,
+        search: DiffSearch::responder(&remote_summary, &local_summary, DigestWidth::Truncated, preference),
     };
-    let mut cost = Cost::default();
-    let mut said = Vec::new();
-    initiator.step(None, &mut said, &mut cost)?;
-    responder.step(None, &mut said, &mut cost)?;
-    let (mut listener, mut speaker) = (&mut initiator, &mut responder);
-    while !said.is_empty() {
+    let mut cost = SearchCost::default();
+    let mut outgoing = Vec::new();
+    initiator.step(None, &mut outgoing, &mut cost)?;
+    responder.step(None, &mut outgoing, &mut cost)?;
+    let (mut receiver, mut sender) = (&mut initiator, &mut responder);
+    while !outgoing.is_empty() {
         cost.turns += 1;
-        for message in std::mem::take(&mut said) {
+        for message in std::mem::take(&mut outgoing) {
             cost.bytes += message.encoded_len();
             cost.messages += 1;
-            listener.step(Some(message), &mut said, &mut cost)?;
+            receiver.step(Some(message), &mut outgoing, &mut cost)?;
         }
-        std::mem::swap(&mut listener, &mut speaker);
+        std::mem::swap(&mut receiver, &mut sender);
     }
     Ok(cost)
 }

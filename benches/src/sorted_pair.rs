@@ -10,117 +10,117 @@ use merkle::{
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::{Cost, Differs, Pair, key, search};
+use crate::{KeyDifference, ReplicaPair, SearchCost, key, search};
 
 /// Two sorted arrays.
 pub struct SortedPair {
-    first: Sorted,
-    second: Sorted,
+    first: SortedReplica,
+    second: SortedReplica,
     differing: u64,
     rng: StdRng,
 }
 
-impl Pair for SortedPair {
+impl ReplicaPair for SortedPair {
     fn new(keys: u64) -> SortedPair {
         let mut rng = StdRng::seed_from_u64(keys);
         let entry = |number| {
             let key = key(number);
             (key.token().0, key.as_bytes().into(), rng.random())
         };
-        let first = Sorted::new((0..keys).map(entry).collect());
+        let first = SortedReplica::new((0..keys).map(entry).collect());
         SortedPair { second: first.clone(), first, differing: 0, rng }
     }
 
     fn diverge_to(&mut self, differing: u64) {
-        let (mut gone_from_first, mut gone_from_second) = (BTreeSet::new(), BTreeSet::new());
+        let (mut removed_from_first, mut removed_from_second) = (BTreeSet::new(), BTreeSet::new());
         for number in self.differing..differing {
             let key = key(number);
-            let at = (key.token().0, key.as_bytes().into());
-            match Differs::of(number) {
-                Differs::Updated => self.second.update(&at, self.rng.random()),
-                Differs::MissingInFirst => _ = gone_from_first.insert(at),
-                Differs::MissingInSecond => _ = gone_from_second.insert(at),
+            let sort_key = (key.token().0, key.as_bytes().into());
+            match KeyDifference::for_key(number) {
+                KeyDifference::Updated => self.second.update(&sort_key, self.rng.random()),
+                KeyDifference::MissingInFirst => _ = removed_from_first.insert(sort_key),
+                KeyDifference::MissingInSecond => _ = removed_from_second.insert(sort_key),
             }
         }
-        self.first.remove(&gone_from_first);
-        self.second.remove(&gone_from_second);
+        self.first.remove(&removed_from_first);
+        self.second.remove(&removed_from_second);
         self.differing = self.differing.max(differing);
     }
 
-    fn search(&self, prefer: MethodPreference) -> Cost {
-        search(&self.first, &self.second, prefer).unwrap()
+    fn search(&self, preference: MethodPreference) -> SearchCost {
+        search(&self.first, &self.second, preference).unwrap()
     }
 }
 
-type Place = (u64, Box<[u8]>);
+type SortKey = (u64, Box<[u8]>);
 
 /// A sorted array of entries with an index, and its tree.
 #[derive(Clone)]
-pub struct Sorted {
+pub struct SortedReplica {
     entries: Vec<SnapshotEntry>,
     tree: Tree,
     /// For each leaf of the tree, where its entries begin.
     leaf_starts: Vec<usize>,
 }
 
-impl Sorted {
+impl SortedReplica {
     /// Of these entries, in any order.
-    pub fn new(mut entries: Vec<SnapshotEntry>) -> Sorted {
+    pub fn new(mut entries: Vec<SnapshotEntry>) -> SortedReplica {
         entries.sort_unstable();
         let mut tree = Tree::with_capacity(entries.len() as u64);
         for (token, _, digest) in &entries {
             tree.update(*token, None, Some(*digest));
         }
-        let mut sorted = Sorted { entries, tree, leaf_starts: Vec::new() };
-        sorted.index();
+        let mut sorted = SortedReplica { entries, tree, leaf_starts: Vec::new() };
+        sorted.rebuild_index();
         sorted
     }
 
-    fn index(&mut self) {
+    fn rebuild_index(&mut self) {
         let leaves = TokenPrefix::ROOT.children(self.tree.leaf_bits());
         let starts = leaves.map(|leaf| self.entries.partition_point(|entry| entry.0 < leaf.first_token()));
         self.leaf_starts = starts.collect();
     }
 
     /// Where the entries of the leaf with this token lie.
-    fn leaf(&self, token: u64) -> Range<usize> {
+    fn leaf_range(&self, token: u64) -> Range<usize> {
         let leaf = TokenPrefix::containing(token, self.tree.leaf_bits()).value() as usize;
         let start = |leaf: usize| self.leaf_starts.get(leaf).copied().unwrap_or(self.entries.len());
         start(leaf)..start(leaf + 1)
     }
 
     /// Where the first entry at or behind a place lies.
-    fn position(&self, place: (u64, &[u8])) -> usize {
-        let leaf = self.leaf(place.0);
+    fn position(&self, sort_key: (u64, &[u8])) -> usize {
+        let leaf = self.leaf_range(sort_key.0);
         let entries = self.entries.get(leaf.clone()).unwrap_or(&[]);
-        leaf.start + entries.partition_point(|(token, key, _)| (*token, &**key) < place)
+        leaf.start + entries.partition_point(|(token, key, _)| (*token, &**key) < sort_key)
     }
 
     fn find(&self, token: u64, key: &[u8]) -> Option<&SnapshotEntry> {
-        let found = self.entries.get(self.position((token, key)));
-        found.filter(|entry| (entry.0, &*entry.1) == (token, key))
+        let candidate = self.entries.get(self.position((token, key)));
+        candidate.filter(|entry| (entry.0, &*entry.1) == (token, key))
     }
 
-    fn update(&mut self, place: &Place, digest: u128) {
-        let position = self.position((place.0, &place.1));
+    fn update(&mut self, sort_key: &SortKey, digest: u128) {
+        let position = self.position((sort_key.0, &sort_key.1));
         let entry = self.entries.get_mut(position).unwrap();
         let old = std::mem::replace(&mut entry.2, digest);
-        self.tree.update(place.0, Some(old), Some(digest));
+        self.tree.update(sort_key.0, Some(old), Some(digest));
     }
 
-    fn remove(&mut self, gone: &BTreeSet<Place>) {
-        for (token, key) in gone {
+    fn remove(&mut self, removed: &BTreeSet<SortKey>) {
+        for (token, key) in removed {
             let old = self.find(*token, key).unwrap().2;
             self.tree.update(*token, Some(old), None);
         }
-        let mut gone = gone.iter().peekable();
+        let mut removed = removed.iter().peekable();
         self.entries
-            .retain(|entry| gone.next_if(|(token, key)| (*token, key) == (entry.0, &entry.1)).is_none());
-        self.index();
+            .retain(|entry| removed.next_if(|(token, key)| (*token, key) == (entry.0, &entry.1)).is_none());
+        self.rebuild_index();
     }
 }
 
-impl SnapshotReader for Sorted {
+impl SnapshotReader for SortedReplica {
     fn tree_summary(&self) -> Result<TreeSummary, SnapshotError> {
         Ok(self.tree.tree_summary())
     }
@@ -154,8 +154,8 @@ impl SnapshotReader for Sorted {
             Some((token, key)) => self.position((token, key)) + usize::from(self.find(token, key).is_some()),
             None => self.position((first, &[])),
         };
-        let behind = self.entries.get(from..).unwrap_or(&[]);
-        for (token, key, digest) in behind.iter().take(limit).take_while(|entry| entry.0 <= last) {
+        let remaining = self.entries.get(from..).unwrap_or(&[]);
+        for (token, key, digest) in remaining.iter().take(limit).take_while(|entry| entry.0 <= last) {
             visit(*token, key, *digest);
         }
         Ok(())

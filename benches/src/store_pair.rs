@@ -8,7 +8,9 @@ use merkle::MethodPreference;
 use model::{Entry, Key};
 use storage::{Engine, GcBounds, MemoryEngine, SnapshotId, Store};
 
-use crate::{Cost, DIGEST_KEY, Differs, Pair, dot, entry, key, overwritten, search, value};
+use crate::{
+    DIGEST_KEY, KeyDifference, ReplicaPair, SearchCost, apply_overwrite, dot, entry, key, search, value,
+};
 
 /// An empty store on an engine that holds nothing.
 ///
@@ -39,7 +41,9 @@ pub fn fill(store: &Store, keys: u64, value: &Bytes) {
 /// # Panics
 /// When the engine fails.
 pub fn overwrite(store: &Store, key: &Key, millis: u64, value: &Bytes) {
-    let write = |held| Ok::<_, Infallible>(Some(overwritten(held, dot(millis, 2), value.clone())));
+    let write = |stored_entry| {
+        Ok::<_, Infallible>(Some(apply_overwrite(stored_entry, dot(millis, 2), value.clone())))
+    };
     store.update(key, write).unwrap();
 }
 
@@ -47,42 +51,44 @@ pub fn overwrite(store: &Store, key: &Key, millis: u64, value: &Bytes) {
 pub struct StorePair {
     first: Store,
     second: Store,
-    views: (SnapshotId, SnapshotId),
+    snapshots: (SnapshotId, SnapshotId),
     differing: u64,
 }
 
-impl Pair for StorePair {
+impl ReplicaPair for StorePair {
     fn new(keys: u64) -> StorePair {
-        let filled = || {
+        let filled_store = || {
             let store = open_store(Arc::new(MemoryEngine::new()));
             fill(&store, keys, &value(16));
             store
         };
-        let (first, second) = (filled(), filled());
-        let views = (first.take_snapshot().unwrap().0, second.take_snapshot().unwrap().0);
-        StorePair { first, second, views, differing: 0 }
+        let (first, second) = (filled_store(), filled_store());
+        let snapshots = (first.take_snapshot().unwrap().0, second.take_snapshot().unwrap().0);
+        StorePair { first, second, snapshots, differing: 0 }
     }
 
     fn diverge_to(&mut self, differing: u64) {
         let value = value(16);
         for number in self.differing..differing {
             let key = key(number);
-            match Differs::of(number) {
-                Differs::Updated => overwrite(&self.second, &key, 2, &value),
-                Differs::MissingInFirst => remove(&self.first, &key),
-                Differs::MissingInSecond => remove(&self.second, &key),
+            match KeyDifference::for_key(number) {
+                KeyDifference::Updated => overwrite(&self.second, &key, 2, &value),
+                KeyDifference::MissingInFirst => remove(&self.first, &key),
+                KeyDifference::MissingInSecond => remove(&self.second, &key),
             }
         }
         self.differing = self.differing.max(differing);
-        for (store, view) in [(&self.first, &mut self.views.0), (&self.second, &mut self.views.1)] {
+        for (store, snapshot) in [(&self.first, &mut self.snapshots.0), (&self.second, &mut self.snapshots.1)]
+        {
             store.flush().unwrap();
-            store.release_snapshot(*view);
-            *view = store.take_snapshot().unwrap().0;
+            store.release_snapshot(*snapshot);
+            *snapshot = store.take_snapshot().unwrap().0;
         }
     }
 
-    fn search(&self, prefer: MethodPreference) -> Cost {
-        search(&self.first.snapshot(self.views.0), &self.second.snapshot(self.views.1), prefer).unwrap()
+    fn search(&self, preference: MethodPreference) -> SearchCost {
+        search(&self.first.snapshot(self.snapshots.0), &self.second.snapshot(self.snapshots.1), preference)
+            .unwrap()
     }
 }
 

@@ -5,12 +5,12 @@
 //! on 127.0.0.1, with its data in a folder for temporary files.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
-mod by_etcd;
-mod by_mangrove;
-mod by_nats;
 #[path = "../http/connection.rs"]
 mod connection;
+mod etcd_adapter;
 mod load;
+mod mangrove_adapter;
+mod nats_adapter;
 mod nodes;
 mod options;
 mod steps;
@@ -19,9 +19,9 @@ mod table;
 
 use std::process::ExitCode;
 
-use by_etcd::Etcd;
-use by_mangrove::Mangrove;
-use by_nats::Nats;
+use etcd_adapter::Etcd;
+use mangrove_adapter::Mangrove;
+use nats_adapter::Nats;
 // For its allocator, which is the program's.
 use mangrove_benches as _;
 use options::Options;
@@ -30,15 +30,15 @@ use table::Table;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match words[..] {
+    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    match args[..] {
         // The node's own command line, in this process.
         ["serve", ..] => return node::cli::run(),
         ["--help" | "-h"] => println!("{}", options::HELP),
-        _ => match Options::parse(&words) {
-            Ok(options) => print!("{}", compare(&options).text(&options)),
-            Err(why) => {
-                eprintln!("cluster: {why}");
+        _ => match Options::parse(&args) {
+            Ok(options) => print!("{}", compare(&options).to_text(&options)),
+            Err(error) => {
+                eprintln!("cluster: {error}");
                 return ExitCode::from(2);
             }
         },
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
 
 fn compare(options: &Options) -> Table {
     let mut table = Table::default();
-    for mangrove in Mangrove::all() {
+    for mangrove in Mangrove::for_each_engine() {
         run(Some(mangrove), "Mangrove", options, &mut table);
     }
     run(Etcd::installed(), "etcd", options, &mut table);
@@ -57,7 +57,7 @@ fn compare(options: &Options) -> Table {
 }
 
 fn run<S: System>(system: Option<S>, name: &str, options: &Options, table: &mut Table) {
-    if !options.wants(name) {
+    if !options.is_selected(name) {
         return;
     }
     let Some(system) = system else {
@@ -67,6 +67,6 @@ fn run<S: System>(system: Option<S>, name: &str, options: &Options, table: &mut 
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();
-    let column = runtime.block_on(local.run_until(steps::all(&system, options)));
+    let column = runtime.block_on(local.run_until(steps::run_all(&system, options)));
     table.add(column);
 }

@@ -19,53 +19,54 @@ pub struct Options {
     /// How many rows a node misses.
     pub rows: u64,
     /// How long writes are counted.
-    pub time: Duration,
+    pub duration: Duration,
     /// How long a cluster is left alone before it is looked at: Mangrove's nodes compare themselves less and less often, until
     /// after fifteen seconds it is every eighth.
-    pub quiet: Duration,
+    pub settle_delay: Duration,
     /// How long it is looked at then.
-    pub idle: Duration,
+    pub idle_duration: Duration,
     /// Connections, each with one request under way.
     pub clients: usize,
     /// Writes that are followed to every node.
-    pub followed: u64,
-    only: Option<String>,
+    pub visibility_samples: u64,
+    filter: Option<String>,
 }
 
 impl Options {
-    pub fn parse(words: &[&str]) -> Result<Options, String> {
+    pub fn parse(args: &[&str]) -> Result<Options, String> {
         let mut options = Options {
             rows: 100_000,
-            time: Duration::from_secs(4),
-            quiet: Duration::from_secs(15),
-            idle: Duration::from_secs(30),
+            duration: Duration::from_secs(4),
+            settle_delay: Duration::from_secs(15),
+            idle_duration: Duration::from_secs(30),
             clients: 32,
-            followed: 500,
-            only: None,
+            visibility_samples: 500,
+            filter: None,
         };
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let mut value =
-                || words.next().copied().ok_or_else(|| format!("{word} needs a value; see --help"));
-            let number = |text: &str, most: u64| {
-                let number = text.parse().ok().filter(|number| (1..=most).contains(number));
-                number.ok_or_else(|| format!("{word} takes 1 to {most}, not \"{text}\""))
+        let mut args = args.iter();
+        while let Some(flag) = args.next() {
+            let mut next_value =
+                || args.next().copied().ok_or_else(|| format!("{flag} needs a value; see --help"));
+            let parse_number = |text: &str, max: u64| {
+                let number = text.parse().ok().filter(|number| (1..=max).contains(number));
+                number.ok_or_else(|| format!("{flag} takes 1 to {max}, not \"{text}\""))
             };
-            match *word {
-                "--rows" => options.rows = number(value()?, 10_000_000)?,
-                "--seconds" => options.time = Duration::from_secs(number(value()?, 600)?),
-                "--idle" => options.idle = Duration::from_secs(number(value()?, 3_600)?),
-                "--clients" => options.clients = number(value()?, 512)? as usize,
+            match *flag {
+                "--rows" => options.rows = parse_number(next_value()?, 10_000_000)?,
+                "--seconds" => options.duration = Duration::from_secs(parse_number(next_value()?, 600)?),
+                "--idle" => options.idle_duration = Duration::from_secs(parse_number(next_value()?, 3_600)?),
+                "--clients" => options.clients = parse_number(next_value()?, 512)? as usize,
                 "--quick" => {
                     options.rows = 2_000;
-                    options.followed = 20;
-                    (options.time, options.idle) = (Duration::from_millis(500), Duration::from_secs(1));
-                    options.quiet = Duration::ZERO;
+                    options.visibility_samples = 20;
+                    (options.duration, options.idle_duration) =
+                        (Duration::from_millis(500), Duration::from_secs(1));
+                    options.settle_delay = Duration::ZERO;
                 }
-                "--only" => options.only = Some(value()?.to_owned()),
+                "--only" => options.filter = Some(next_value()?.to_owned()),
                 // A name to choose by, as criterion takes it.
                 name if !name.starts_with('-') => {
-                    options.only = Some(name.strip_prefix("cluster/").unwrap_or(name).to_owned());
+                    options.filter = Some(name.strip_prefix("cluster/").unwrap_or(name).to_owned());
                 }
                 other => return Err(format!("there is no {other}; see --help")),
             }
@@ -73,7 +74,7 @@ impl Options {
         Ok(options)
     }
 
-    pub fn wants(&self, name: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| name.to_lowercase().contains(&only.to_lowercase()))
+    pub fn is_selected(&self, name: &str) -> bool {
+        self.filter.as_ref().is_none_or(|filter| name.to_lowercase().contains(&filter.to_lowercase()))
     }
 }

@@ -10,18 +10,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::nodes::Spot;
+use crate::nodes::NodeSlot;
 
 /// How long a node may take to answer a question.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether a write is on the disk before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
     /// Flushed to the disk of whoever acknowledges.
-    Disk,
+    Fsync,
     /// Flushed a while later.
-    Later,
+    Deferred,
 }
 
 /// Who must have a write before its client is answered.
@@ -30,7 +30,7 @@ pub enum Acks {
     /// The node that was asked.
     One,
     /// Two of three.
-    Most,
+    Majority,
 }
 
 /// A store of keys and values that runs as three nodes.
@@ -44,27 +44,27 @@ pub trait System {
     fn durabilities(&self) -> &[Durability];
 
     /// The same, of writes that are this durable.
-    fn acks(&self, durability: Durability) -> &[Acks];
+    fn ack_levels(&self, durability: Durability) -> &[Acks];
 
     /// What starts a node, on an empty disk or on what it left there.
-    fn command(&self, spots: &[Spot], node: usize, durability: Durability) -> io::Result<Command>;
+    fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command>;
 
     /// Makes a new cluster ready for writes. Asked again until there is no error.
-    async fn found(&self, spots: &[Spot]) -> io::Result<()>;
+    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()>;
 
     /// The node that writes are best sent to.
-    async fn leader(&self, spots: &[Spot]) -> io::Result<usize>;
+    async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize>;
 
     /// What a node holds by itself. Two nodes say the same if and only if they hold the same.
-    async fn held(&self, spot: &Spot) -> io::Result<Value>;
+    async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value>;
 
     /// Tells the others that a node comes back with an empty disk, where they must know. Asked again until there is no error.
-    async fn wiped(&self, _spots: &[Spot], _node: usize) -> io::Result<()> {
+    async fn prepare_wiped_node(&self, _slots: &[NodeSlot], _node: usize) -> io::Result<()> {
         Ok(())
     }
 
     /// Connects to a node.
-    async fn client(&self, spot: &Spot, acks: Acks) -> io::Result<Self::Client>;
+    async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<Self::Client>;
 }
 
 /// A connection with one request under way at a time.
@@ -73,12 +73,12 @@ pub trait Client {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64>;
 
     /// Whether this very node has the row.
-    async fn has(&mut self, key: &str, place: u64) -> io::Result<bool>;
+    async fn has_row(&mut self, key: &str, seq: u64) -> io::Result<bool>;
 }
 
 /// Asks a question in JSON, or without a body, by a connection of its own. For what is not measured.
-pub async fn ask(address: SocketAddr, path: &str, body: Option<Value>) -> io::Result<Value> {
-    let answered = async {
+pub async fn request_json(address: SocketAddr, path: &str, body: Option<Value>) -> io::Result<Value> {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
         // 1.0, so that the answer ends with the connection.
@@ -87,13 +87,13 @@ pub async fn ask(address: SocketAddr, path: &str, body: Option<Value>) -> io::Re
             body.len()
         );
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await?;
-        Ok(answer)
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok(response)
     };
-    let answer: io::Result<String> = timeout(ANSWER_WITHIN, answered).await?;
-    let answer = answer?;
-    let (head, body) = answer.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+    let response: io::Result<String> = timeout(REQUEST_TIMEOUT, exchange).await?;
+    let response = response?;
+    let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
     if head.split(' ').nth(1) != Some("200") {
         return Err(io::Error::other(format!("{path} answered {body}")));
     }

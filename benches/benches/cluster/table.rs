@@ -7,59 +7,59 @@ use crate::options::Options;
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Figure {
-    DiskMost,
-    DiskOne,
-    LaterMost,
-    LaterOne,
-    SeenMedian,
-    SeenP99,
-    CatchUp,
-    Refill,
-    Disk,
+pub enum Metric {
+    FsyncMajorityRate,
+    FsyncOneRate,
+    DeferredMajorityRate,
+    DeferredOneRate,
+    VisibilityMedian,
+    VisibilityP99,
+    CatchUpRate,
+    RefillRate,
+    DiskPerRow,
     IdleCpu,
     IdleBytes,
     Memory,
 }
 
 /// In the order of the table: what it is called, its unit, and whether more is better.
-const FIGURES: [(Figure, &str, &str, bool); 12] = [
-    (Figure::DiskMost, "PUT, fsync, acknowledged by two nodes", "/s", true),
-    (Figure::DiskOne, "PUT, fsync, acknowledged by one", "/s", true),
-    (Figure::LaterMost, "PUT, no fsync, acknowledged by two", "/s", true),
-    (Figure::LaterOne, "PUT, no fsync, acknowledged by one", "/s", true),
-    (Figure::SeenMedian, "seen on all nodes, median", "ms", false),
-    (Figure::SeenP99, "seen on all nodes, p99", "ms", false),
-    (Figure::CatchUp, "a node that was down catches up", "rows/s", true),
-    (Figure::Refill, "an empty disk is refilled", "rows/s", true),
-    (Figure::Disk, "disk of a node, for each row", "B", false),
-    (Figure::IdleCpu, "idle, processor time of all nodes", "ms/s", false),
-    (Figure::IdleBytes, "idle, traffic between all nodes", "B/s", false),
-    (Figure::Memory, "memory of a node", "MiB", false),
+const METRICS: [(Metric, &str, &str, bool); 12] = [
+    (Metric::FsyncMajorityRate, "PUT, fsync, acknowledged by two nodes", "/s", true),
+    (Metric::FsyncOneRate, "PUT, fsync, acknowledged by one", "/s", true),
+    (Metric::DeferredMajorityRate, "PUT, no fsync, acknowledged by two", "/s", true),
+    (Metric::DeferredOneRate, "PUT, no fsync, acknowledged by one", "/s", true),
+    (Metric::VisibilityMedian, "seen on all nodes, median", "ms", false),
+    (Metric::VisibilityP99, "seen on all nodes, p99", "ms", false),
+    (Metric::CatchUpRate, "a node that was down catches up", "rows/s", true),
+    (Metric::RefillRate, "an empty disk is refilled", "rows/s", true),
+    (Metric::DiskPerRow, "disk of a node, for each row", "B", false),
+    (Metric::IdleCpu, "idle, processor time of all nodes", "ms/s", false),
+    (Metric::IdleBytes, "idle, traffic between all nodes", "B/s", false),
+    (Metric::Memory, "memory of a node", "MiB", false),
 ];
 
 /// What was measured of one system.
 pub struct Column {
     pub name: String,
-    figures: Vec<(Figure, f64)>,
+    metrics: Vec<(Metric, f64)>,
     /// Why the rest is missing.
-    pub failed: Option<String>,
+    pub error: Option<String>,
 }
 
 impl Column {
     pub fn new(name: String) -> Column {
-        Column { name, figures: Vec::new(), failed: None }
+        Column { name, metrics: Vec::new(), error: None }
     }
 
-    pub fn set(&mut self, figure: Figure, value: f64) {
-        self.figures.push((figure, value));
+    pub fn set(&mut self, metric: Metric, value: f64) {
+        self.metrics.push((metric, value));
     }
 
-    fn get(&self, figure: Figure) -> Option<f64> {
-        self.figures.iter().find(|(of, _)| *of == figure).map(|(_, value)| *value)
+    fn get(&self, metric: Metric) -> Option<f64> {
+        self.metrics.iter().find(|(candidate, _)| *candidate == metric).map(|(_, value)| *value)
     }
 
-    fn is_ours(&self) -> bool {
+    fn is_mangrove(&self) -> bool {
         self.name.starts_with("Mangrove")
     }
 }
@@ -74,13 +74,13 @@ pub struct Table {
 
 impl Table {
     pub fn add(&mut self, column: Column) {
-        if let Some(why) = &column.failed {
-            self.notes.push(format!("{} stopped early: {why}", column.name));
+        if let Some(error) = &column.error {
+            self.notes.push(format!("{} stopped early: {error}", column.name));
         }
         self.columns.push(column);
     }
 
-    pub fn text(&self, options: &Options) -> String {
+    pub fn to_text(&self, options: &Options) -> String {
         let mut text = format!(
             "Three nodes on one machine, {} clients at one of them, {} rows, keys of 20 bytes, values of {VALUE_BYTES}.\n\
              In brackets: how many times as good as the best of the other systems.\n\n{:44}",
@@ -88,13 +88,15 @@ impl Table {
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>20}", column.name));
         text.push('\n');
-        for (figure, title, unit, more) in FIGURES {
+        for (metric, title, unit, higher_is_better) in METRICS {
             let _ = write!(text, "{title:37} {unit:<6}");
-            let others = self.columns.iter().filter(|column| !column.is_ours());
-            let others = others.filter_map(|column| column.get(figure));
-            let best = others.reduce(if more { f64::max } else { f64::min });
+            let others = self.columns.iter().filter(|column| !column.is_mangrove());
+            let others = others.filter_map(|column| column.get(metric));
+            let best = others.reduce(if higher_is_better { f64::max } else { f64::min });
             for column in &self.columns {
-                let cell = column.get(figure).map_or("-".to_owned(), |value| cell(value, best, more));
+                let cell = column
+                    .get(metric)
+                    .map_or("-".to_owned(), |value| format_cell(value, best, higher_is_better));
                 let _ = write!(text, "{cell:>20}");
             }
             text.push('\n');
@@ -104,9 +106,10 @@ impl Table {
     }
 }
 
-fn cell(value: f64, best: Option<f64>, more: bool) -> String {
+fn format_cell(value: f64, best: Option<f64>, higher_is_better: bool) -> String {
     let digits = if value < 100.0 { 1 } else { 0 };
-    let ratio =
-        best.map(|best| if more { value / best } else { best / value }).filter(|ratio| ratio.is_finite());
+    let ratio = best
+        .map(|best| if higher_is_better { value / best } else { best / value })
+        .filter(|ratio| ratio.is_finite());
     format!("{value:.digits$}{:>8}", ratio.map_or(String::new(), |ratio| format!("({ratio:.2})")))
 }

@@ -9,29 +9,29 @@ use tokio::net::TcpStream;
 /// A kept connection.
 pub struct Connection {
     stream: TcpStream,
-    held: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl Connection {
     /// Connects.
-    pub async fn to(address: SocketAddr) -> io::Result<Connection> {
+    pub async fn connect(address: SocketAddr) -> io::Result<Connection> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        Ok(Connection { stream, held: Vec::with_capacity(4_096) })
+        Ok(Connection { stream, buffer: Vec::with_capacity(4_096) })
     }
 
     /// Sends a request and gives back the status of its answer, which is read whole.
-    pub async fn call(&mut self, request: &[u8]) -> io::Result<u16> {
+    pub async fn request(&mut self, request: &[u8]) -> io::Result<u16> {
         self.stream.write_all(request).await?;
-        self.held.clear();
+        self.buffer.clear();
         loop {
-            if self.stream.read_buf(&mut self.held).await? == 0 {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             let mut headers = [httparse::EMPTY_HEADER; 32];
             let mut response = httparse::Response::new(&mut headers);
-            let parsed = response.parse(&self.held).map_err(io::Error::other)?;
-            if let httparse::Status::Complete(head) = parsed {
+            let parsed = response.parse(&self.buffer).map_err(io::Error::other)?;
+            if let httparse::Status::Complete(head_len) = parsed {
                 let length = response
                     .headers
                     .iter()
@@ -43,14 +43,14 @@ impl Connection {
                     (204 | 304, None) => 0,
                     (_, None) => return Err(io::Error::other("an answer without a length")),
                 };
-                return self.rest(head + length).await.map(|()| status);
+                return self.read_remaining(head_len + length).await.map(|()| status);
             }
         }
     }
 
-    async fn rest(&mut self, whole: usize) -> io::Result<()> {
-        while self.held.len() < whole {
-            if self.stream.read_buf(&mut self.held).await? == 0 {
+    async fn read_remaining(&mut self, total_len: usize) -> io::Result<()> {
+        while self.buffer.len() < total_len {
+            if self.stream.read_buf(&mut self.buffer).await? == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }

@@ -14,7 +14,7 @@ use crate::connection::Connection;
 
 /// What is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Kind {
+pub enum RequestKind {
     /// Each key once, written.
     Fill,
     /// Keys at random, read.
@@ -27,9 +27,9 @@ pub enum Kind {
 
 /// One run of the load.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Load {
+pub struct LoadSpec {
     /// What is asked for.
-    pub kind: Kind,
+    pub kind: RequestKind,
     /// Where.
     pub address: SocketAddr,
     /// Connections.
@@ -39,16 +39,16 @@ pub struct Load {
     /// Bytes of a value.
     pub value_bytes: usize,
     /// For how long, a fill aside.
-    pub millis: u64,
+    pub duration_ms: u64,
 }
 
 /// What came of it.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct LoadResult {
     /// Requests answered as they should be.
     pub requests: u64,
     /// Requests answered in any other way.
-    pub refused: u64,
+    pub rejected: u64,
     /// From the first request to the last answer.
     pub seconds: f64,
     /// Of the time to an answer, in microseconds.
@@ -57,7 +57,7 @@ pub struct Outcome {
     pub p99_us: u64,
 }
 
-impl Outcome {
+impl LoadResult {
     /// Requests a second.
     pub fn rate(&self) -> f64 {
         self.requests as f64 / self.seconds
@@ -65,59 +65,61 @@ impl Outcome {
 }
 
 /// Runs a load.
-pub fn run(load: Load) -> Outcome {
+pub fn run(spec: LoadSpec) -> LoadResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let local = tokio::task::LocalSet::new();
     runtime.block_on(local.run_until(async {
-        let begun = Instant::now();
-        let clients: Vec<_> =
-            (0..load.clients).map(|number| tokio::task::spawn_local(client(load, number, begun))).collect();
-        let (mut all, mut times) = (Outcome::default(), Vec::new());
+        let started_at = Instant::now();
+        let clients: Vec<_> = (0..spec.clients)
+            .map(|client_id| tokio::task::spawn_local(run_client(spec, client_id, started_at)))
+            .collect();
+        let (mut total, mut latencies) = (LoadResult::default(), Vec::new());
         for client in clients {
-            let (requests, refused, took) = client.await.unwrap().unwrap();
-            all.requests += requests;
-            all.refused += refused;
-            times.extend(took);
+            let (requests, rejected, client_latencies) = client.await.unwrap().unwrap();
+            total.requests += requests;
+            total.rejected += rejected;
+            latencies.extend(client_latencies);
         }
-        all.seconds = begun.elapsed().as_secs_f64();
-        times.sort_unstable();
-        let at = |part: usize| times.get(times.len() * part / 100).copied().unwrap_or(0).into();
-        (all.p50_us, all.p99_us) = (at(50), at(99));
-        all
+        total.seconds = started_at.elapsed().as_secs_f64();
+        latencies.sort_unstable();
+        let percentile =
+            |percent: usize| latencies.get(latencies.len() * percent / 100).copied().unwrap_or(0).into();
+        (total.p50_us, total.p99_us) = (percentile(50), percentile(99));
+        total
     }))
 }
 
-async fn client(load: Load, number: u64, begun: Instant) -> io::Result<(u64, u64, Vec<u32>)> {
-    let mut connection = Connection::to(load.address).await?;
-    let mut rng = StdRng::seed_from_u64(number);
-    let value: Vec<u8> = (0..load.value_bytes).map(|at| b'a' + (at % 26) as u8).collect();
-    let (mut requests, mut refused, mut times, mut request) = (0, 0, Vec::new(), Vec::new());
-    let mut next = number;
+async fn run_client(spec: LoadSpec, client_id: u64, started_at: Instant) -> io::Result<(u64, u64, Vec<u32>)> {
+    let mut connection = Connection::connect(spec.address).await?;
+    let mut rng = StdRng::seed_from_u64(client_id);
+    let value: Vec<u8> = (0..spec.value_bytes).map(|index| b'a' + (index % 26) as u8).collect();
+    let (mut requests, mut rejected, mut latencies, mut request) = (0, 0, Vec::new(), Vec::new());
+    let mut next_key = client_id;
     loop {
-        let over = match load.kind {
-            Kind::Fill => next >= load.keys,
-            _ => begun.elapsed() >= Duration::from_millis(load.millis),
+        let is_finished = match spec.kind {
+            RequestKind::Fill => next_key >= spec.keys,
+            _ => started_at.elapsed() >= Duration::from_millis(spec.duration_ms),
         };
-        if over {
-            return Ok((requests, refused, times));
+        if is_finished {
+            return Ok((requests, rejected, latencies));
         }
-        let key = if load.kind == Kind::Fill { next } else { rng.random_range(0..load.keys) };
-        next += load.clients;
+        let key = if spec.kind == RequestKind::Fill { next_key } else { rng.random_range(0..spec.keys) };
+        next_key += spec.clients;
         request.clear();
-        write_request(&mut request, &load, key, &value);
-        let sent = Instant::now();
-        let status = connection.call(&request).await?;
-        times.push(sent.elapsed().as_micros() as u32);
-        if (200..300).contains(&status) { requests += 1 } else { refused += 1 }
+        write_request(&mut request, &spec, key, &value);
+        let sent_at = Instant::now();
+        let status = connection.request(&request).await?;
+        latencies.push(sent_at.elapsed().as_micros() as u32);
+        if (200..300).contains(&status) { requests += 1 } else { rejected += 1 }
     }
 }
 
-fn write_request(request: &mut Vec<u8>, load: &Load, key: u64, value: &[u8]) {
+fn write_request(request: &mut Vec<u8>, spec: &LoadSpec, key: u64, value: &[u8]) {
     use std::io::Write;
-    let host = load.address;
-    let written = match load.kind {
-        Kind::Get => write!(request, "GET /v1/kv/bench/{key:08} HTTP/1.1\r\nHost: {host}\r\n\r\n"),
-        Kind::Put | Kind::Fill => {
+    let host = spec.address;
+    let result = match spec.kind {
+        RequestKind::Get => write!(request, "GET /v1/kv/bench/{key:08} HTTP/1.1\r\nHost: {host}\r\n\r\n"),
+        RequestKind::Put | RequestKind::Fill => {
             let length = value.len();
             write!(
                 request,
@@ -125,7 +127,7 @@ fn write_request(request: &mut Vec<u8>, load: &Load, key: u64, value: &[u8]) {
             )
             .map(|()| request.extend_from_slice(value))
         }
-        Kind::EtcdPut => {
+        RequestKind::EtcdPut => {
             let (key, value) = (STANDARD.encode(format!("bench/{key:08}")), STANDARD.encode(value));
             let body = format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}");
             let length = body.len();
@@ -136,5 +138,5 @@ fn write_request(request: &mut Vec<u8>, load: &Load, key: u64, value: &[u8]) {
             )
         }
     };
-    written.unwrap();
+    result.unwrap();
 }

@@ -5,15 +5,15 @@
 //! processes of their own; rounds are interleaved, and a ratio is one of the same round.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
+mod baseline;
 mod connection;
 mod load;
-mod plain;
 mod table;
 mod target;
 
 use std::process::ExitCode;
 
-use load::Kind;
+use load::RequestKind;
 // For its allocator, which is the program's.
 use mangrove_benches as _;
 use table::Table;
@@ -37,29 +37,29 @@ pub struct Options {
     clients: u64,
     keys: u64,
     value_bytes: usize,
-    millis: u64,
+    duration_ms: u64,
     rounds: usize,
-    only: Option<String>,
+    filter: Option<String>,
     json: bool,
 }
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match words[..] {
+    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    match args[..] {
         // The node's own command line, in this process.
         ["serve", ..] => return node::cli::run(),
-        ["plain", address, dir] => plain::serve_plain(address.parse().unwrap(), dir.as_ref()),
-        ["bare", address, bytes] => plain::serve_bare(address.parse().unwrap(), bytes.parse().unwrap()),
-        ["load", load] => {
-            let outcome = load::run(serde_json::from_str(load).unwrap());
-            println!("{}", serde_json::to_string(&outcome).unwrap());
+        ["plain", address, dir] => baseline::serve_plain(address.parse().unwrap(), dir.as_ref()),
+        ["bare", address, bytes] => baseline::serve_bare(address.parse().unwrap(), bytes.parse().unwrap()),
+        ["load", spec_json] => {
+            let result = load::run(serde_json::from_str(spec_json).unwrap());
+            println!("{}", serde_json::to_string(&result).unwrap());
         }
         ["--help" | "-h"] => println!("{HELP}"),
-        _ => match Options::parse(&words) {
+        _ => match Options::parse(&args) {
             Ok(options) => print!("{}", compare(&options)),
-            Err(why) => {
-                eprintln!("http: {why}");
+            Err(error) => {
+                eprintln!("http: {error}");
                 return ExitCode::from(2);
             }
         },
@@ -68,35 +68,35 @@ fn main() -> ExitCode {
 }
 
 impl Options {
-    fn parse(words: &[&str]) -> Result<Options, String> {
+    fn parse(args: &[&str]) -> Result<Options, String> {
         let mut options = Options {
             clients: 64,
             keys: 20_000,
             value_bytes: 128,
-            millis: 3_000,
+            duration_ms: 3_000,
             rounds: 5,
-            only: None,
+            filter: None,
             json: false,
         };
-        let mut words = words.iter();
-        while let Some(word) = words.next() {
-            let mut value =
-                || words.next().copied().ok_or_else(|| format!("{word} needs a value; see --help"));
-            let number = |text: &str, least: u64, most: u64| {
-                let number = text.parse().ok().filter(|number| (least..=most).contains(number));
-                number.ok_or_else(|| format!("{word} takes {least} to {most}, not \"{text}\""))
+        let mut args = args.iter();
+        while let Some(flag) = args.next() {
+            let mut next_value =
+                || args.next().copied().ok_or_else(|| format!("{flag} needs a value; see --help"));
+            let parse_number = |text: &str, min: u64, max: u64| {
+                let number = text.parse().ok().filter(|number| (min..=max).contains(number));
+                number.ok_or_else(|| format!("{flag} takes {min} to {max}, not \"{text}\""))
             };
-            match *word {
-                "--seconds" => options.millis = number(value()?, 1, 600)? * 1_000,
-                "--rounds" => options.rounds = number(value()?, 1, 100)? as usize,
-                "--clients" => options.clients = number(value()?, 1, 512)?,
-                "--keys" => options.keys = number(value()?, 1, 10_000_000)?,
-                "--value-size" => options.value_bytes = number(value()?, 0, 1 << 20)? as usize,
-                "--only" => options.only = Some(value()?.to_owned()),
+            match *flag {
+                "--seconds" => options.duration_ms = parse_number(next_value()?, 1, 600)? * 1_000,
+                "--rounds" => options.rounds = parse_number(next_value()?, 1, 100)? as usize,
+                "--clients" => options.clients = parse_number(next_value()?, 1, 512)?,
+                "--keys" => options.keys = parse_number(next_value()?, 1, 10_000_000)?,
+                "--value-size" => options.value_bytes = parse_number(next_value()?, 0, 1 << 20)? as usize,
+                "--only" => options.filter = Some(next_value()?.to_owned()),
                 "--json" => options.json = true,
                 // A name to choose by, as criterion takes it.
                 name if !name.starts_with('-') => {
-                    options.only = Some(name.strip_prefix("http/").unwrap_or(name).to_owned());
+                    options.filter = Some(name.strip_prefix("http/").unwrap_or(name).to_owned());
                 }
                 other => return Err(format!("there is no {other}; see --help")),
             }
@@ -104,68 +104,79 @@ impl Options {
         Ok(options)
     }
 
-    fn wants(&self, part: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| part.to_lowercase().contains(&only.to_lowercase()))
+    fn is_selected(&self, section: &str) -> bool {
+        self.filter.as_ref().is_none_or(|filter| section.to_lowercase().contains(&filter.to_lowercase()))
     }
 }
 
 fn compare(options: &Options) -> String {
-    let home = tempfile::tempdir().unwrap();
-    let dir = |name: &str| home.path().join(name);
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = |name: &str| temp_dir.path().join(name);
     let mut table = Table::default();
     let (get, put) = ("GET", "PUT interval");
-    if options.wants(get) || options.wants(put) {
+    if options.is_selected(get) || options.is_selected(put) {
         let targets = [
             Target::mangrove("Mangrove", &dir("interval"), "interval"),
             Target::plain(&dir("plain")),
             Target::bare(options.value_bytes),
         ];
-        targets.iter().for_each(|target| _ = target.under(Kind::Fill, options));
-        for (part, kind) in [(get, Kind::Get), (put, Kind::Put)] {
-            if options.wants(part) {
-                rounds(
+        targets.iter().for_each(|target| _ = target.run_load(RequestKind::Fill, options));
+        for (section, kind) in [(get, RequestKind::Get), (put, RequestKind::Put)] {
+            if options.is_selected(section) {
+                run_rounds(
                     &mut table,
-                    part,
+                    section,
                     options,
                     &[(&targets[1], kind), (&targets[0], kind), (&targets[2], kind)],
                 );
             }
         }
     }
-    let part = "PUT fsync";
-    if options.wants(part) {
+    let section = "PUT fsync";
+    if options.is_selected(section) {
         let mangrove = Target::mangrove("Mangrove", &dir("fsync"), "fsync");
-        mangrove.under(Kind::Fill, options);
+        mangrove.run_load(RequestKind::Fill, options);
         match Target::etcd(&dir("etcd")) {
-            Some(etcd) => {
-                rounds(&mut table, part, options, &[(&etcd, Kind::EtcdPut), (&mangrove, Kind::Put)])
-            }
+            Some(etcd) => run_rounds(
+                &mut table,
+                section,
+                options,
+                &[(&etcd, RequestKind::EtcdPut), (&mangrove, RequestKind::Put)],
+            ),
             None => {
                 table
                     .notes
                     .push("etcd is not installed: PUT fsync stands alone (Debian: apt install etcd-server)");
-                rounds(&mut table, part, options, &[(&mangrove, Kind::Put)]);
+                run_rounds(&mut table, section, options, &[(&mangrove, RequestKind::Put)]);
             }
         }
     }
-    if options.json { table.json() } else { table.text(options) }
+    if options.json { table.to_json() } else { table.to_text(options) }
 }
 
 /// Each target in turn, some rounds. The first is what the others are held against.
-fn rounds(table: &mut Table, part: &'static str, options: &Options, targets: &[(&Target, Kind)]) {
+fn run_rounds(
+    table: &mut Table,
+    section: &'static str,
+    options: &Options,
+    targets: &[(&Target, RequestKind)],
+) {
     // Everything once, not counted: caches, and sockets.
     for (target, kind) in targets {
-        target.under(*kind, &Options { millis: options.millis.min(1_000), only: None, ..*options });
+        target.run_load(
+            *kind,
+            &Options { duration_ms: options.duration_ms.min(1_000), filter: None, ..*options },
+        );
     }
     let mut runs = vec![Vec::new(); targets.len()];
     for round in 0..options.rounds {
         for ((target, kind), runs) in targets.iter().zip(&mut runs) {
-            runs.push(target.under(*kind, options));
+            runs.push(target.run_load(*kind, options));
         }
-        eprintln!("{part}: round {} of {} done", round + 1, options.rounds);
+        eprintln!("{section}: round {} of {} done", round + 1, options.rounds);
     }
-    let against = runs[0].clone();
+    let baseline_runs = runs[0].clone();
     for ((target, _), runs) in targets.iter().zip(runs) {
-        table.add(part, target.name, &runs, &against);
+        table.add(section, target.name, &runs, &baseline_runs);
     }
 }

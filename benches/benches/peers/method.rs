@@ -7,12 +7,12 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::workload::{Item, Name, Workload};
+use crate::workload::{Item, Key, Workload};
 
 /// A way for two replicas to find out what differs between them.
-pub trait Method: Sized {
+pub trait ReconciliationMethod: Sized {
     /// What one side keeps of the keys both have, before any session.
-    type Kept: 'static;
+    type State: 'static;
 
     /// As in the table.
     const NAME: &'static str;
@@ -20,37 +20,37 @@ pub trait Method: Sized {
     const SETTINGS: &'static str;
 
     /// What one side keeps beside its entries.
-    fn kept(common: &[Item]) -> Self::Kept;
+    fn build_state(common: &[Item]) -> Self::State;
 
     /// The same without what a bench needs besides, for counting memory.
-    fn kept_alone(common: &[Item]) -> Box<dyn Any> {
-        Box::new(Self::kept(common))
+    fn build_state_for_memory_probe(common: &[Item]) -> Box<dyn Any> {
+        Box::new(Self::build_state(common))
     }
 
     /// Whether what it costs beside sessions is shown with another.
-    const UPKEEP: bool = true;
+    const MEASURE_OVERHEAD: bool = true;
 
     /// Both sides once they differ, ready for a session. Not timed.
-    fn pair(kept: &Self::Kept, workload: &Workload) -> Self;
+    fn build_pair(state: &Self::State, workload: &Workload) -> Self;
 
     /// One session, both sides in this thread, every message encoded and decoded.
-    fn session(&self) -> Session;
+    fn run_session(&self) -> SessionStats;
 
     /// Why it is not run with so many keys that differ.
-    fn skipped(_differing: usize) -> Option<&'static str> {
+    fn skip_reason(_differing: usize) -> Option<&'static str> {
         None
     }
 
     /// Writes these new versions of keys that it holds, and does what must be done before a session. None when nothing
     /// is kept in step.
-    fn write(_kept: &mut Self::Kept, _updates: &[(Item, Item)]) -> Option<()> {
+    fn apply_writes(_state: &mut Self::State, _updates: &[(Item, Item)]) -> Option<()> {
         None
     }
 }
 
 /// What a session came to.
 #[derive(Clone, Debug, Default)]
-pub struct Session {
+pub struct SessionStats {
     /// Bytes of all messages, both directions.
     pub bytes: usize,
     /// Messages of the side that began, each of them answered.
@@ -58,12 +58,12 @@ pub struct Session {
     /// Rows that were sent, by both sides, because they lie where something differs.
     pub rows: usize,
     /// The keys that differ, as found; in any order.
-    pub found: Vec<Name>,
+    pub differing_keys: Vec<Key>,
     /// Where a method knows a differing key by an id only: how many it found.
-    pub ids: Option<usize>,
+    pub differing_ids: Option<usize>,
 }
 
-impl Session {
+impl SessionStats {
     /// Encodes a message, counts it, and gives back what the other side decodes.
     pub fn send<T: Serialize + DeserializeOwned>(&mut self, message: &T) -> T {
         let bytes = bincode::serde::encode_to_vec(message, bincode::config::standard()).unwrap();
@@ -73,36 +73,36 @@ impl Session {
 }
 
 /// CPU time of this thread so far, user and system.
-pub fn cpu() -> Duration {
-    let spent = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::new(spent.tv_sec as u64, spent.tv_nsec as u32)
+pub fn thread_cpu_time() -> Duration {
+    let time = clock_gettime(ClockId::ThreadCPUTime);
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// CPU time of one call: the median of some rounds, each long enough for the clock, after a first one that is not
 /// counted. What takes seconds is taken once.
-pub fn cpu_of<T>(mut call: impl FnMut() -> T) -> Duration {
-    const ROUND_MIN: Duration = Duration::from_millis(5);
+pub fn measure_cpu<T>(mut call: impl FnMut() -> T) -> Duration {
+    const ROUND_TIME_MIN: Duration = Duration::from_millis(5);
     const ROUNDS: usize = 7;
-    const LONG: Duration = Duration::from_secs(2);
-    let mut round = |calls: u32| {
-        let begun = cpu();
+    const SINGLE_RUN_THRESHOLD: Duration = Duration::from_secs(2);
+    let mut run_round = |calls: u32| {
+        let cpu_before = thread_cpu_time();
         for _ in 0..calls {
             std::hint::black_box(call());
         }
-        (cpu() - begun) / calls
+        (thread_cpu_time() - cpu_before) / calls
     };
-    let first = round(1);
-    if first > LONG {
+    let first = run_round(1);
+    if first > SINGLE_RUN_THRESHOLD {
         return first;
     }
-    let calls = (ROUND_MIN.as_nanos() / first.as_nanos().max(1)).clamp(1, 10_000) as u32;
-    let mut rounds: Vec<Duration> = (0..ROUNDS).map(|_| round(calls)).collect();
+    let calls = (ROUND_TIME_MIN.as_nanos() / first.as_nanos().max(1)).clamp(1, 10_000) as u32;
+    let mut rounds: Vec<Duration> = (0..ROUNDS).map(|_| run_round(calls)).collect();
     rounds.sort_unstable();
     rounds[ROUNDS / 2]
 }
 
 /// Bytes of memory that this process has in use and that no file backs.
-pub fn resident() -> usize {
+pub fn anonymous_memory_bytes() -> usize {
     let rollup = std::fs::read_to_string("/proc/self/smaps_rollup").unwrap_or_default();
     let line = rollup.lines().find_map(|line| line.strip_prefix("Anonymous:"));
     let kib = line.and_then(|line| line.trim().trim_end_matches("kB").trim().parse::<usize>().ok());

@@ -15,7 +15,7 @@ pub const HELP: &str = "The same reconciliation, by Mangrove and by others.
   PEERS_KEYS=50000 PEERS_DIFFER=0,1,1000 cargo bench -p mangrove-benches --bench peers";
 
 /// What differs where nobody says how much.
-const DIFFER: [usize; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
+const DEFAULT_DIFFERING: [usize; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
 /// The number of keys nobody means.
 const KEYS_MAX: usize = 20_000_000;
 
@@ -24,84 +24,85 @@ pub struct Options {
     /// Keys that both sides have in common before they differ.
     pub keys: usize,
     /// How many differ, one run each.
-    pub differ: Vec<usize>,
+    pub differing_counts: Vec<usize>,
     /// Only methods whose name contains this.
-    pub only: Option<String>,
+    pub filter: Option<String>,
     /// Whether the cost of a write and the memory of a key are taken.
-    pub upkeep: bool,
+    pub measure_overhead: bool,
     /// JSON instead of a table.
     pub json: bool,
     /// Of this process nothing else is wanted than the memory of one method.
-    pub memory_of: Option<String>,
+    pub memory_probe_method: Option<String>,
 }
 
 impl Options {
     /// From the arguments, over the environment, over the defaults; none when help was asked for.
-    pub fn read() -> Result<Option<Options>, String> {
+    pub fn parse() -> Result<Option<Options>, String> {
         let mut options = Options {
             keys: 1_000_000,
-            differ: Vec::new(),
-            only: std::env::var("PEERS_ONLY").ok(),
-            upkeep: true,
+            differing_counts: Vec::new(),
+            filter: std::env::var("PEERS_ONLY").ok(),
+            measure_overhead: true,
             json: false,
-            memory_of: None,
+            memory_probe_method: None,
         };
         if let Ok(keys) = std::env::var("PEERS_KEYS") {
-            options.keys = number("PEERS_KEYS", &keys)?;
+            options.keys = parse_number("PEERS_KEYS", &keys)?;
         }
-        if let Ok(differ) = std::env::var("PEERS_DIFFER") {
-            options.differ = numbers("PEERS_DIFFER", &differ)?;
+        if let Ok(differing_counts) = std::env::var("PEERS_DIFFER") {
+            options.differing_counts = parse_numbers("PEERS_DIFFER", &differing_counts)?;
         }
         let mut arguments = std::env::args().skip(1);
         while let Some(argument) = arguments.next() {
-            let mut value =
+            let mut next_value =
                 || arguments.next().ok_or_else(|| format!("{argument} needs a value; see --help"));
             match argument.as_str() {
                 // What cargo itself adds.
                 "--bench" => {}
-                "--keys" => options.keys = number("--keys", &value()?)?,
-                "--differ" => options.differ = numbers("--differ", &value()?)?,
-                "--only" => options.only = Some(value()?),
-                "--memory-of" => options.memory_of = Some(value()?),
-                "--no-upkeep" => options.upkeep = false,
+                "--keys" => options.keys = parse_number("--keys", &next_value()?)?,
+                "--differ" => options.differing_counts = parse_numbers("--differ", &next_value()?)?,
+                "--only" => options.filter = Some(next_value()?),
+                "--memory-of" => options.memory_probe_method = Some(next_value()?),
+                "--no-upkeep" => options.measure_overhead = false,
                 "--json" => options.json = true,
                 "--help" | "-h" => return Ok(None),
                 // A name to choose by, as criterion takes it.
                 name if !name.starts_with('-') => {
-                    options.only = Some(name.strip_prefix("peers/").unwrap_or(name).to_owned());
+                    options.filter = Some(name.strip_prefix("peers/").unwrap_or(name).to_owned());
                 }
                 other => return Err(format!("there is no {other}; see --help")),
             }
         }
-        options.check().map(Some)
+        options.validate().map(Some)
     }
 
-    fn check(mut self) -> Result<Options, String> {
+    fn validate(mut self) -> Result<Options, String> {
         if !(1..=KEYS_MAX).contains(&self.keys) {
             return Err(format!("--keys takes 1 to {KEYS_MAX}, not {}", self.keys));
         }
-        if self.differ.is_empty() {
-            self.differ.extend(DIFFER.iter().filter(|differing| **differing <= self.keys));
+        if self.differing_counts.is_empty() {
+            self.differing_counts
+                .extend(DEFAULT_DIFFERING.iter().filter(|differing| **differing <= self.keys));
         }
-        match self.differ.iter().max() {
+        match self.differing_counts.iter().max() {
             None => Err("--differ names no number".into()),
-            Some(most) if *most > self.keys => {
-                Err(format!("{most} keys cannot differ where there are {}", self.keys))
+            Some(largest) if *largest > self.keys => {
+                Err(format!("{largest} keys cannot differ where there are {}", self.keys))
             }
             Some(_) => Ok(self),
         }
     }
 
     /// Whether a method of this name is to be run.
-    pub fn wants(&self, name: &str) -> bool {
-        self.only.as_ref().is_none_or(|part| name.to_lowercase().contains(&part.to_lowercase()))
+    pub fn is_selected(&self, name: &str) -> bool {
+        self.filter.as_ref().is_none_or(|filter| name.to_lowercase().contains(&filter.to_lowercase()))
     }
 }
 
-fn number(from: &str, text: &str) -> Result<usize, String> {
-    text.trim().replace('_', "").parse().map_err(|_| format!("{from} takes a number, not \"{text}\""))
+fn parse_number(source: &str, text: &str) -> Result<usize, String> {
+    text.trim().replace('_', "").parse().map_err(|_| format!("{source} takes a number, not \"{text}\""))
 }
 
-fn numbers(from: &str, text: &str) -> Result<Vec<usize>, String> {
-    text.split(',').map(|part| number(from, part)).collect()
+fn parse_numbers(source: &str, text: &str) -> Result<Vec<usize>, String> {
+    text.split(',').map(|part| parse_number(source, part)).collect()
 }

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::method::Session;
+use crate::method::SessionStats;
 use crate::options::Options;
 
 /// One method with one number of differing keys.
 pub struct Row {
     method: &'static str,
     differing: usize,
-    outcome: Result<Outcome, &'static str>,
+    outcome: Result<Measurement, &'static str>,
 }
 
-struct Outcome {
+struct Measurement {
     bytes: usize,
     round_trips: usize,
     rows: usize,
@@ -23,15 +23,15 @@ struct Outcome {
 }
 
 /// What a method costs beside sessions.
-pub struct Upkeep {
+pub struct Overhead {
     /// Its name.
     pub method: &'static str,
     /// Its settings.
     pub settings: &'static str,
     /// CPU of a write in nanoseconds.
-    pub write: Option<f64>,
+    pub write_ns: Option<f64>,
     /// Memory of a key in bytes.
-    pub bytes_a_key: Option<f64>,
+    pub bytes_per_key: Option<f64>,
 }
 
 /// All that was measured.
@@ -40,46 +40,46 @@ pub struct Report {
     /// Sessions.
     pub rows: Vec<Row>,
     /// Everything else.
-    pub upkeep: Vec<Upkeep>,
+    pub overheads: Vec<Overhead>,
 }
 
 impl Row {
     /// What a session came to, and its CPU, both sides together.
-    pub fn of(method: &'static str, differing: usize, session: &Session, cpu: Duration) -> Row {
-        let Session { bytes, round_trips, rows, .. } = *session;
-        Row { method, differing, outcome: Ok(Outcome { bytes, round_trips, rows, cpu }) }
+    pub fn measured(method: &'static str, differing: usize, session: &SessionStats, cpu: Duration) -> Row {
+        let SessionStats { bytes, round_trips, rows, .. } = *session;
+        Row { method, differing, outcome: Ok(Measurement { bytes, round_trips, rows, cpu }) }
     }
 
     /// It was not run, and why.
-    pub fn skipped(method: &'static str, differing: usize, why: &'static str) -> Row {
-        Row { method, differing, outcome: Err(why) }
+    pub fn skipped(method: &'static str, differing: usize, reason: &'static str) -> Row {
+        Row { method, differing, outcome: Err(reason) }
     }
 
-    fn json(&self, keys: usize) -> Value {
+    fn to_json(&self, keys: usize) -> Value {
         let Row { method, differing, outcome } = self;
         match outcome {
-            Ok(Outcome { bytes, round_trips, rows, cpu }) => json!({
+            Ok(Measurement { bytes, round_trips, rows, cpu }) => json!({
                 "method": method, "keys": keys, "differ": differing, "bytes": bytes, "round_trips": round_trips,
                 "rows": rows, "cpu_us": cpu.as_nanos() as f64 / 1e3,
             }),
-            Err(why) => json!({ "method": method, "keys": keys, "differ": differing, "skipped": why }),
+            Err(reason) => json!({ "method": method, "keys": keys, "differ": differing, "skipped": reason }),
         }
     }
 
     fn cells(&self) -> [String; 7] {
         let per_key = |number: usize| match self.differing {
             0 => "-".to_owned(),
-            differing => short(number as f64 / differing as f64),
+            differing => format_significant(number as f64 / differing as f64),
         };
-        let (differing, method) = (grouped(self.differing), self.method.to_owned());
+        let (differing, method) = (group_digits(self.differing), self.method.to_owned());
         match &self.outcome {
-            Ok(Outcome { bytes, round_trips, rows, cpu }) => [
+            Ok(Measurement { bytes, round_trips, rows, cpu }) => [
                 differing,
                 method,
-                grouped(*bytes),
+                group_digits(*bytes),
                 per_key(*bytes),
                 round_trips.to_string(),
-                time(cpu.as_nanos() as f64),
+                format_nanos(cpu.as_nanos() as f64),
                 if *rows == 0 { "-".to_owned() } else { per_key(*rows) },
             ],
             Err(_) => [differing, method, "-".into(), "-".into(), "-".into(), "-".into(), "-".into()],
@@ -90,68 +90,74 @@ impl Row {
 impl Report {
     /// An empty one.
     pub fn new(options: &Options) -> Report {
-        Report { keys: options.keys, rows: Vec::new(), upkeep: Vec::new() }
+        Report { keys: options.keys, rows: Vec::new(), overheads: Vec::new() }
     }
 
     /// One object a row: sessions, then upkeep.
-    pub fn json(&self) -> String {
-        let upkeep = self.upkeep.iter().map(|of| {
+    pub fn to_json(&self) -> String {
+        let overheads = self.overheads.iter().map(|overhead| {
             json!({
-                "method": of.method, "keys": self.keys, "write_ns": of.write, "bytes_a_key": of.bytes_a_key,
-                "settings": of.settings,
+                "method": overhead.method, "keys": self.keys, "write_ns": overhead.write_ns, "bytes_a_key": overhead.bytes_per_key,
+                "settings": overhead.settings,
             })
         });
-        let rows = self.rows.iter().map(|row| row.json(self.keys));
-        rows.chain(upkeep).fold(String::new(), |all, object| all + &object.to_string() + "\n")
+        let rows = self.rows.iter().map(|row| row.to_json(self.keys));
+        rows.chain(overheads).fold(String::new(), |output, object| output + &object.to_string() + "\n")
     }
 
     /// For people.
-    pub fn text(&self) -> String {
+    pub fn to_text(&self) -> String {
         let mut text = String::new();
-        let keys = grouped(self.keys);
+        let keys = group_digits(self.keys);
         let _ = writeln!(
             text,
             "{keys} keys of 16 bytes on two replicas in memory; of those that differ, anywhere among them, half are \
              updated\nand a quarter is missing on each side. Bytes: both directions, values not counted, until \
              everything that differs\nis known. CPU: both sides. {}\n",
-            machine()
+            describe_machine()
         );
-        let head = ["differ", "method", "bytes", "a key", "round trips", "CPU", "rows sent a key"]
+        let header = ["differ", "method", "bytes", "a key", "round trips", "CPU", "rows sent a key"]
             .map(str::to_owned);
         let mut sorted: Vec<&Row> = self.rows.iter().collect();
         sorted.sort_by_key(|row| row.differing);
-        let mut cells = vec![head.to_vec()];
-        for (at, row) in sorted.iter().enumerate() {
-            if at > 0 && sorted[at - 1].differing != row.differing {
+        let mut cells = vec![header.to_vec()];
+        for (index, row) in sorted.iter().enumerate() {
+            if index > 0 && sorted[index - 1].differing != row.differing {
                 cells.push(vec![String::new(); 7]);
             }
             cells.push(row.cells().to_vec());
         }
-        text += &aligned(&cells, 1);
-        if !self.upkeep.is_empty() {
-            let head = ["method", "CPU of a write", "memory of a key"].map(str::to_owned);
-            let number = |value: Option<f64>, show: fn(f64) -> String| value.map_or("-".to_owned(), show);
-            let of = |of: &Upkeep| {
-                let memory = number(of.bytes_a_key, |bytes| format!("{} B", short(bytes)));
-                vec![of.method.to_owned(), number(of.write, time), memory]
+        text += &format_columns(&cells, 1);
+        if !self.overheads.is_empty() {
+            let header = ["method", "CPU of a write", "memory of a key"].map(str::to_owned);
+            let format_optional =
+                |value: Option<f64>, format: fn(f64) -> String| value.map_or("-".to_owned(), format);
+            let overhead = |overhead: &Overhead| {
+                let memory = format_optional(overhead.bytes_per_key, |bytes| {
+                    format!("{} B", format_significant(bytes))
+                });
+                vec![overhead.method.to_owned(), format_optional(overhead.write_ns, format_nanos), memory]
             };
             text += "\n";
-            text += &aligned(&[vec![head.to_vec()], self.upkeep.iter().map(of).collect()].concat(), 0);
+            text += &format_columns(
+                &[vec![header.to_vec()], self.overheads.iter().map(overhead).collect()].concat(),
+                0,
+            );
             text += "\n";
-            for of in &self.upkeep {
-                let _ = writeln!(text, "{}: {}.", of.method, of.settings);
+            for overhead in &self.overheads {
+                let _ = writeln!(text, "{}: {}.", overhead.method, overhead.settings);
             }
         }
         let mut skipped: Vec<&str> =
             self.rows.iter().filter_map(|row| row.outcome.as_ref().err().copied()).collect();
         skipped.dedup();
-        skipped.iter().for_each(|why| _ = writeln!(text, "Left out: {why}."));
+        skipped.iter().for_each(|reason| _ = writeln!(text, "Left out: {reason}."));
         text
     }
 }
 
 /// Columns, all but one of them flush right.
-fn aligned(rows: &[Vec<String>], left: usize) -> String {
+fn format_columns(rows: &[Vec<String>], left_aligned_column: usize) -> String {
     let mut widths = vec![0; rows.first().map_or(0, Vec::len)];
     for row in rows {
         widths.iter_mut().zip(row).for_each(|(width, cell)| *width = cell.len().max(*width));
@@ -159,10 +165,13 @@ fn aligned(rows: &[Vec<String>], left: usize) -> String {
     let mut text = String::new();
     for row in rows {
         let mut line = String::new();
-        for (at, (cell, width)) in row.iter().zip(&widths).enumerate() {
+        for (index, (cell, width)) in row.iter().zip(&widths).enumerate() {
             let width = *width;
-            let _ =
-                if at == left { write!(line, "{cell:<width$}  ") } else { write!(line, "{cell:>width$}  ") };
+            let _ = if index == left_aligned_column {
+                write!(line, "{cell:<width$}  ")
+            } else {
+                write!(line, "{cell:>width$}  ")
+            };
         }
         text += line.trim_end();
         text += "\n";
@@ -170,11 +179,11 @@ fn aligned(rows: &[Vec<String>], left: usize) -> String {
     text
 }
 
-fn grouped(number: usize) -> String {
+fn group_digits(number: usize) -> String {
     let digits = number.to_string();
     let mut grouped = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             grouped.push(',');
         }
         grouped.push(digit);
@@ -183,26 +192,26 @@ fn grouped(number: usize) -> String {
 }
 
 /// Three digits that count.
-fn short(number: f64) -> String {
+fn format_significant(number: f64) -> String {
     match number {
-        n if n >= 1_000.0 => grouped(n.round() as usize),
+        n if n >= 1_000.0 => group_digits(n.round() as usize),
         n if n >= 100.0 => format!("{n:.0}"),
         n if n >= 10.0 => format!("{n:.1}"),
         n => format!("{n:.2}"),
     }
 }
 
-fn time(nanos: f64) -> String {
+fn format_nanos(nanos: f64) -> String {
     match nanos {
         n if n >= 1e9 => format!("{:.2} s", n / 1e9),
-        n if n >= 1e6 => format!("{} ms", short(n / 1e6)),
-        n if n >= 1e3 => format!("{} us", short(n / 1e3)),
+        n if n >= 1e6 => format!("{} ms", format_significant(n / 1e6)),
+        n if n >= 1e3 => format!("{} us", format_significant(n / 1e3)),
         n => format!("{n:.0} ns"),
     }
 }
 
 /// What it ran on, as far as Linux says.
-fn machine() -> String {
+fn describe_machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let info = read("/proc/cpuinfo");
     let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));

@@ -8,7 +8,7 @@
 //! says; ten million take 6 GB and some minutes) and opens it after a clean stop and after a kill.
 #![allow(missing_docs, clippy::unwrap_used)]
 
-mod opening;
+mod open_time;
 mod refill;
 
 use std::cell::RefCell;
@@ -17,7 +17,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group};
-use mangrove_benches::{Disk, EngineUnderTest, dot, fill, key, open_store, overwrite, overwritten, value};
+use mangrove_benches::{
+    EngineUnderTest, TempEngine, apply_overwrite, dot, fill, key, open_store, overwrite, value,
+};
 use model::{Entry, Key};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -26,34 +28,34 @@ use storage::{LIST_BYTES_MAX, ListingQuery, Store};
 const KEYS: u64 = 100_000;
 const VALUE_BYTES: usize = 128;
 /// Calls timed together, and entries of a merged batch.
-const CALLS: u64 = 256;
+const CALLS_PER_ITERATION: u64 = 256;
 const PAGE_KEYS: u64 = 100;
 
-struct Filled {
+struct Fixture {
     store: Store,
     value: Bytes,
     rng: RefCell<StdRng>,
     /// The time of the next writes: each is newer than all before it.
     millis: RefCell<u64>,
     /// Goes after the store.
-    _disk: Disk,
+    _temp_engine: TempEngine,
 }
 
-impl Filled {
-    fn new(kind: EngineUnderTest) -> Filled {
-        let (disk, value) = (kind.open(), value(VALUE_BYTES));
-        let store = open_store(Arc::clone(&disk.engine));
+impl Fixture {
+    fn new(kind: EngineUnderTest) -> Fixture {
+        let (temp_engine, value) = (kind.open(), value(VALUE_BYTES));
+        let store = open_store(Arc::clone(&temp_engine.engine));
         fill(&store, KEYS, &value);
         let rng = RefCell::new(StdRng::seed_from_u64(1));
-        Filled { store, value, rng, millis: RefCell::new(10), _disk: disk }
+        Fixture { store, value, rng, millis: RefCell::new(10), _temp_engine: temp_engine }
     }
 
-    fn number(&self) -> u64 {
+    fn random_key_number(&self) -> u64 {
         self.rng.borrow_mut().random_range(0..KEYS)
     }
 
-    fn some_keys(&self) -> Vec<Key> {
-        (0..CALLS).map(|_| key(self.number())).collect()
+    fn random_keys(&self) -> Vec<Key> {
+        (0..CALLS_PER_ITERATION).map(|_| key(self.random_key_number())).collect()
     }
 
     fn next_millis(&self) -> u64 {
@@ -63,27 +65,27 @@ impl Filled {
     /// Keys to be written, all that came before flushed.
     fn keys_to_write(&self) -> (u64, Vec<Key>) {
         self.store.flush().unwrap();
-        (self.next_millis(), self.some_keys())
+        (self.next_millis(), self.random_keys())
     }
 
     /// What another replica made of some keys: newer than what is held.
     fn newer_entries(&self) -> Vec<(Key, Entry)> {
         let (millis, keys) = self.keys_to_write();
         let newer = |key: Key| {
-            let held = self.store.get(&key).unwrap().unwrap();
-            (key, overwritten(held, dot(millis, 3), self.value.clone()))
+            let stored_entry = self.store.get(&key).unwrap().unwrap();
+            (key, apply_overwrite(stored_entry, dot(millis, 3), self.value.clone()))
         };
         keys.into_iter().map(newer).collect()
     }
 }
 
-fn reads(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
-    let store = &filled.store;
+fn bench_reads(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
+    let store = &fixture.store;
     let mut group = c.benchmark_group(format!("store/{}", kind.name()));
-    group.throughput(Throughput::Elements(CALLS));
+    group.throughput(Throughput::Elements(CALLS_PER_ITERATION));
     group.bench_function("get", |b| {
         b.iter_batched_ref(
-            || filled.some_keys(),
+            || fixture.random_keys(),
             |keys| keys.iter().filter(|key| store.get(key).unwrap().is_some()).count(),
             BatchSize::PerIteration,
         );
@@ -91,7 +93,7 @@ fn reads(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
     group.throughput(Throughput::Elements(PAGE_KEYS));
     group.bench_function("list/100", |b| {
         b.iter_batched_ref(
-            || key(filled.rng.borrow_mut().random_range(0..KEYS - PAGE_KEYS)),
+            || key(fixture.rng.borrow_mut().random_range(0..KEYS - PAGE_KEYS)),
             |start| {
                 let start = Some(start.as_bytes().to_vec());
                 let listing = ListingQuery { start, include_entries: true, ..ListingQuery::default() };
@@ -103,20 +105,20 @@ fn reads(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
     group.finish();
 }
 
-fn writes(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
-    let store = &filled.store;
+fn bench_writes(c: &mut Criterion, kind: EngineUnderTest, fixture: &Fixture) {
+    let store = &fixture.store;
     let mut group = c.benchmark_group(format!("store/{}", kind.name()));
-    group.throughput(Throughput::Elements(CALLS));
+    group.throughput(Throughput::Elements(CALLS_PER_ITERATION));
     group.bench_function("update", |b| {
         b.iter_batched_ref(
-            || filled.keys_to_write(),
-            |(millis, keys)| keys.iter().for_each(|key| overwrite(store, key, *millis, &filled.value)),
+            || fixture.keys_to_write(),
+            |(millis, keys)| keys.iter().for_each(|key| overwrite(store, key, *millis, &fixture.value)),
             BatchSize::PerIteration,
         );
     });
     group.bench_function("merge/256", |b| {
         b.iter_batched_ref(
-            || filled.newer_entries(),
+            || fixture.newer_entries(),
             |batch| store.merge(batch).unwrap(),
             BatchSize::PerIteration,
         );
@@ -124,11 +126,11 @@ fn writes(c: &mut Criterion, kind: EngineUnderTest, filled: &Filled) {
     group.finish();
 }
 
-fn stores(c: &mut Criterion) {
+fn bench_stores(c: &mut Criterion) {
     for kind in EngineUnderTest::ALL {
-        let filled = Filled::new(kind);
-        reads(c, kind, &filled);
-        writes(c, kind, &filled);
+        let fixture = Fixture::new(kind);
+        bench_reads(c, kind, &fixture);
+        bench_writes(c, kind, &fixture);
     }
 }
 
@@ -138,16 +140,16 @@ criterion_group! {
         .sample_size(20)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(2));
-    targets = stores
+    targets = bench_stores
 }
 
 fn main() {
-    let wanted = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
-    if wanted.as_ref().is_none_or(|wanted| "refill".contains(&**wanted)) {
-        refill::print();
+    let filter = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
+    if filter.as_ref().is_none_or(|filter| "refill".contains(&**filter)) {
+        refill::run();
     }
-    if wanted.as_deref() == Some("opening") {
-        opening::print();
+    if filter.as_deref() == Some("opening") {
+        open_time::run();
     }
     benches();
     Criterion::default().configure_from_args().final_summary();

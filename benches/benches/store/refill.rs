@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mangrove_benches::{DIGEST_KEY, Disk, EngineUnderTest, dot, entry, open_store, overwritten, value};
+use mangrove_benches::{
+    DIGEST_KEY, EngineUnderTest, TempEngine, apply_overwrite, dot, entry, open_store, value,
+};
 use model::{Entry, Key, stored};
 use storage::{Batch, Flusher, Space, Store};
 
@@ -16,42 +18,44 @@ const VALUE_BYTES: usize = 64;
 const BATCH_KEYS: usize = 512;
 const ROUNDS: usize = 3;
 /// How often a client looks whether the store lets it write.
-const CLIENT_PAUSE: Duration = Duration::from_micros(200);
+const CLIENT_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-struct Run {
+struct RunResult {
     keys: u64,
-    took: Duration,
+    elapsed: Duration,
     /// Of the waits of a client that wants to write, while entries are merged.
-    waits: Vec<Duration>,
+    lock_waits: Vec<Duration>,
 }
 
 /// Prints, for each engine on disk, one line for each way, the median of some rounds taken in turns, and the ratio of the first two.
-pub fn print() {
-    [EngineUnderTest::Sled, EngineUnderTest::Fjall].into_iter().for_each(print_for);
+pub fn run() {
+    [EngineUnderTest::Sled, EngineUnderTest::Fjall].into_iter().for_each(run_engine);
 }
 
-fn print_for(engine: EngineUnderTest) {
-    let rows = rows(KEYS, |number| entry(dot(1 + number, 1), value(VALUE_BYTES)));
+fn run_engine(engine: EngineUnderTest) {
+    let rows = generate_rows(KEYS, |number| entry(dot(1 + number, 1), value(VALUE_BYTES)));
     let batches: Vec<Batch> = rows.chunks(BATCH_KEYS).map(engine_batch).collect();
-    let (mut alone, mut refilled, mut repaired) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut engine_runs, mut refill_runs, mut repair_runs) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        alone.push(engine_alone(engine, &batches));
-        let (refill, repair) = refill_and_repair(engine, &rows);
-        refilled.push(refill);
-        repaired.push(repair);
+        engine_runs.push(measure_raw_engine(engine, &batches));
+        let (refill, repair) = measure_refill_and_repair(engine, &rows);
+        refill_runs.push(refill);
+        repair_runs.push(repair);
     }
-    let (alone, refilled) =
-        (show(engine, "the engine alone", &mut alone), show(engine, "a wiped node refilled", &mut refilled));
-    show(engine, "keys repaired", &mut repaired);
+    let (engine_rate, refill_rate) = (
+        print_median(engine, "the engine alone", &mut engine_runs),
+        print_median(engine, "a wiped node refilled", &mut refill_runs),
+    );
+    print_median(engine, "keys repaired", &mut repair_runs);
     println!(
         "refill: {}: the store takes in {:.0} % of what the engine alone does",
         engine.name(),
-        100.0 * refilled / alone
+        100.0 * refill_rate / engine_rate
     );
 }
 
 /// 20-byte keys in token order.
-fn rows(keys: u64, entry: impl Fn(u64) -> Entry) -> Vec<(Key, Entry)> {
+fn generate_rows(keys: u64, entry: impl Fn(u64) -> Entry) -> Vec<(Key, Entry)> {
     let key = |number| Key::new(format!("user/{number:015}").into_bytes()).unwrap();
     let mut rows: Vec<_> = (0..keys).map(|number| (key(number), entry(number))).collect();
     rows.sort_by_cached_key(|(key, _)| key.token());
@@ -61,23 +65,23 @@ fn rows(keys: u64, entry: impl Fn(u64) -> Entry) -> Vec<(Key, Entry)> {
 /// What the store would write: names in key order, then records.
 fn engine_batch(rows: &[(Key, Entry)]) -> Batch {
     let mut batch = Batch::new();
-    let mut names: Vec<&[u8]> = rows.iter().map(|(key, _)| key.as_bytes()).collect();
-    names.sort_unstable();
-    for name in names {
-        batch.put(Space::KeyIndex, name, Bytes::new());
+    let mut index_keys: Vec<&[u8]> = rows.iter().map(|(key, _)| key.as_bytes()).collect();
+    index_keys.sort_unstable();
+    for index_key in index_keys {
+        batch.put(Space::KeyIndex, index_key, Bytes::new());
     }
     for (key, entry) in rows {
-        let at = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+        let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
         let record = [&entry.digest(key, &DIGEST_KEY).to_be_bytes()[..], &stored::encode(entry)].concat();
-        batch.put(Space::Entries, at, record);
+        batch.put(Space::Entries, storage_key, record);
     }
     batch
 }
 
-fn engine_alone(engine: EngineUnderTest, batches: &[Batch]) -> Run {
-    let Disk { engine, .. } = &engine.open();
+fn measure_raw_engine(engine: EngineUnderTest, batches: &[Batch]) -> RunResult {
+    let TempEngine { engine, .. } = &engine.open();
     let done = AtomicBool::new(false);
-    let began = Instant::now();
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
@@ -88,36 +92,36 @@ fn engine_alone(engine: EngineUnderTest, batches: &[Batch]) -> Run {
         done.store(true, Ordering::Relaxed);
     });
     engine.flush().unwrap();
-    Run { keys: KEYS, took: began.elapsed(), waits: Vec::new() }
+    RunResult { keys: KEYS, elapsed: started_at.elapsed(), lock_waits: Vec::new() }
 }
 
-fn refill_and_repair(engine: EngineUnderTest, rows: &[(Key, Entry)]) -> (Run, Run) {
-    let disk = engine.open();
-    let store = Arc::new(open_store(Arc::clone(&disk.engine)));
-    let refill = merge(&store, rows);
-    let newer = |(key, held): &(Key, Entry)| {
-        (key.clone(), overwritten(held.clone(), dot(1 << 30, 2), value(VALUE_BYTES)))
+fn measure_refill_and_repair(engine: EngineUnderTest, rows: &[(Key, Entry)]) -> (RunResult, RunResult) {
+    let temp_engine = engine.open();
+    let store = Arc::new(open_store(Arc::clone(&temp_engine.engine)));
+    let refill = measure_merge(&store, rows);
+    let newer = |(key, stored_entry): &(Key, Entry)| {
+        (key.clone(), apply_overwrite(stored_entry.clone(), dot(1 << 30, 2), value(VALUE_BYTES)))
     };
     let updated: Vec<_> = rows.iter().step_by((KEYS / UPDATED_KEYS) as usize).map(newer).collect();
-    (refill, merge(&store, &updated))
+    (refill, measure_merge(&store, &updated))
 }
 
 /// Merges while one flusher flushes and one client wants to write.
-fn merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> Run {
+fn measure_merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> RunResult {
     let flusher = Flusher::spawn(Arc::clone(store)).unwrap();
     let done = AtomicBool::new(false);
-    let began = Instant::now();
-    let waits = std::thread::scope(|scope| {
+    let started_at = Instant::now();
+    let lock_waits = std::thread::scope(|scope| {
         let client = scope.spawn(|| {
-            let mut waits = Vec::new();
+            let mut lock_waits = Vec::new();
             while !done.load(Ordering::Relaxed) {
-                let began = Instant::now();
+                let started_at = Instant::now();
                 // Waits for whoever is writing, as an update does.
-                let _number = store.last_seq();
-                waits.push(began.elapsed());
-                std::thread::sleep(CLIENT_PAUSE);
+                let _seq = store.last_seq();
+                lock_waits.push(started_at.elapsed());
+                std::thread::sleep(CLIENT_POLL_INTERVAL);
             }
-            waits
+            lock_waits
         });
         for batch in rows.chunks(BATCH_KEYS) {
             let seq = store.merge(batch).unwrap().seq;
@@ -127,23 +131,23 @@ fn merge(store: &Arc<Store>, rows: &[(Key, Entry)]) -> Run {
         client.join().unwrap()
     });
     store.flush().unwrap();
-    Run { keys: rows.len() as u64, took: began.elapsed(), waits }
+    RunResult { keys: rows.len() as u64, elapsed: started_at.elapsed(), lock_waits }
 }
 
-fn show(engine: EngineUnderTest, what: &str, runs: &mut [Run]) -> f64 {
-    runs.sort_by_key(|run| run.took);
-    let mut waits: Vec<Duration> = runs.iter().flat_map(|run| run.waits.iter().copied()).collect();
-    waits.sort_unstable();
-    let wait = match (waits.get(waits.len() * 99 / 100), waits.last()) {
+fn print_median(engine: EngineUnderTest, label: &str, runs: &mut [RunResult]) -> f64 {
+    runs.sort_by_key(|run| run.elapsed);
+    let mut lock_waits: Vec<Duration> = runs.iter().flat_map(|run| run.lock_waits.iter().copied()).collect();
+    lock_waits.sort_unstable();
+    let wait_summary = match (lock_waits.get(lock_waits.len() * 99 / 100), lock_waits.last()) {
         (Some(p99), Some(longest)) => {
             format!(", a client's write waits p99 {p99:.1?}, at most {longest:.1?}")
         }
         _ => String::new(),
     };
     let median = runs.get(runs.len() / 2).unwrap();
-    let rate = median.keys as f64 / median.took.as_secs_f64();
+    let rate = median.keys as f64 / median.elapsed.as_secs_f64();
     println!(
-        "refill: {}: {what}: {rate:.0} keys/s ({} keys, batches of {BATCH_KEYS}){wait}",
+        "refill: {}: {label}: {rate:.0} keys/s ({} keys, batches of {BATCH_KEYS}){wait_summary}",
         engine.name(),
         median.keys
     );

@@ -11,13 +11,15 @@ use client::{Client, RepairOutcome, RepairSession};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::data::{self, Data};
-use super::fill::{Write, fill};
-use super::measure::{Job, Kind, Measured, Members, Mix, Until, measure, per_second};
-use super::nodes::{self, Nodes, Place};
+use super::connection::Host;
+use super::dataset::{self, Dataset};
+use super::fill::{WriteSpec, fill};
+use super::measure::{
+    LoadSpec, Measurement, OperationMix, OperationStats, QuorumArgs, StopCondition, measure, per_second,
+};
+use super::nodes::{self, LocalCluster, WorkDir};
 use super::progress::Progress;
-use super::wire::Host;
-use super::{scenario, unless};
+use super::{run_until_interrupted, scenario};
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
@@ -30,7 +32,7 @@ pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
 /// and removes them at the end. Keys are written before anything is measured; on a cluster that is not its own
 /// they begin with bench/ and stay.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Load {
+pub(crate) struct LoadArgs {
     /// What is measured: requests, or the rows that other clusters are compared by (PUT rate, visible on all nodes,
     /// idle cost, catch-up, refill), or what three nodes give back after all keys were deleted or have expired, or what a
     /// thousand watches cost, or listings and batches (all but requests on own nodes only)
@@ -47,10 +49,10 @@ pub(crate) struct Load {
 
     /// What the requests are, by weight: put, get, delete
     #[arg(long, value_name = "MIX", default_value = "put=50,get=50")]
-    mix: Mix,
+    mix: OperationMix,
 
     #[command(flatten)]
-    members: Members,
+    quorums: QuorumArgs,
 
     /// Keys written before, among which requests choose evenly
     #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
@@ -134,7 +136,7 @@ pub(crate) enum Durability {
 }
 
 impl Durability {
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Fsync => "fsync",
             Self::Interval => "interval",
@@ -142,66 +144,92 @@ impl Durability {
     }
 }
 
-pub(crate) async fn run(arguments: Load, interrupted: impl Future<Output = ()>) -> Result<(), CliError> {
-    check(&arguments)?;
+pub(crate) async fn run(arguments: LoadArgs, interrupted: impl Future<Output = ()>) -> Result<(), CliError> {
+    validate(&arguments)?;
     if !arguments.endpoint.is_empty() {
-        return unless(interrupted, against(&arguments)).await;
+        return run_until_interrupted(interrupted, run_on_endpoints(&arguments)).await;
     }
-    let count = if arguments.with_repair { BESIDE_NODES } else { usize::from(arguments.nodes) };
+    let count = if arguments.with_repair { WITH_REPAIR_NODES } else { usize::from(arguments.nodes) };
     let count = match arguments.scenario {
         Scenario::Requests => count,
         Scenario::Watch | Scenario::Many => 1,
         _ => scenario::NODES,
     };
-    let needed =
-        nodes::bytes_needed(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
-    if let Some(warning) = nodes::check(arguments.dir.as_deref(), needed)? {
+    let disk_bytes =
+        nodes::estimate_disk_bytes(count as u64, arguments.keys, arguments.key_size, value_bytes(&arguments));
+    if let Some(warning) = nodes::check_work_dir(arguments.dir.as_deref(), disk_bytes)? {
         output::print_stderr(&warning);
     }
-    let mut nodes = Nodes::plan(count, Place::make(arguments.dir.as_deref())?)?;
-    let outcome = match arguments.scenario {
-        Scenario::Cluster => unless(interrupted, scenario::run(&mut nodes, &arguments.scenario())).await,
-        Scenario::Deletes => unless(interrupted, scenario::deletes(&mut nodes, &arguments.scenario())).await,
-        Scenario::Ttl => unless(interrupted, scenario::expiry(&mut nodes, &arguments.scenario())).await,
-        Scenario::Watch => unless(interrupted, scenario::watches(&mut nodes, &arguments.scenario())).await,
-        Scenario::Many => unless(interrupted, scenario::many(&mut nodes, &arguments.scenario())).await,
-        Scenario::Requests if arguments.with_repair => {
-            unless(interrupted, beside_repair(&mut nodes, &arguments)).await
+    let mut nodes = LocalCluster::new(count, WorkDir::create(arguments.dir.as_deref())?)?;
+    let result = match arguments.scenario {
+        Scenario::Cluster => {
+            run_until_interrupted(
+                interrupted,
+                scenario::run_cluster(&mut nodes, &arguments.scenario_config()),
+            )
+            .await
         }
-        Scenario::Requests => unless(interrupted, own(&mut nodes, &arguments)).await,
+        Scenario::Deletes => {
+            run_until_interrupted(
+                interrupted,
+                scenario::run_deletes(&mut nodes, &arguments.scenario_config()),
+            )
+            .await
+        }
+        Scenario::Ttl => {
+            run_until_interrupted(interrupted, scenario::run_expiry(&mut nodes, &arguments.scenario_config()))
+                .await
+        }
+        Scenario::Watch => {
+            run_until_interrupted(
+                interrupted,
+                scenario::run_watches(&mut nodes, &arguments.scenario_config()),
+            )
+            .await
+        }
+        Scenario::Many => {
+            run_until_interrupted(interrupted, scenario::run_bulk(&mut nodes, &arguments.scenario_config()))
+                .await
+        }
+        Scenario::Requests if arguments.with_repair => {
+            run_until_interrupted(interrupted, run_with_repair(&mut nodes, &arguments)).await
+        }
+        Scenario::Requests => {
+            run_until_interrupted(interrupted, run_on_local_cluster(&mut nodes, &arguments)).await
+        }
     };
-    nodes.end().await;
-    outcome
+    nodes.kill_all().await;
+    result
 }
 
 /// One line for what cannot be done, before anything is.
-fn check(arguments: &Load) -> Result<(), CliError> {
-    let refused = |text: String| Err(CliError::Refused(text));
-    let data = arguments.data();
+fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
+    let reject = |message: String| Err(CliError::Refused(message));
+    let dataset = arguments.dataset();
     if arguments.keys == 0 {
-        return refused("--keys is 0: requests need at least one key".to_owned());
+        return reject("--keys is 0: requests need at least one key".to_owned());
     }
-    let shortest = data.prefix.len() + data::KEY_BYTES_MIN;
-    if !(shortest..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
-        return refused(format!("--key-size wants {shortest} to {} bytes", model::KEY_BYTES_MAX));
+    let key_bytes_min = dataset.prefix.len() + dataset::KEY_BYTES_MIN;
+    if !(key_bytes_min..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
+        return reject(format!("--key-size wants {key_bytes_min} to {} bytes", model::KEY_BYTES_MAX));
     }
-    if arguments.keys > data.keys_max() {
-        return refused(format!("there are only {} keys of that size: choose fewer", data.keys_max()));
+    if arguments.keys > dataset.keys_max() {
+        return reject(format!("there are only {} keys of that size: choose fewer", dataset.keys_max()));
     }
     if arguments.value_size > VALUE_BYTES_MAX {
-        return refused(format!(
+        return reject(format!(
             "--value-size wants at most {VALUE_BYTES_MAX} bytes: nodes take no larger values"
         ));
     }
     if !arguments.endpoint.is_empty() {
         let scenario = arguments.scenario.to_possible_value();
         let scenario = scenario.as_ref().map_or("", |value| value.get_name());
-        for (wanted, flag) in [
+        for (is_set, flag) in [
             (arguments.with_repair, "--with-repair".to_owned()),
             (arguments.scenario != Scenario::Requests, format!("--scenario {scenario}")),
         ] {
-            if wanted {
-                return refused(format!(
+            if is_set {
+                return reject(format!(
                     "{flag} stops and starts nodes, which is only done to own ones: leave --endpoint and \
                      MANGROVE_ENDPOINTS away"
                 ));
@@ -211,14 +239,14 @@ fn check(arguments: &Load) -> Result<(), CliError> {
     Ok(())
 }
 
-fn value_bytes(arguments: &Load) -> usize {
+fn value_bytes(arguments: &LoadArgs) -> usize {
     usize::try_from(arguments.value_size).unwrap_or(usize::MAX)
 }
 
-impl Load {
-    fn data(&self) -> Data {
-        Data {
-            prefix: if self.endpoint.is_empty() { "" } else { data::PREFIX },
+impl LoadArgs {
+    fn dataset(&self) -> Dataset {
+        Dataset {
+            prefix: if self.endpoint.is_empty() { "" } else { dataset::KEY_PREFIX },
             key_bytes: self.key_size,
             value_bytes: value_bytes(self),
             seed: self.seed,
@@ -230,23 +258,23 @@ impl Load {
         self.threads.map_or((cores / 2).max(1), usize::from).min(usize::from(self.clients))
     }
 
-    fn job(&self, hosts: Vec<Arc<Host>>, rate: Option<u64>) -> Job {
-        Job {
+    fn load_spec(&self, hosts: Vec<Arc<Host>>, rate: Option<u64>) -> LoadSpec {
+        LoadSpec {
             hosts,
-            data: self.data(),
+            dataset: self.dataset(),
             keys: self.keys,
             mix: self.mix.clone(),
-            members: self.members,
+            quorums: self.quorums,
             clients: usize::from(self.clients),
             threads: self.threads(),
             rate,
-            until: Until::after(Duration::from_secs(self.seconds)),
+            stop_condition: StopCondition::after(Duration::from_secs(self.seconds)),
         }
     }
 
-    fn scenario(&self) -> scenario::Plan {
-        scenario::Plan {
-            data: self.data(),
+    fn scenario_config(&self) -> scenario::ScenarioConfig {
+        scenario::ScenarioConfig {
+            dataset: self.dataset(),
             keys: self.keys,
             clients: usize::from(self.clients),
             threads: self.threads(),
@@ -256,56 +284,57 @@ impl Load {
     }
 
     /// Writes the keys that requests choose from.
-    async fn prepare(&self, hosts: &[Arc<Host>]) -> Result<(), CliError> {
+    async fn preload_keys(&self, hosts: &[Arc<Host>]) -> Result<(), CliError> {
         let progress = Progress::new("writing keys", self.keys);
         let count = hosts.len() as u64;
-        let write = |number: u64| Write { node: (number % count) as usize, index: number, version: 0 };
-        fill(hosts, self.data(), self.keys, &write, usize::from(self.clients), &progress).await
+        let write_at =
+            |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+        fill(hosts, self.dataset(), self.keys, &write_at, usize::from(self.clients), &progress).await
     }
 
     /// Shows one measurement.
-    fn show(&self, phase: &Phase) -> Result<(), CliError> {
+    fn print_report(&self, phase: &PhaseReport) -> Result<(), CliError> {
         if self.json {
             output::print(output::json_line(&phase)?)
         } else {
-            output::print(phase.text(output::Screen::stdout()))
+            output::print(phase.to_text(output::Screen::stdout()))
         }
     }
 }
 
 /// The load on a cluster that runs already.
-async fn against(arguments: &Load) -> Result<(), CliError> {
+async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     let mut hosts = Vec::new();
-    for given in arguments.endpoint.iter().map(|given| given.trim()).filter(|given| !given.is_empty()) {
-        hosts.push(Arc::new(Host::find(given).await?));
+    for url in arguments.endpoint.iter().map(|url| url.trim()).filter(|url| !url.is_empty()) {
+        hosts.push(Arc::new(Host::resolve(url).await?));
     }
     if hosts.is_empty() {
         return Err(CliError::Refused(
             "--endpoint names no node: write one like http://127.0.0.1:7710".to_owned(),
         ));
     }
-    arguments.prepare(&hosts).await?;
-    let measured = measure(arguments.job(hosts, arguments.rate)).await?;
-    arguments.show(&Phase::new("load", &measured))
+    arguments.preload_keys(&hosts).await?;
+    let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
+    arguments.print_report(&PhaseReport::new("load", &measurement))
 }
 
 /// The load on nodes of its own.
-async fn own(nodes: &mut Nodes, arguments: &Load) -> Result<(), CliError> {
-    let settings = ["--durability".to_owned(), arguments.durability.word().to_owned()];
+async fn run_on_local_cluster(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
+    let flags = ["--durability".to_owned(), arguments.durability.as_str().to_owned()];
     let mut hosts = Vec::new();
     for index in 0..usize::from(arguments.nodes) {
-        nodes.start(index, &settings)?;
+        nodes.start(index, &flags)?;
         hosts.push(nodes.host(index)?);
         if index == 0 {
-            nodes.ready(0).await?;
+            nodes.wait_ready(0).await?;
         }
     }
     for index in 0..hosts.len() {
-        nodes.ready(index).await?;
+        nodes.wait_ready(index).await?;
     }
-    arguments.prepare(&hosts).await?;
-    let measured = measure(arguments.job(hosts, arguments.rate)).await?;
-    arguments.show(&Phase::new("load", &measured))
+    arguments.preload_keys(&hosts).await?;
+    let measurement = measure(arguments.load_spec(hosts, arguments.rate)).await?;
+    arguments.print_report(&PhaseReport::new("load", &measurement))
 }
 
 // The same load without and with a repair beside it, and with and without the governor.
@@ -313,138 +342,143 @@ async fn own(nodes: &mut Nodes, arguments: &Load) -> Result<(), CliError> {
 // The repair is the largest there is: a node that joins with nothing and is filled by the one that the load is on.
 
 /// The node under load; one filled without a load; one filled beside it; one without the governor.
-const BESIDE_NODES: usize = 4;
+const WITH_REPAIR_NODES: usize = 4;
 
 /// How often the repair is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest time that a fill without a load may take.
-const FILL_WITHIN: Duration = Duration::from_secs(900);
+const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// How long the first session may take to begin.
-const BEGIN_WITHIN: Duration = Duration::from_secs(60);
+const SESSION_START_TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn beside_repair(nodes: &mut Nodes, load: &Load) -> Result<(), CliError> {
-    nodes.start(0, &settings("on", load.durability))?;
-    nodes.ready(0).await?;
+async fn run_with_repair(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
+    nodes.start(0, &node_flags("on", arguments.durability))?;
+    nodes.wait_ready(0).await?;
     let hosts = vec![nodes.host(0)?];
-    load.prepare(&hosts).await?;
+    arguments.preload_keys(&hosts).await?;
 
-    let unhindered = filled_alone(nodes, load).await?;
-    output::print_stderr(&format!("repair alone: {unhindered:.0} entries a second"));
-    let rate = match load.rate {
+    let baseline_rate = measure_fill_without_load(nodes, arguments).await?;
+    output::print_stderr(&format!("repair alone: {baseline_rate:.0} entries a second"));
+    let rate = match arguments.rate {
         Some(rate) => rate,
         None => {
-            let fastest = measure(load.job(hosts.clone(), None)).await?;
-            load.show(&Phase::new("full speed, no repair", &fastest))?;
-            ((fastest.per_second() / 2.0) as u64).max(1)
+            let full_speed = measure(arguments.load_spec(hosts.clone(), None)).await?;
+            arguments.print_report(&PhaseReport::new("full speed, no repair", &full_speed))?;
+            ((full_speed.per_second() / 2.0) as u64).max(1)
         }
     };
-    let alone = measure(load.job(hosts.clone(), Some(rate))).await?;
-    load.show(&Phase::new("fixed rate, no repair", &alone))?;
+    let without_repair = measure(arguments.load_spec(hosts.clone(), Some(rate))).await?;
+    arguments.print_report(&PhaseReport::new("fixed rate, no repair", &without_repair))?;
     for (index, governor) in [(2, "on"), (3, "off")] {
         if governor == "off" {
             nodes.stop(0).await?;
-            nodes.start(0, &settings(governor, load.durability))?;
-            nodes.ready(0).await?;
+            nodes.start(0, &node_flags(governor, arguments.durability))?;
+            nodes.wait_ready(0).await?;
         }
-        let (measured, mut beside) = filled_beside(nodes, load, index, governor, rate).await?;
-        beside.of_unhindered = rounded(beside.entries_per_second / unhindered.max(1e-9));
+        let (measurement, mut repair_stats) =
+            measure_fill_under_load(nodes, arguments, index, governor, rate).await?;
+        repair_stats.of_unhindered =
+            round_to_hundredths(repair_stats.entries_per_second / baseline_rate.max(1e-9));
         let name = format!("fixed rate, repair, governor {governor}");
-        load.show(&Phase::new(&name, &measured).beside(beside))?;
+        arguments.print_report(&PhaseReport::new(&name, &measurement).with_repair(repair_stats))?;
         nodes.kill(index).await?;
     }
     Ok(())
 }
 
-fn settings(governor: &str, durability: Durability) -> Vec<String> {
-    let said = ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor, "--durability"];
-    let mut settings: Vec<String> = said.map(str::to_owned).to_vec();
-    settings.push(durability.word().to_owned());
-    settings
+fn node_flags(governor: &str, durability: Durability) -> Vec<String> {
+    let fixed_flags =
+        ["--anti-entropy", "off", "--rumors", "off", "--repair-governor", governor, "--durability"];
+    let mut flags: Vec<String> = fixed_flags.map(str::to_owned).to_vec();
+    flags.push(durability.as_str().to_owned());
+    flags
 }
 
 /// Entries a second of a fill without a load.
-async fn filled_alone(nodes: &mut Nodes, load: &Load) -> Result<f64, CliError> {
-    nodes.start(1, &settings("on", load.durability))?;
-    let control = nodes.host(0)?.remote()?;
+async fn measure_fill_without_load(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
+    nodes.start(1, &node_flags("on", arguments.durability))?;
+    let control_client = nodes.host(0)?.control_client()?;
     let name = nodes.name(1)?;
-    begun(&control, &name).await?;
-    let began = Instant::now();
-    while !begun(&control, &name).await?.iter().any(identical) {
-        if began.elapsed() > FILL_WITHIN {
-            return Err(CliError::Failed(format!("{name} was not filled within {FILL_WITHIN:?}")));
+    wait_for_sessions(&control_client, &name).await?;
+    let started_at = Instant::now();
+    while !wait_for_sessions(&control_client, &name).await?.iter().any(ended_identical) {
+        if started_at.elapsed() > FILL_TIMEOUT {
+            return Err(CliError::Failed(format!("{name} was not filled within {FILL_TIMEOUT:?}")));
         }
-        sleep(LOOK_EVERY).await;
+        sleep(REPAIR_POLL_INTERVAL).await;
     }
-    let sessions = begun(&control, &name).await?;
+    let sessions = wait_for_sessions(&control_client, &name).await?;
     let entries: u64 = sessions.iter().map(|session| session.sent).sum();
     let millis: u64 = sessions.iter().map(|session| session.elapsed_ms).sum();
     nodes.kill(1).await?;
     Ok(per_second(entries, Duration::from_millis(millis.max(1))))
 }
 
-fn identical(session: &RepairSession) -> bool {
+fn ended_identical(session: &RepairSession) -> bool {
     session.outcome == Some(RepairOutcome::Identical)
 }
 
 /// The sessions with this member, once there is one.
-async fn begun(control: &Client, peer: &str) -> Result<Vec<RepairSession>, CliError> {
-    let deadline = Instant::now() + BEGIN_WITHIN;
+async fn wait_for_sessions(control_client: &Client, peer: &str) -> Result<Vec<RepairSession>, CliError> {
+    let deadline = Instant::now() + SESSION_START_TIMEOUT;
     loop {
-        let mut sessions = control.repairs().await?.repairs;
+        let mut sessions = control_client.repairs().await?.repairs;
         sessions.retain(|session| session.peer == peer && session.sent + session.found > 0);
         if !sessions.is_empty() {
             return Ok(sessions);
         }
         if Instant::now() >= deadline {
-            return Err(CliError::Failed(format!("no repair with {peer} began within {BEGIN_WITHIN:?}")));
+            return Err(CliError::Failed(format!(
+                "no repair with {peer} began within {SESSION_START_TIMEOUT:?}"
+            )));
         }
         sleep(Duration::from_millis(2)).await;
     }
 }
 
 /// The load while a node is filled; both end with whichever is through first.
-async fn filled_beside(
-    nodes: &mut Nodes,
-    load: &Load,
+async fn measure_fill_under_load(
+    nodes: &mut LocalCluster,
+    arguments: &LoadArgs,
     index: usize,
     governor: &'static str,
     rate: u64,
-) -> Result<(Measured, Beside), CliError> {
-    nodes.start(index, &settings(governor, load.durability))?;
-    let (control, name) = (nodes.host(0)?.remote()?, nodes.name(index)?);
-    let before = totals(&begun(&control, &name).await?);
-    let job = load.job(vec![nodes.host(0)?], Some(rate));
-    let until = job.until.clone();
-    let began = Instant::now();
-    let watching = async {
+) -> Result<(Measurement, RepairStats), CliError> {
+    nodes.start(index, &node_flags(governor, arguments.durability))?;
+    let (control_client, name) = (nodes.host(0)?.control_client()?, nodes.name(index)?);
+    let before = sum_entries_and_bytes(&wait_for_sessions(&control_client, &name).await?);
+    let spec = arguments.load_spec(vec![nodes.host(0)?], Some(rate));
+    let stop_condition = spec.stop_condition.clone();
+    let started_at = Instant::now();
+    let monitor_repair = async {
         loop {
-            sleep(LOOK_EVERY).await;
-            let sessions = begun(&control, &name).await?;
-            let (now, ended) = (totals(&sessions), sessions.iter().any(identical));
-            if ended || until.is_stopped() || began.elapsed() >= until.time {
-                until.stop();
-                return Ok::<_, CliError>((now, began.elapsed(), ended));
+            sleep(REPAIR_POLL_INTERVAL).await;
+            let sessions = wait_for_sessions(&control_client, &name).await?;
+            let (current, ended) = (sum_entries_and_bytes(&sessions), sessions.iter().any(ended_identical));
+            if ended || stop_condition.is_stopped() || started_at.elapsed() >= stop_condition.duration {
+                stop_condition.stop();
+                return Ok::<_, CliError>((current, started_at.elapsed(), ended));
             }
         }
     };
-    let (measured, seen) = tokio::join!(measure(job), watching);
-    let (after, time, ended) = seen?;
+    let (measurement, repair_result) = tokio::join!(measure(spec), monitor_repair);
+    let (after, elapsed, ended) = repair_result?;
     let entries = after.0.saturating_sub(before.0);
-    let beside = Beside {
+    let repair_stats = RepairStats {
         governor,
         entries,
-        entries_per_second: rounded(per_second(entries, time)),
-        bytes_per_second: rounded(per_second(after.1.saturating_sub(before.1), time)),
+        entries_per_second: round_to_hundredths(per_second(entries, elapsed)),
+        bytes_per_second: round_to_hundredths(per_second(after.1.saturating_sub(before.1), elapsed)),
         of_unhindered: 0.0,
         ended,
     };
-    Ok((measured?, beside))
+    Ok((measurement?, repair_stats))
 }
 
 /// Entries sent and bytes of frames, over all of these sessions.
-fn totals(sessions: &[RepairSession]) -> (u64, u64) {
+fn sum_entries_and_bytes(sessions: &[RepairSession]) -> (u64, u64) {
     let entries = sessions.iter().map(|session| session.sent).sum();
     (entries, sessions.iter().map(RepairSession::bytes_total).sum())
 }
@@ -453,7 +487,7 @@ fn totals(sessions: &[RepairSession]) -> (u64, u64) {
 
 /// One measurement. The names are those of the JSON form.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Phase {
+struct PhaseReport {
     /// What was measured.
     phase: String,
     clients: usize,
@@ -472,15 +506,15 @@ struct Phase {
     failed: u64,
     /// Requests that were due and never sent; 0 without a rate.
     unsent: u64,
-    operations: BTreeMap<&'static str, Row>,
+    operations: BTreeMap<&'static str, OperationReport>,
     /// The repair beside it, where there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    repair: Option<Beside>,
+    repair: Option<RepairStats>,
 }
 
 /// One kind of request. Latencies in microseconds; with a rate they count from when a request was due.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Row {
+struct OperationReport {
     requests: u64,
     per_second: f64,
     mean_us: f64,
@@ -494,7 +528,7 @@ struct Row {
 
 /// A repair beside a load.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Beside {
+struct RepairStats {
     governor: &'static str,
     /// Entries that it brought over meanwhile.
     entries: u64,
@@ -506,77 +540,80 @@ struct Beside {
     ended: bool,
 }
 
-impl Row {
-    fn new(kind: &Kind, time: Duration) -> Self {
-        let latencies = &kind.latencies;
-        let at = |quantile: f64| if latencies.is_empty() { 0 } else { latencies.value_at_quantile(quantile) };
+impl OperationReport {
+    fn new(stats: &OperationStats, elapsed: Duration) -> Self {
+        let latencies = &stats.latencies;
+        let latency_at =
+            |quantile: f64| if latencies.is_empty() { 0 } else { latencies.value_at_quantile(quantile) };
         Self {
             requests: latencies.len(),
-            per_second: rounded(per_second(latencies.len(), time)),
-            mean_us: rounded(if latencies.is_empty() { 0.0 } else { latencies.mean() }),
-            p50_us: at(0.5),
-            p90_us: at(0.9),
-            p99_us: at(0.99),
-            p999_us: at(0.999),
-            max_us: at(1.0),
-            errors: kind.errors.clone(),
+            per_second: round_to_hundredths(per_second(latencies.len(), elapsed)),
+            mean_us: round_to_hundredths(if latencies.is_empty() { 0.0 } else { latencies.mean() }),
+            p50_us: latency_at(0.5),
+            p90_us: latency_at(0.9),
+            p99_us: latency_at(0.99),
+            p999_us: latency_at(0.999),
+            max_us: latency_at(1.0),
+            errors: stats.errors.clone(),
         }
     }
 
-    fn cells(&self, name: &str) -> Vec<TableCell> {
+    fn table_cells(&self, name: &str) -> Vec<TableCell> {
         let failed: u64 = self.errors.values().sum();
         let colour = if failed == 0 { Colour::Dim } else { Colour::Red };
         let errors = if failed == 0 {
             "-".to_owned()
         } else {
             let parts: Vec<String> =
-                self.errors.iter().map(|(kind, count)| format!("{kind}: {count}")).collect();
+                self.errors.iter().map(|(error, count)| format!("{error}: {count}")).collect();
             parts.join(", ")
         };
-        let times = [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];
-        let mut cells = vec![TableCell::plain(name), TableCell::plain(self.requests.to_string())];
-        cells.push(TableCell::coloured(Colour::Bold, format!("{:.0}", self.per_second)));
-        cells.extend(times.into_iter().map(|micros| TableCell::plain(millis(micros))));
-        cells.push(TableCell::coloured(colour, errors));
-        cells
+        let percentiles = [self.p50_us, self.p90_us, self.p99_us, self.p999_us, self.max_us];
+        let mut table_cells = vec![TableCell::plain(name), TableCell::plain(self.requests.to_string())];
+        table_cells.push(TableCell::coloured(Colour::Bold, format!("{:.0}", self.per_second)));
+        table_cells.extend(percentiles.into_iter().map(|micros| TableCell::plain(format_millis(micros))));
+        table_cells.push(TableCell::coloured(colour, errors));
+        table_cells
     }
 }
 
-impl Phase {
-    fn new(phase: &str, measured: &Measured) -> Self {
-        let (job, tally) = (&measured.job, &measured.tally);
-        let rows = tally.kinds().map(|(operation, kind)| (operation.word(), Row::new(kind, measured.time)));
+impl PhaseReport {
+    fn new(phase: &str, measurement: &Measurement) -> Self {
+        let (spec, stats) = (&measurement.spec, &measurement.stats);
+        let rows = stats.operations().map(|(operation, operation_stats)| {
+            (operation.as_str(), OperationReport::new(operation_stats, measurement.elapsed))
+        });
         Self {
             phase: phase.to_owned(),
-            clients: job.clients,
-            threads: job.threads,
-            mix: job.mix.to_string(),
-            rate: job.rate,
-            keys: job.keys,
-            key_size: job.data.key_bytes,
-            value_size: job.data.value_bytes,
-            seconds: rounded(measured.time.as_secs_f64()),
-            requests: tally.done(),
-            per_second: rounded(measured.per_second()),
-            failed: tally.failed(),
-            unsent: tally.unsent,
+            clients: spec.clients,
+            threads: spec.threads,
+            mix: spec.mix.to_string(),
+            rate: spec.rate,
+            keys: spec.keys,
+            key_size: spec.dataset.key_bytes,
+            value_size: spec.dataset.value_bytes,
+            seconds: round_to_hundredths(measurement.elapsed.as_secs_f64()),
+            requests: stats.succeeded(),
+            per_second: round_to_hundredths(measurement.per_second()),
+            failed: stats.failed(),
+            unsent: stats.unsent,
             operations: rows.collect(),
             repair: None,
         }
     }
 
-    fn beside(mut self, repair: Beside) -> Self {
+    fn with_repair(mut self, repair: RepairStats) -> Self {
         self.repair = Some(repair);
         self
     }
 
-    fn text(&self, screen: Screen) -> String {
-        let pace = match self.rate {
+    fn to_text(&self, screen: Screen) -> String {
+        let rate_label = match self.rate {
             Some(rate) => format!("{rate} requests a second asked for"),
             None => "at full speed".to_owned(),
         };
         let mut text = format!(
-            "{}: {} clients, {pace}, {:.1} s, {} keys of {} + {} bytes: {} requests a second\n",
+            "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} + {} bytes: {} requests a second\n",
             screen.paint(Colour::Bold, &self.phase),
             self.clients,
             self.seconds,
@@ -585,25 +622,25 @@ impl Phase {
             self.value_size,
             screen.paint(Colour::Bold, &format!("{:.0}", self.per_second)),
         );
-        let rows = self.operations.iter().map(|(name, row)| row.cells(name)).collect();
+        let rows = self.operations.iter().map(|(name, row)| row.table_cells(name)).collect();
         let header = ["ms", "requests", "a second", "p50", "p90", "p99", "p99.9", "max", "errors"];
         text.push_str(&screen.table(&header, rows));
         // The last few were due as the measurement ended.
         if self.unsent > self.requests / 100 {
-            let words =
+            let warning =
                 format!("{} requests were due and never sent: the nodes were too slow\n", self.unsent);
-            text.push_str(&screen.paint(Colour::Red, &words));
+            text.push_str(&screen.paint(Colour::Red, &warning));
         }
         if let Some(repair) = &self.repair {
-            text.push_str(&repair.text());
+            text.push_str(&repair.to_text());
         }
         text.push('\n');
         text
     }
 }
 
-impl Beside {
-    fn text(&self) -> String {
+impl RepairStats {
+    fn to_text(&self) -> String {
         format!(
             "repair beside it, governor {}: {:.0} entries a second, {}/s, {:.0} % of its rate alone{}\n",
             self.governor,
@@ -616,12 +653,12 @@ impl Beside {
 }
 
 /// Two digits behind the point: more is noise, and makes the output long.
-fn rounded(number: f64) -> f64 {
+fn round_to_hundredths(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
 /// Microseconds as milliseconds.
-fn millis(micros: u64) -> String {
+fn format_millis(micros: u64) -> String {
     format!("{:.2}", micros as f64 / 1000.0)
 }
 
@@ -630,23 +667,23 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::bench::data::Dice;
-    use crate::bench::measure::{Operation, Outcome, Tally};
-    use crate::bench::wire::Fault;
+    use crate::bench::connection::RequestError;
+    use crate::bench::dataset::SplitMix64;
+    use crate::bench::measure::{Operation, RequestOutcome, RequestStats};
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        load: Load,
+        args: LoadArgs,
     }
 
-    fn load(arguments: &[&str]) -> Load {
-        Line::try_parse_from(["load"].iter().chain(arguments)).unwrap().load
+    fn parse_args(arguments: &[&str]) -> LoadArgs {
+        TestCli::try_parse_from(["load"].iter().chain(arguments)).unwrap().args
     }
 
     #[test]
-    fn impossible_arguments_are_one_line_each() {
-        for (arguments, says) in [
+    fn rejects_invalid_arguments_with_one_line_errors() {
+        for (arguments, expected) in [
             (["--keys", "0"].as_slice(), "--keys is 0"),
             (&["--key-size", "7"], "--key-size wants 8 to 1024"),
             (&["--key-size", "1025"], "--key-size wants"),
@@ -655,51 +692,60 @@ mod tests {
             (&["--endpoint", "a:1", "--with-repair"], "--with-repair stops and starts nodes"),
             (&["--endpoint", "a:1", "--scenario", "cluster"], "--scenario cluster stops"),
         ] {
-            let error = check(&load(arguments)).unwrap_err();
+            let error = validate(&parse_args(arguments)).unwrap_err();
             let line = error.message().unwrap();
-            assert!(error.exit_code() == 2 && line.contains(says) && !line.contains('\n'), "{line}");
+            assert!(error.exit_code() == 2 && line.contains(expected) && !line.contains('\n'), "{line}");
         }
         for bad in
             [["--clients", "0"], ["--mix", "put"], ["--seconds", "0"], ["--rate", "0"], ["--durability", "x"]]
         {
-            assert!(Line::try_parse_from(["load"].iter().chain(&bad)).is_err(), "{bad:?}");
+            assert!(TestCli::try_parse_from(["load"].iter().chain(&bad)).is_err(), "{bad:?}");
         }
-        check(&load(&[])).unwrap();
+        validate(&parse_args(&[])).unwrap();
     }
 
     #[test]
-    fn a_mix_is_picked_by_weight() {
-        let mix: Mix = "put=1,get=3".parse().unwrap();
-        let mut dice = Dice::new(5);
-        let puts = (0..4_000).filter(|_| mix.pick(&mut dice) == Operation::Put).count();
+    fn mix_picks_operations_by_weight() {
+        let mix: OperationMix = "put=1,get=3".parse().unwrap();
+        let mut rng = SplitMix64::new(5);
+        let puts = (0..4_000).filter(|_| mix.pick(&mut rng) == Operation::Put).count();
         assert!((850..1150).contains(&puts), "{puts}");
         assert_eq!(mix.to_string(), "put=1,get=3");
         for bad in ["", "put", "put=x", "put=0", "put=1,put=2", "watch=1", "put=-1", "put=9999999999"] {
-            assert!(bad.parse::<Mix>().is_err(), "{bad}");
+            assert!(bad.parse::<OperationMix>().is_err(), "{bad}");
         }
     }
 
-    fn measured() -> Measured {
-        let mut tally = Tally::default();
+    fn sample_measurement() -> Measurement {
+        let mut stats = RequestStats::default();
         for millis in 1..=100 {
-            tally.note(Operation::Put, Outcome::Done, Duration::from_millis(millis));
-            tally.note(Operation::Get, Outcome::Done, Duration::from_micros(millis * 10));
+            stats.record(Operation::Put, RequestOutcome::Succeeded, Duration::from_millis(millis));
+            stats.record(Operation::Get, RequestOutcome::Succeeded, Duration::from_micros(millis * 10));
         }
-        let mut other = Tally::default();
-        other.note(Operation::Put, Outcome::Refused(503), Duration::ZERO);
-        other.note(Operation::Put, Outcome::Fault(Fault::Timeout), Duration::ZERO);
-        other.note(Operation::Put, Outcome::Refused(503), Duration::ZERO);
+        let mut other = RequestStats::default();
+        other.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
+        other.record(Operation::Put, RequestOutcome::Failed(RequestError::Timeout), Duration::ZERO);
+        other.record(Operation::Put, RequestOutcome::Rejected(503), Duration::ZERO);
         other.unsent = 7;
-        tally.add(other);
-        Measured { job: load(&[]).job(Vec::new(), Some(50)), tally, time: Duration::from_secs(4) }
+        stats.merge(other);
+        Measurement {
+            spec: parse_args(&[]).load_spec(Vec::new(), Some(50)),
+            stats,
+            elapsed: Duration::from_secs(4),
+        }
     }
 
     #[test]
-    fn rates_latencies_and_errors_are_shown_to_people() {
-        let mut phase =
-            Phase::new("load", &Measured { job: Job { threads: 1, ..measured().job }, ..measured() });
-        insta::assert_snapshot!(phase.text(output::Screen::PLAIN));
-        let beside = Beside {
+    fn reports_rates_latencies_and_errors() {
+        let mut phase = PhaseReport::new(
+            "load",
+            &Measurement {
+                spec: LoadSpec { threads: 1, ..sample_measurement().spec },
+                ..sample_measurement()
+            },
+        );
+        insta::assert_snapshot!(phase.to_text(output::Screen::PLAIN));
+        let repair_stats = RepairStats {
             governor: "on",
             entries: 400,
             entries_per_second: 100.0,
@@ -707,8 +753,8 @@ mod tests {
             of_unhindered: 0.25,
             ended: false,
         };
-        phase = phase.beside(beside);
-        assert!(phase.text(output::Screen::PLAIN).contains(
+        phase = phase.with_repair(repair_stats);
+        assert!(phase.to_text(output::Screen::PLAIN).contains(
             "repair beside it, governor on: 100 entries a second, 20.0 KiB/s, 25 % of its rate alone"
         ));
         insta::assert_snapshot!(output::json_line(&phase).unwrap());

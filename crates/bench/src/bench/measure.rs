@@ -17,35 +17,35 @@ use hdrhistogram::Histogram;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
-use super::data::{Data, Dice, mix};
-use super::wire::{Fault, Host, Wire};
+use super::connection::{Connection, Host, RequestError};
+use super::dataset::{Dataset, SplitMix64, mix64};
 use crate::error::CliError;
 
 /// What is to be measured.
 #[derive(Debug, Clone)]
-pub(crate) struct Job {
+pub(crate) struct LoadSpec {
     pub(crate) hosts: Vec<Arc<Host>>,
-    pub(crate) data: Data,
+    pub(crate) dataset: Dataset,
     pub(crate) keys: u64,
-    pub(crate) mix: Mix,
-    pub(crate) members: Members,
+    pub(crate) mix: OperationMix,
+    pub(crate) quorums: QuorumArgs,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
     /// Requests a second, or as many as there are answers.
     pub(crate) rate: Option<u64>,
-    pub(crate) until: Until,
+    pub(crate) stop_condition: StopCondition,
 }
 
 /// When a measurement ends: after a time, or earlier when it is told to.
 #[derive(Debug, Clone)]
-pub(crate) struct Until {
-    pub(crate) time: Duration,
+pub(crate) struct StopCondition {
+    pub(crate) duration: Duration,
     stopped: Arc<AtomicBool>,
 }
 
-impl Until {
-    pub(crate) fn after(time: Duration) -> Self {
-        Self { time, stopped: Arc::default() }
+impl StopCondition {
+    pub(crate) fn after(duration: Duration) -> Self {
+        Self { duration, stopped: Arc::default() }
     }
 
     /// Ends it now.
@@ -60,134 +60,150 @@ impl Until {
 
 /// What was measured.
 #[derive(Debug, Clone)]
-pub(crate) struct Measured {
-    pub(crate) job: Job,
-    pub(crate) tally: Tally,
+pub(crate) struct Measurement {
+    pub(crate) spec: LoadSpec,
+    pub(crate) stats: RequestStats,
     /// How long requests were sent.
-    pub(crate) time: Duration,
+    pub(crate) elapsed: Duration,
 }
 
-impl Measured {
+impl Measurement {
     /// Answered requests a second.
     pub(crate) fn per_second(&self) -> f64 {
-        per_second(self.tally.done(), self.time)
+        per_second(self.stats.succeeded(), self.elapsed)
     }
 }
 
 /// So many in such a time, a second.
-pub(crate) fn per_second(count: u64, time: Duration) -> f64 {
-    if time.is_zero() { 0.0 } else { count as f64 / time.as_secs_f64() }
+pub(crate) fn per_second(count: u64, elapsed: Duration) -> f64 {
+    if elapsed.is_zero() { 0.0 } else { count as f64 / elapsed.as_secs_f64() }
 }
 
 /// Runs a measurement. Where this is dropped early, its threads end at the next request.
-pub(crate) async fn measure(job: Job) -> Result<Measured, CliError> {
+pub(crate) async fn measure(spec: LoadSpec) -> Result<Measurement, CliError> {
     /// Stops the threads when nobody waits for them any more.
-    struct Guard(Until);
-    impl Drop for Guard {
+    struct StopOnDrop(StopCondition);
+    impl Drop for StopOnDrop {
         fn drop(&mut self) {
             self.0.stop();
         }
     }
-    let guard = Guard(job.until.clone());
+    let guard = StopOnDrop(spec.stop_condition.clone());
     let (sender, receiver) = tokio::sync::oneshot::channel();
-    let shared = job.clone();
+    let thread_spec = spec.clone();
     std::thread::spawn(move || {
         // Nobody waiting is no error: the measurement was given up.
-        let _ = sender.send(blocking(&shared));
+        let _ = sender.send(measure_blocking(&thread_spec));
     });
-    let outcome = receiver.await.map_err(|_| CliError::Failed("a client's thread ended".to_owned()))?;
+    let result = receiver.await.map_err(|_| CliError::Failed("a client's thread ended".to_owned()))?;
     drop(guard);
-    let (tally, time) = outcome?;
-    Ok(Measured { job, tally, time })
+    let (stats, elapsed) = result?;
+    Ok(Measurement { spec, stats, elapsed })
 }
 
-fn blocking(job: &Job) -> Result<(Tally, Duration), CliError> {
-    let began = Instant::now();
-    let tallies = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..job.threads).map(|thread| scope.spawn(move || all(job, thread))).collect();
+fn measure_blocking(spec: &LoadSpec) -> Result<(RequestStats, Duration), CliError> {
+    let started_at = Instant::now();
+    let thread_results = std::thread::scope(|scope| {
+        let threads: Vec<_> =
+            (0..spec.threads).map(|thread| scope.spawn(move || run_thread(spec, thread))).collect();
         threads.into_iter().map(|thread| thread.join()).collect::<Vec<_>>()
     });
-    let time = began.elapsed();
-    let mut all = Tally::default();
-    for tally in tallies {
-        let failed = || CliError::Failed("a client's thread ended".to_owned());
-        all.add(tally.map_err(|_| failed())?.map_err(|error| CliError::Failed(error.to_string()))?);
+    let elapsed = started_at.elapsed();
+    let mut total = RequestStats::default();
+    for thread_result in thread_results {
+        let thread_panicked = || CliError::Failed("a client's thread ended".to_owned());
+        total.merge(
+            thread_result
+                .map_err(|_| thread_panicked())?
+                .map_err(|error| CliError::Failed(error.to_string()))?,
+        );
     }
-    Ok((all, time))
+    Ok((total, elapsed))
 }
 
 // The clients of one thread: each sends a request, waits for its answer, and counts it.
 
 /// How long a client waits after a request that got no answer, so that a node that is gone is not asked a million
 /// times a second.
-const AFTER_FAULT: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// How often the end is looked for while nothing is due.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the clients of one thread to the end of the measurement.
-fn all(job: &Job, thread: usize) -> io::Result<Tally> {
+fn run_thread(spec: &LoadSpec, thread: usize) -> io::Result<RequestStats> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let numbers: Vec<usize> = (0..job.clients).filter(|number| number % job.threads == thread).collect();
-    let began = Instant::now();
-    let tally = RefCell::new(Tally::default());
-    let Some(rate) = job.rate else {
-        runtime.block_on(join_all(numbers.iter().map(|number| one(job, *number, began, None, &tally))));
-        return Ok(tally.into_inner());
+    let client_ids: Vec<usize> =
+        (0..spec.clients).filter(|client_id| client_id % spec.threads == thread).collect();
+    let started_at = Instant::now();
+    let stats = RefCell::new(RequestStats::default());
+    let Some(rate) = spec.rate else {
+        runtime.block_on(join_all(
+            client_ids.iter().map(|client_id| run_client(spec, *client_id, started_at, None, &stats)),
+        ));
+        return Ok(stats.into_inner());
     };
-    let share = rate as f64 * numbers.len() as f64 / job.clients.max(1) as f64;
-    let pace = Pace::new(Duration::from_secs_f64(1.0 / share.max(1e-3)));
+    let thread_rate = rate as f64 * client_ids.len() as f64 / spec.clients.max(1) as f64;
+    let pacer = Pacer::new(Duration::from_secs_f64(1.0 / thread_rate.max(1e-3)));
     std::thread::scope(|scope| {
-        scope.spawn(|| pace.run());
-        let clients = join_all(numbers.iter().map(|number| one(job, *number, began, Some(&pace), &tally)));
-        let ending = async {
-            while !over(job, began) {
-                sleep(LOOK_EVERY.min(job.until.time)).await;
+        scope.spawn(|| pacer.run());
+        let clients = join_all(
+            client_ids.iter().map(|client_id| run_client(spec, *client_id, started_at, Some(&pacer), &stats)),
+        );
+        let stop_pacer = async {
+            while !should_stop(spec, started_at) {
+                sleep(STOP_POLL_INTERVAL.min(spec.stop_condition.duration)).await;
             }
-            tally.borrow_mut().unsent += pace.end();
+            stats.borrow_mut().unsent += pacer.stop();
         };
-        runtime.block_on(async { tokio::join!(clients, ending) });
+        runtime.block_on(async { tokio::join!(clients, stop_pacer) });
     });
-    Ok(tally.into_inner())
+    Ok(stats.into_inner())
 }
 
-fn over(job: &Job, began: Instant) -> bool {
-    job.until.is_stopped() || began.elapsed() >= job.until.time
+fn should_stop(spec: &LoadSpec, started_at: Instant) -> bool {
+    spec.stop_condition.is_stopped() || started_at.elapsed() >= spec.stop_condition.duration
 }
 
-async fn one(job: &Job, number: usize, began: Instant, pace: Option<&Pace>, tally: &RefCell<Tally>) {
-    let Some(host) = job.hosts.get(number % job.hosts.len().max(1)) else { return };
-    let mut wire = Wire::new(host.clone());
-    let mut dice = Dice::new(mix(job.data.seed) ^ number as u64);
+async fn run_client(
+    spec: &LoadSpec,
+    client_id: usize,
+    started_at: Instant,
+    pacer: Option<&Pacer>,
+    stats: &RefCell<RequestStats>,
+) {
+    let Some(host) = spec.hosts.get(client_id % spec.hosts.len().max(1)) else { return };
+    let mut connection = Connection::new(host.clone());
+    let mut rng = SplitMix64::new(mix64(spec.dataset.seed) ^ client_id as u64);
     let (mut target, mut value) = (String::new(), Vec::new());
-    let absent_is_fine = job.mix.has(Operation::Delete);
-    while !over(job, began) {
-        let due = match pace {
+    let allow_not_found = spec.mix.contains(Operation::Delete);
+    while !should_stop(spec, started_at) {
+        let due_at = match pacer {
             None => Instant::now(),
-            Some(pace) => match pace.next().await {
-                Some(due) if due.duration_since(began) <= job.until.time => due,
+            Some(pacer) => match pacer.next_due().await {
+                Some(due_at) if due_at.duration_since(started_at) <= spec.stop_condition.duration => due_at,
                 _ => return,
             },
         };
-        let operation = job.mix.pick(&mut dice);
-        let index = dice.below(job.keys);
+        let operation = spec.mix.pick(&mut rng);
+        let index = rng.next_below(spec.keys);
         target.clear();
         target.push_str("/v1/kv/");
-        target.push_str(&job.data.key(index));
-        target.push_str(&job.members.query(operation));
+        target.push_str(&spec.dataset.key(index));
+        target.push_str(&spec.quorums.query_string(operation));
         value.clear();
         if operation == Operation::Put {
-            job.data.value(index, dice.next(), &mut value);
+            spec.dataset.write_value(index, rng.next_u64(), &mut value);
         }
-        let outcome = match wire.call(operation.method(), &target, &value).await {
-            Ok(reply) if reply.status < 300 => Outcome::Done,
-            Ok(reply) if reply.status == 404 && absent_is_fine => Outcome::Done,
-            Ok(reply) => Outcome::Refused(reply.status),
-            Err(fault) => Outcome::Fault(fault),
+        let outcome = match connection.request(operation.method(), &target, &value).await {
+            Ok(response) if response.status < 300 => RequestOutcome::Succeeded,
+            Ok(response) if response.status == 404 && allow_not_found => RequestOutcome::Succeeded,
+            Ok(response) => RequestOutcome::Rejected(response.status),
+            Err(request_error) => RequestOutcome::Failed(request_error),
         };
-        tally.borrow_mut().note(operation, outcome, due.elapsed());
-        if matches!(outcome, Outcome::Fault(_)) {
-            sleep(AFTER_FAULT).await;
+        stats.borrow_mut().record(operation, outcome, due_at.elapsed());
+        if matches!(outcome, RequestOutcome::Failed(_)) {
+            sleep(ERROR_BACKOFF).await;
         }
     }
 }
@@ -205,7 +221,7 @@ pub(crate) enum Operation {
 impl Operation {
     pub(crate) const ALL: [Self; 3] = [Self::Put, Self::Get, Self::Delete];
 
-    pub(crate) fn word(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Put => "put",
             Self::Get => "get",
@@ -224,7 +240,7 @@ impl Operation {
 
 /// How many members take part in each request
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct Members {
+pub(crate) struct QuorumArgs {
     /// How many members must have a write on disk: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     w: HowMany,
@@ -234,9 +250,9 @@ pub(crate) struct Members {
     r: HowMany,
 }
 
-impl Members {
+impl QuorumArgs {
     /// What a request's path is followed by.
-    fn query(self, operation: Operation) -> String {
+    fn query_string(self, operation: Operation) -> String {
         let (name, how_many) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
         if how_many == HowMany::default() { String::new() } else { format!("?{name}={how_many}") }
     }
@@ -244,7 +260,7 @@ impl Members {
 
 /// Requests by weight, such as `put=50,get=50`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mix {
+pub(crate) struct OperationMix {
     weights: Vec<(Operation, u64)>,
     total: u64,
 }
@@ -252,18 +268,18 @@ pub(crate) struct Mix {
 /// The largest weight of one operation.
 const WEIGHT_MAX: u64 = 1_000_000;
 
-impl Mix {
+impl OperationMix {
     /// Only this.
     pub(crate) fn only(operation: Operation) -> Self {
         Self { weights: vec![(operation, 1)], total: 1 }
     }
 
     /// Which request comes next.
-    pub(crate) fn pick(&self, dice: &mut Dice) -> Operation {
-        let mut at = dice.below(self.total);
+    pub(crate) fn pick(&self, rng: &mut SplitMix64) -> Operation {
+        let mut remaining = rng.next_below(self.total);
         for (operation, weight) in &self.weights {
-            match at.checked_sub(*weight) {
-                Some(rest) => at = rest,
+            match remaining.checked_sub(*weight) {
+                Some(rest) => remaining = rest,
                 None => return *operation,
             }
         }
@@ -271,36 +287,39 @@ impl Mix {
     }
 
     /// Whether this is part of it.
-    fn has(&self, operation: Operation) -> bool {
-        self.weights.iter().any(|(known, weight)| *known == operation && *weight > 0)
+    fn contains(&self, operation: Operation) -> bool {
+        self.weights.iter().any(|(candidate, weight)| *candidate == operation && *weight > 0)
     }
 }
 
-impl FromStr for Mix {
+impl FromStr for OperationMix {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no mix: write one like put=50,get=50 (of put, get and delete)");
+        let invalid = || format!("{text:?} is no mix: write one like put=50,get=50 (of put, get and delete)");
         let mut weights: Vec<(Operation, u64)> = Vec::new();
         for part in text.split(',') {
-            let (word, weight) = part.split_once('=').ok_or_else(wrong)?;
-            let known = Operation::ALL.into_iter().find(|operation| operation.word() == word.trim());
-            let operation = known.ok_or_else(wrong)?;
-            let weight: u64 = weight.trim().parse().map_err(|_| wrong())?;
+            let (name, weight) = part.split_once('=').ok_or_else(invalid)?;
+            let matched = Operation::ALL.into_iter().find(|operation| operation.as_str() == name.trim());
+            let operation = matched.ok_or_else(invalid)?;
+            let weight: u64 = weight.trim().parse().map_err(|_| invalid())?;
             if weight > WEIGHT_MAX || weights.iter().any(|(other, _)| *other == operation) {
-                return Err(wrong());
+                return Err(invalid());
             }
             weights.push((operation, weight));
         }
         let total = weights.iter().map(|(_, weight)| weight).sum();
-        if total == 0 { Err(wrong()) } else { Ok(Self { weights, total }) }
+        if total == 0 { Err(invalid()) } else { Ok(Self { weights, total }) }
     }
 }
 
-impl fmt::Display for Mix {
+impl fmt::Display for OperationMix {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parts: Vec<String> =
-            self.weights.iter().map(|(operation, weight)| format!("{}={weight}", operation.word())).collect();
+        let parts: Vec<String> = self
+            .weights
+            .iter()
+            .map(|(operation, weight)| format!("{}={weight}", operation.as_str()))
+            .collect();
         formatter.write_str(&parts.join(","))
     }
 }
@@ -319,141 +338,141 @@ const SLEEP_MAX: Duration = Duration::from_millis(20);
 
 /// Requests at even times, handed to whichever client is free.
 #[derive(Debug)]
-struct Pace {
-    began: Instant,
-    every: Duration,
-    due: Semaphore,
-    counted: AtomicU64,
-    given: AtomicU64,
+struct Pacer {
+    started_at: Instant,
+    interval: Duration,
+    due_permits: Semaphore,
+    scheduled: AtomicU64,
+    claimed: AtomicU64,
 }
 
-impl Pace {
+impl Pacer {
     /// One request every so often, from now on.
-    fn new(every: Duration) -> Self {
-        let (counted, given) = (AtomicU64::new(0), AtomicU64::new(0));
-        let every = every.max(Duration::from_nanos(100));
-        Self { began: Instant::now(), every, due: Semaphore::new(0), counted, given }
+    fn new(interval: Duration) -> Self {
+        let (scheduled, claimed) = (AtomicU64::new(0), AtomicU64::new(0));
+        let interval = interval.max(Duration::from_nanos(100));
+        Self { started_at: Instant::now(), interval, due_permits: Semaphore::new(0), scheduled, claimed }
     }
 
-    /// Counts what becomes due until [`Pace::end`]. Takes the thread.
+    /// Counts what becomes due until [`Pacer::stop`]. Takes the thread.
     fn run(&self) {
-        while !self.due.is_closed() {
-            let passed = self.began.elapsed().as_nanos() / self.every.as_nanos().max(1);
-            let passed = u64::try_from(passed).unwrap_or(u64::MAX);
-            let new = passed.saturating_sub(self.counted.swap(passed, Ordering::Relaxed));
-            let room = Semaphore::MAX_PERMITS.saturating_sub(self.due.available_permits());
-            self.due.add_permits(usize::try_from(new).unwrap_or(usize::MAX).min(room));
-            let next = self.moment(passed.saturating_add(1)).saturating_duration_since(Instant::now());
-            std::thread::sleep(next.clamp(SLEEP_MIN, SLEEP_MAX));
+        while !self.due_permits.is_closed() {
+            let due_count = self.started_at.elapsed().as_nanos() / self.interval.as_nanos().max(1);
+            let due_count = u64::try_from(due_count).unwrap_or(u64::MAX);
+            let newly_due = due_count.saturating_sub(self.scheduled.swap(due_count, Ordering::Relaxed));
+            let free_capacity = Semaphore::MAX_PERMITS.saturating_sub(self.due_permits.available_permits());
+            self.due_permits.add_permits(usize::try_from(newly_due).unwrap_or(usize::MAX).min(free_capacity));
+            let delay = self.due_time(due_count.saturating_add(1)).saturating_duration_since(Instant::now());
+            std::thread::sleep(delay.clamp(SLEEP_MIN, SLEEP_MAX));
         }
     }
 
-    fn moment(&self, number: u64) -> Instant {
-        let nanos = self.every.as_nanos().saturating_mul(u128::from(number));
-        self.began + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
+    fn due_time(&self, number: u64) -> Instant {
+        let nanos = self.interval.as_nanos().saturating_mul(u128::from(number));
+        self.started_at + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
     }
 
-    /// Waits until a request is due and gives back when that was; `None` once [`Pace::end`] was called.
-    async fn next(&self) -> Option<Instant> {
-        self.due.acquire().await.ok()?.forget();
-        Some(self.moment(self.given.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
+    /// Waits until a request is due and gives back when that was; `None` once [`Pacer::stop`] was called.
+    async fn next_due(&self) -> Option<Instant> {
+        self.due_permits.acquire().await.ok()?.forget();
+        Some(self.due_time(self.claimed.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
     }
 
     /// Nothing is due any more. Gives back how many requests were due and never sent.
-    fn end(&self) -> u64 {
-        self.due.close();
-        self.counted.load(Ordering::Relaxed).saturating_sub(self.given.load(Ordering::Relaxed))
+    fn stop(&self) -> u64 {
+        self.due_permits.close();
+        self.scheduled.load(Ordering::Relaxed).saturating_sub(self.claimed.load(Ordering::Relaxed))
     }
 }
 
 // What became of the requests: latencies of those that were answered, errors by kind.
 
 /// Latencies are kept in microseconds, to three digits, up to this.
-const MICROS_MAX: u64 = 120_000_000;
+const LATENCY_MICROS_MAX: u64 = 120_000_000;
 
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum RequestOutcome {
     /// Answered as asked.
-    Done,
+    Succeeded,
     /// Answered with this status instead.
-    Refused(u16),
+    Rejected(u16),
     /// Not answered.
-    Fault(Fault),
+    Failed(RequestError),
 }
 
 /// The requests of one kind.
 #[derive(Debug, Clone)]
-pub(crate) struct Kind {
+pub(crate) struct OperationStats {
     /// Latencies in microseconds, answered requests only.
     pub(crate) latencies: Histogram<u64>,
     /// Errors by kind: a status or a word.
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
-impl Kind {
+impl OperationStats {
     fn new() -> Option<Self> {
-        let latencies = Histogram::new_with_bounds(1, MICROS_MAX, 3).ok()?;
+        let latencies = Histogram::new_with_bounds(1, LATENCY_MICROS_MAX, 3).ok()?;
         Some(Self { latencies, errors: BTreeMap::new() })
     }
 }
 
 /// All requests.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Tally {
-    kinds: BTreeMap<Operation, Kind>,
+pub(crate) struct RequestStats {
+    by_operation: BTreeMap<Operation, OperationStats>,
     /// Requests that were due and never sent.
     pub(crate) unsent: u64,
 }
 
-impl Tally {
-    pub(crate) fn note(&mut self, operation: Operation, outcome: Outcome, took: Duration) {
-        let Some(kind) = self.kind(operation) else { return };
+impl RequestStats {
+    pub(crate) fn record(&mut self, operation: Operation, outcome: RequestOutcome, latency: Duration) {
+        let Some(operation_stats) = self.operation_mut(operation) else { return };
         let error = match outcome {
-            Outcome::Done => {
-                let micros = u64::try_from(took.as_micros()).unwrap_or(MICROS_MAX);
-                kind.latencies.saturating_record(micros.clamp(1, MICROS_MAX));
+            RequestOutcome::Succeeded => {
+                let micros = u64::try_from(latency.as_micros()).unwrap_or(LATENCY_MICROS_MAX);
+                operation_stats.latencies.saturating_record(micros.clamp(1, LATENCY_MICROS_MAX));
                 return;
             }
-            Outcome::Refused(status) => status.to_string(),
-            Outcome::Fault(fault) => fault.word().to_owned(),
+            RequestOutcome::Rejected(status) => status.to_string(),
+            RequestOutcome::Failed(request_error) => request_error.as_str().to_owned(),
         };
-        *kind.errors.entry(error).or_default() += 1;
+        *operation_stats.errors.entry(error).or_default() += 1;
     }
 
-    fn kind(&mut self, operation: Operation) -> Option<&mut Kind> {
-        match self.kinds.entry(operation) {
-            Entry::Occupied(known) => Some(known.into_mut()),
-            Entry::Vacant(new) => Some(new.insert(Kind::new()?)),
+    fn operation_mut(&mut self, operation: Operation) -> Option<&mut OperationStats> {
+        match self.by_operation.entry(operation) {
+            Entry::Occupied(occupied) => Some(occupied.into_mut()),
+            Entry::Vacant(vacant) => Some(vacant.insert(OperationStats::new()?)),
         }
     }
 
     /// Takes in what another counted.
-    pub(crate) fn add(&mut self, other: Self) {
+    pub(crate) fn merge(&mut self, other: Self) {
         self.unsent += other.unsent;
-        for (operation, theirs) in other.kinds {
-            let Some(ours) = self.kind(operation) else { continue };
+        for (operation, source) in other.by_operation {
+            let Some(target) = self.operation_mut(operation) else { continue };
             // The same bounds on both sides: nothing can be left out.
-            let _ = ours.latencies.add(&theirs.latencies);
-            for (error, count) in theirs.errors {
-                *ours.errors.entry(error).or_default() += count;
+            let _ = target.latencies.add(&source.latencies);
+            for (error, count) in source.errors {
+                *target.errors.entry(error).or_default() += count;
             }
         }
     }
 
     /// Each kind of request that there was.
-    pub(crate) fn kinds(&self) -> impl Iterator<Item = (Operation, &Kind)> {
-        self.kinds.iter().map(|(operation, kind)| (*operation, kind))
+    pub(crate) fn operations(&self) -> impl Iterator<Item = (Operation, &OperationStats)> {
+        self.by_operation.iter().map(|(operation, operation_stats)| (*operation, operation_stats))
     }
 
     /// How many requests were answered.
-    pub(crate) fn done(&self) -> u64 {
-        self.kinds.values().map(|kind| kind.latencies.len()).sum()
+    pub(crate) fn succeeded(&self) -> u64 {
+        self.by_operation.values().map(|operation_stats| operation_stats.latencies.len()).sum()
     }
 
     /// How many were not answered as asked.
     pub(crate) fn failed(&self) -> u64 {
-        self.kinds.values().flat_map(|kind| kind.errors.values()).sum()
+        self.by_operation.values().flat_map(|operation_stats| operation_stats.errors.values()).sum()
     }
 }
 
@@ -462,20 +481,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_due_while_nobody_asked_is_due_from_its_own_time() {
+    fn pacer_reports_scheduled_time_of_late_requests() {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let pace = Pace::new(Duration::from_millis(1));
+        let pacer = Pacer::new(Duration::from_millis(1));
         std::thread::scope(|scope| {
-            scope.spawn(|| pace.run());
+            scope.spawn(|| pacer.run());
             std::thread::sleep(Duration::from_millis(50));
             runtime.block_on(async {
                 // Due 49 ms ago or more, and the next one a millisecond later than it.
-                let first = pace.next().await.unwrap();
+                let first = pacer.next_due().await.unwrap();
                 assert!(first.elapsed() >= Duration::from_millis(45), "{:?}", first.elapsed());
-                assert_eq!(pace.next().await.unwrap() - first, Duration::from_millis(1));
+                assert_eq!(pacer.next_due().await.unwrap() - first, Duration::from_millis(1));
             });
-            assert!(pace.end() >= 40);
-            assert!(runtime.block_on(pace.next()).is_none());
+            assert!(pacer.stop() >= 40);
+            assert!(runtime.block_on(pacer.next_due()).is_none());
         });
     }
 }

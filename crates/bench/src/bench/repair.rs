@@ -12,14 +12,14 @@ use client::{Client, Liveness, RepairMethod, RepairOutcome, RepairSession};
 use command::explain::explain_write;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::report::{Cell, Row, Sample};
-use super::data::{self, Data, Dice, mix};
-use super::fill::{Write, fill};
+use self::report::{BenchCase, CaseResult, Sample};
+use super::connection::Host;
+use super::dataset::{self, Dataset, SplitMix64, mix64};
+use super::fill::{WriteSpec, fill};
 use super::load::VALUE_BYTES_MAX;
-use super::nodes::{self, Nodes, Place};
+use super::nodes::{self, LocalCluster, WorkDir};
 use super::progress::Progress;
-use super::wire::Host;
-use super::{same, unless};
+use super::{key_count_if_converged, run_until_interrupted};
 use crate::error::CliError;
 use crate::output::{self, Screen};
 
@@ -30,7 +30,7 @@ use crate::output::{self, Screen};
 /// counts only if all roots are equal afterwards. Times and bytes are the nodes' own (GET /v1/repairs), CPU is of
 /// all nodes.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct Repair {
+pub(crate) struct RepairArgs {
     /// How many keys every node holds before
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
@@ -111,35 +111,40 @@ pub(crate) struct Repair {
     plot: Option<PathBuf>,
 }
 
-pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>) -> Result<(), CliError> {
-    let plan = plan(&arguments)?;
+pub(crate) async fn run(
+    arguments: RepairArgs,
+    interrupted: impl Future<Output = ()>,
+) -> Result<(), CliError> {
+    let plan = build_plan(&arguments)?;
     let mut rows = Vec::new();
-    let outcome = if arguments.cluster.is_empty() {
-        if let Some(warning) = nodes::check(arguments.dir.as_deref(), plan.bytes_needed())? {
+    let result = if arguments.cluster.is_empty() {
+        if let Some(warning) = nodes::check_work_dir(arguments.dir.as_deref(), plan.estimate_disk_bytes())? {
             output::print_stderr(&warning);
         }
-        let mut nodes = Nodes::plan(plan.nodes, Place::make(arguments.dir.as_deref())?)?;
+        let mut nodes = LocalCluster::new(plan.nodes, WorkDir::create(arguments.dir.as_deref())?)?;
         if let Some(engine) = &arguments.engine {
-            nodes.with_setting("--engine", engine);
+            nodes.add_common_flag("--engine", engine);
         }
         if arguments.secret {
-            nodes.with_secret()?;
+            nodes.enable_secret()?;
         }
-        let mut show = |row: Row| report::each(&arguments, &mut rows, row);
-        let outcome = unless(interrupted, on_own_nodes(&mut nodes, &plan, &mut show)).await;
-        nodes.end().await;
-        outcome
+        let mut emit = |row: CaseResult| report::emit_row(&arguments, &mut rows, row);
+        let result =
+            run_until_interrupted(interrupted, run_on_local_cluster(&mut nodes, &plan, &mut emit)).await;
+        nodes.kill_all().await;
+        result
     } else {
-        let mut show = |row: Row| report::each(&arguments, &mut rows, row);
-        unless(interrupted, on_running_cluster(&arguments.cluster, &plan, &mut show)).await
+        let mut emit = |row: CaseResult| report::emit_row(&arguments, &mut rows, row);
+        run_until_interrupted(interrupted, run_on_external_cluster(&arguments.cluster, &plan, &mut emit))
+            .await
     };
     // What was measured before an error is shown all the same.
     if !arguments.json && !arguments.csv && !rows.is_empty() {
-        output::print(report::table(Screen::stdout(), &rows))?;
+        output::print(report::format_table(Screen::stdout(), &rows))?;
     }
-    outcome?;
+    result?;
     if let Some(path) = &arguments.plot {
-        std::fs::write(path, report::svg(&rows, &plan)).map_err(|error| {
+        std::fs::write(path, report::render_svg(&rows, &plan)).map_err(|error| {
             CliError::Failed(format!("the chart cannot be written to {}: {error}", path.display()))
         })?;
     }
@@ -149,10 +154,10 @@ pub(crate) async fn run(arguments: Repair, interrupted: impl Future<Output = ()>
 // What was asked for, checked before any work.
 
 /// How many keys differ where nobody says.
-const DIFFER: [u64; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
+const DEFAULT_DIFFERING: [u64; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
 
 const KEYS_MAX: u64 = 1_000_000_000;
-const NODES: std::ops::RangeInclusive<usize> = 2..=5;
+const NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 2..=5;
 const REPEAT_MAX: u64 = 1_000;
 
 /// The transport holds frames back for up to 5 s each way.
@@ -172,7 +177,7 @@ enum Method {
 impl Method {
     const ALL: [Self; 3] = [Self::Auto, Self::Tree, Self::Sketch];
 
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Auto => "auto",
             Self::Tree => "tree",
@@ -183,11 +188,11 @@ impl Method {
 
 /// All cells: each method with each round-trip time, shape and divergence.
 #[derive(Debug, Clone)]
-struct Plan {
-    data: Data,
+struct BenchPlan {
+    dataset: Dataset,
     keys: u64,
-    differ: Vec<u64>,
-    shapes: Vec<Shape>,
+    differing_counts: Vec<u64>,
+    shapes: Vec<DivergenceShape>,
     rtts: Vec<Duration>,
     methods: Vec<Method>,
     nodes: usize,
@@ -196,13 +201,14 @@ struct Plan {
     isolate: Option<Duration>,
 }
 
-impl Plan {
+impl BenchPlan {
     /// What own nodes may take on disk: the keys, and what every cell writes.
-    fn bytes_needed(&self) -> u64 {
-        let cells = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
-        let writes = self.differ.iter().sum::<u64>().saturating_mul(self.repeat).saturating_mul(cells);
+    fn estimate_disk_bytes(&self) -> u64 {
+        let case_count = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
+        let writes =
+            self.differing_counts.iter().sum::<u64>().saturating_mul(self.repeat).saturating_mul(case_count);
         let keys = self.keys.saturating_add(writes);
-        nodes::bytes_needed(self.nodes as u64, keys, self.data.key_bytes, self.data.value_bytes)
+        nodes::estimate_disk_bytes(self.nodes as u64, keys, self.dataset.key_bytes, self.dataset.value_bytes)
     }
 }
 
@@ -210,43 +216,44 @@ impl Plan {
 ///
 /// # Errors
 /// One line that says which of them cannot be and what to write instead.
-fn plan(arguments: &Repair) -> Result<Plan, CliError> {
-    checked(arguments).map_err(CliError::Refused)
+fn build_plan(arguments: &RepairArgs) -> Result<BenchPlan, CliError> {
+    parse_plan(arguments).map_err(CliError::Refused)
 }
 
-fn checked(arguments: &Repair) -> Result<Plan, String> {
+fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     if arguments.keys == 0 {
         return Err("--keys is 0: there has to be something to repair, 1 at least".into());
     }
     if arguments.keys > KEYS_MAX {
         return Err(format!("--keys is {} and can be {KEYS_MAX} at most", arguments.keys));
     }
-    if arguments.cluster.is_empty() && !NODES.contains(&arguments.nodes) {
+    if arguments.cluster.is_empty() && !NODE_COUNT_RANGE.contains(&arguments.nodes) {
         return Err(format!("--nodes is {} and wants 2 to 5: repair is between nodes", arguments.nodes));
     }
-    let differ = if arguments.differ.is_empty() {
-        DIFFER.into_iter().filter(|differ| *differ <= arguments.keys).collect()
+    let differing_counts = if arguments.differ.is_empty() {
+        DEFAULT_DIFFERING.into_iter().filter(|differing| *differing <= arguments.keys).collect()
     } else {
-        each(&arguments.differ, "--differ", |word| divergence(word, arguments.keys))?
+        parse_list(&arguments.differ, "--differ", |text| parse_differing(text, arguments.keys))?
     };
-    let named = |word: &str| Shape::ALL.into_iter().find(|shape| shape.word() == word);
-    let shapes = each(&arguments.shape, "--shape", |word| {
-        named(word).ok_or_else(|| format!("--shape is {word:?}: write random, cluster, missing or updated"))
+    let find_shape = |text: &str| DivergenceShape::ALL.into_iter().find(|shape| shape.as_str() == text);
+    let shapes = parse_list(&arguments.shape, "--shape", |text| {
+        find_shape(text)
+            .ok_or_else(|| format!("--shape is {text:?}: write random, cluster, missing or updated"))
     })?;
-    let named = |word: &str| Method::ALL.into_iter().find(|method| method.word() == word);
-    let methods = each(&arguments.method, "--method", |word| {
-        named(word).ok_or_else(|| format!("--method is {word:?}: write auto, tree or sketch"))
+    let find_method = |text: &str| Method::ALL.into_iter().find(|method| method.as_str() == text);
+    let methods = parse_list(&arguments.method, "--method", |text| {
+        find_method(text).ok_or_else(|| format!("--method is {text:?}: write auto, tree or sketch"))
     })?;
-    let rtts = each(&arguments.rtt, "--rtt", round_trip)?;
+    let rtts = parse_list(&arguments.rtt, "--rtt", parse_rtt)?;
     if arguments.repeat == 0 || arguments.repeat > REPEAT_MAX {
         return Err(format!("--repeat is {} and wants 1 to {REPEAT_MAX}", arguments.repeat));
     }
-    let isolate = arguments.isolate.as_deref().map(isolation).transpose()?;
-    places(arguments, &rtts, &methods)?;
-    Ok(Plan {
-        data: data(arguments, &differ)?,
+    let isolate = arguments.isolate.as_deref().map(parse_isolation).transpose()?;
+    validate_target_and_plot(arguments, &rtts, &methods)?;
+    Ok(BenchPlan {
+        dataset: build_dataset(arguments, &differing_counts)?,
         keys: arguments.keys,
-        differ,
+        differing_counts,
         shapes,
         rtts,
         methods,
@@ -258,35 +265,43 @@ fn checked(arguments: &Repair) -> Result<Plan, String> {
 }
 
 /// Each word of a list that has at least one.
-fn each<T>(words: &[String], flag: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
-    let values: Vec<T> = words.iter().map(|word| read(word.trim())).collect::<Result<_, _>>()?;
+fn parse_list<T>(
+    items: &[String],
+    flag: &str,
+    parse: impl Fn(&str) -> Result<T, String>,
+) -> Result<Vec<T>, String> {
+    let values: Vec<T> = items.iter().map(|text| parse(text.trim())).collect::<Result<_, _>>()?;
     if values.is_empty() { Err(format!("{flag} is empty")) } else { Ok(values) }
 }
 
-fn divergence(word: &str, keys: u64) -> Result<u64, String> {
+fn parse_differing(text: &str, keys: u64) -> Result<u64, String> {
     let number: u64 =
-        word.parse().map_err(|_| format!("--differ is {word:?}: write numbers of keys, like 0,100"))?;
+        text.parse().map_err(|_| format!("--differ is {text:?}: write numbers of keys, like 0,100"))?;
     if number > keys {
         return Err(format!("--differ is {number}, more than the --keys that there are ({keys})"));
     }
     Ok(number)
 }
 
-fn round_trip(word: &str) -> Result<Duration, String> {
-    let wrong = || format!("--rtt is {word:?}: write 0 or durations of up to {RTT_MAX:?}, like 50ms");
-    let time =
-        if word == "0" { Duration::ZERO } else { humantime::parse_duration(word).map_err(|_| wrong())? };
-    if time > RTT_MAX { Err(wrong()) } else { Ok(time) }
+fn parse_rtt(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("--rtt is {text:?}: write 0 or durations of up to {RTT_MAX:?}, like 50ms");
+    let duration =
+        if text == "0" { Duration::ZERO } else { humantime::parse_duration(text).map_err(|_| invalid())? };
+    if duration > RTT_MAX { Err(invalid()) } else { Ok(duration) }
 }
 
-fn isolation(word: &str) -> Result<Duration, String> {
-    let wrong = || format!("--isolate is {word:?}: write a duration from 1s to 10m");
-    let time = humantime::parse_duration(word.trim()).map_err(|_| wrong())?;
-    if (ISOLATE_MIN..=ISOLATE_MAX).contains(&time) { Ok(time) } else { Err(wrong()) }
+fn parse_isolation(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("--isolate is {text:?}: write a duration from 1s to 10m");
+    let duration = humantime::parse_duration(text.trim()).map_err(|_| invalid())?;
+    if (ISOLATE_MIN..=ISOLATE_MAX).contains(&duration) { Ok(duration) } else { Err(invalid()) }
 }
 
 /// Where it is measured, and where the chart goes.
-fn places(arguments: &Repair, rtts: &[Duration], methods: &[Method]) -> Result<(), String> {
+fn validate_target_and_plot(
+    arguments: &RepairArgs,
+    rtts: &[Duration],
+    methods: &[Method],
+) -> Result<(), String> {
     if arguments.cluster.is_empty() {
         if arguments.isolate.is_some() {
             return Err("--isolate goes with --cluster: own nodes are written to one by one".to_owned());
@@ -302,28 +317,29 @@ fn places(arguments: &Repair, rtts: &[Duration], methods: &[Method]) -> Result<(
         }
     }
     let Some(path) = &arguments.plot else { return Ok(()) };
-    output::check_writable(path).map_err(|why| format!("--plot is {}: {why}", path.display()))?;
+    output::check_writable(path).map_err(|reason| format!("--plot is {}: {reason}", path.display()))?;
     Ok(())
 }
 
-fn data(arguments: &Repair, differ: &[u64]) -> Result<Data, String> {
-    let data = Data {
-        prefix: if arguments.cluster.is_empty() { "" } else { data::PREFIX },
+fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dataset, String> {
+    let dataset = Dataset {
+        prefix: if arguments.cluster.is_empty() { "" } else { dataset::KEY_PREFIX },
         key_bytes: arguments.key_size,
         value_bytes: usize::try_from(arguments.value_size).unwrap_or(usize::MAX),
         seed: arguments.seed,
     };
-    let shortest = data.prefix.len() + data::KEY_BYTES_MIN;
-    if !(shortest..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
+    let key_bytes_min = dataset.prefix.len() + dataset::KEY_BYTES_MIN;
+    if !(key_bytes_min..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
         return Err(format!(
-            "--key-size is {} and wants {shortest} to {}",
+            "--key-size is {} and wants {key_bytes_min} to {}",
             arguments.key_size,
             model::KEY_BYTES_MAX
         ));
     }
-    let most = arguments.keys.saturating_add(differ.iter().sum::<u64>().saturating_mul(arguments.repeat));
+    let keys_needed =
+        arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
     // Neighbours in the tree are looked for among keys that are not used yet.
-    if most.saturating_mul(8) > data.keys_max() {
+    if keys_needed.saturating_mul(8) > dataset.keys_max() {
         return Err(format!(
             "there are too few keys of --key-size {}: choose longer ones",
             arguments.key_size
@@ -332,7 +348,7 @@ fn data(arguments: &Repair, differ: &[u64]) -> Result<Data, String> {
     if arguments.value_size > VALUE_BYTES_MAX {
         return Err(format!("--value-size is {} and can be {VALUE_BYTES_MAX} at most", arguments.value_size));
     }
-    Ok(data)
+    Ok(dataset)
 }
 
 // What other ways to repair would cost for the same keys: computed, not measured.
@@ -347,40 +363,40 @@ const HASH_BYTES: f64 = 20.0;
 /// Bytes to find what differs with fixed segments, on average over keys that differ anywhere: a root, the hashes of
 /// all buckets, those of the segments of each bucket that differs, and key and hash of each key in each segment
 /// that differs. Both sides compare, one side sends.
-fn fixed_segments(keys: u64, key_bytes: usize, differ: f64) -> f64 {
-    if differ < 1.0 {
+fn fixed_segment_tree_bytes(keys: u64, key_bytes: usize, differing: f64) -> f64 {
+    if differing < 1.0 {
         return HASH_BYTES;
     }
-    let touched = |of: f64| of * -f64::exp_m1(differ * f64::ln_1p(-1.0 / of));
-    let (buckets, segments) = (touched(BUCKETS), touched(SEGMENTS));
+    let expected_touched = |total: f64| total * -f64::exp_m1(differing * f64::ln_1p(-1.0 / total));
+    let (buckets, segments) = (expected_touched(BUCKETS), expected_touched(SEGMENTS));
     // A segment that differs holds one key that does, and of the others its share.
-    let in_segments = differ.max(segments) + segments * (keys as f64 - differ).max(0.0) / SEGMENTS;
-    HASH_BYTES * (1.0 + BUCKETS + buckets * BUCKETS) + in_segments * (key_bytes as f64 + HASH_BYTES)
+    let keys_in_segments = differing.max(segments) + segments * (keys as f64 - differing).max(0.0) / SEGMENTS;
+    HASH_BYTES * (1.0 + BUCKETS + buckets * BUCKETS) + keys_in_segments * (key_bytes as f64 + HASH_BYTES)
 }
 
 // How nodes come to differ: which key is written to which node.
 
 /// In what way nodes differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Shape {
+enum DivergenceShape {
     /// Half updated, a quarter missing on each side, anywhere.
     Random,
     /// The same, all within one range of tokens. Keys that begin alike lie as far apart as any others, because
     /// their places are hashes: neighbours in the tree are the nearest to a cluster that there can be.
-    Cluster,
+    ExternalCluster,
     /// All missing on every node but the first.
     Missing,
     /// All updated.
     Updated,
 }
 
-impl Shape {
-    const ALL: [Self; 4] = [Self::Random, Self::Cluster, Self::Missing, Self::Updated];
+impl DivergenceShape {
+    const ALL: [Self; 4] = [Self::Random, Self::ExternalCluster, Self::Missing, Self::Updated];
 
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Random => "random",
-            Self::Cluster => "cluster",
+            Self::ExternalCluster => "cluster",
             Self::Missing => "missing",
             Self::Updated => "updated",
         }
@@ -389,98 +405,114 @@ impl Shape {
 
 /// The keys that all nodes hold.
 #[derive(Debug, Clone)]
-struct Keys {
-    data: Data,
+struct KeySet {
+    dataset: Dataset,
     /// Their numbers, in an order that each choice changes.
-    held: Vec<u64>,
+    indices: Vec<u64>,
     /// The least number that was never used.
-    next: u64,
+    next_index: u64,
     /// The version of values written next.
     version: u64,
 }
 
 /// How many keys are looked at for each one wanted within a range, over what is expected.
-const PATIENCE: u64 = 64;
+const SEARCH_LIMIT_FACTOR: u64 = 64;
 
-impl Keys {
+impl KeySet {
     /// Keys 0 to `count`, version 0.
-    fn new(data: Data, count: u64) -> Self {
-        Self { data, held: (0..count).collect(), next: count, version: 0 }
+    fn new(dataset: Dataset, count: u64) -> Self {
+        Self { dataset, indices: (0..count).collect(), next_index: count, version: 0 }
     }
 
     fn count(&self) -> u64 {
-        self.held.len() as u64
+        self.indices.len() as u64
     }
 
     /// The writes that make `differ` keys differ between `nodes` nodes. Once nodes are repaired all hold them.
     /// The same calls give the same writes.
-    fn differ(&mut self, differ: u64, shape: Shape, nodes: usize) -> Result<Vec<Write>, CliError> {
+    fn diverge(
+        &mut self,
+        differing: u64,
+        shape: DivergenceShape,
+        nodes: usize,
+    ) -> Result<Vec<WriteSpec>, CliError> {
         self.version += 1;
         let created = match shape {
-            Shape::Random | Shape::Cluster => differ / 4 * 2,
-            Shape::Missing => differ,
-            Shape::Updated => 0,
+            DivergenceShape::Random | DivergenceShape::ExternalCluster => differing / 4 * 2,
+            DivergenceShape::Missing => differing,
+            DivergenceShape::Updated => 0,
         };
-        let updated = usize::try_from(differ - created).unwrap_or(usize::MAX).min(self.held.len());
-        let mut dice = Dice::new(mix(self.data.seed).wrapping_add(self.version));
-        let range = if shape == Shape::Cluster { Some(self.neighbours(updated, &mut dice)) } else { None };
+        let updated = usize::try_from(differing - created).unwrap_or(usize::MAX).min(self.indices.len());
+        let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.version));
+        let range = if shape == DivergenceShape::ExternalCluster {
+            Some(self.choose_adjacent(updated, &mut rng))
+        } else {
+            None
+        };
         if range.is_none() {
-            self.choose(updated, &mut dice);
+            self.choose_random(updated, &mut rng);
         }
         let version = self.version;
-        let mut writes: Vec<Write> = self
-            .held
+        let mut writes: Vec<WriteSpec> = self
+            .indices
             .iter()
             .take(updated)
             .map(|index| (*index, version))
             .enumerate()
-            .map(|(number, (index, version))| Write { node: number % nodes.max(1), index, version })
+            .map(|(number, (index, version))| WriteSpec {
+                node: number % nodes.max(1),
+                key_number: index,
+                version,
+            })
             .collect();
         for number in 0..created {
-            let node = if shape == Shape::Missing { 0 } else { (number % nodes.max(1) as u64) as usize };
-            let index = self.fresh(range)?;
-            writes.push(Write { node, index, version });
-            self.held.push(index);
+            let node =
+                if shape == DivergenceShape::Missing { 0 } else { (number % nodes.max(1) as u64) as usize };
+            let index = self.next_unused(range)?;
+            writes.push(WriteSpec { node, key_number: index, version });
+            self.indices.push(index);
         }
         // In no order: else one node would get all of its writes first.
-        for at in (1..writes.len()).rev() {
-            writes.swap(at, dice.below(at as u64 + 1) as usize);
+        for position in (1..writes.len()).rev() {
+            writes.swap(position, rng.next_below(position as u64 + 1) as usize);
         }
         Ok(writes)
     }
 
     /// Puts this many keys, chosen evenly, in front.
-    fn choose(&mut self, count: usize, dice: &mut Dice) {
-        for at in 0..count {
-            let other = at as u64 + dice.below((self.held.len() - at) as u64);
-            self.held.swap(at, other as usize);
+    fn choose_random(&mut self, count: usize, rng: &mut SplitMix64) {
+        for position in 0..count {
+            let other = position as u64 + rng.next_below((self.indices.len() - position) as u64);
+            self.indices.swap(position, other as usize);
         }
     }
 
     /// Puts this many neighbours in token order in front, and gives back the range of tokens around them.
-    fn neighbours(&mut self, count: usize, dice: &mut Dice) -> (u64, u64) {
-        let data = self.data;
-        self.held.sort_by_cached_key(|index| token(&data, *index));
-        let from = dice.below((self.held.len() - count) as u64 + 1) as usize;
-        self.held.rotate_left(from);
-        let at = |number: usize| self.held.get(number).map(|index| token(&data, *index));
+    fn choose_adjacent(&mut self, count: usize, rng: &mut SplitMix64) -> (u64, u64) {
+        let dataset = self.dataset;
+        self.indices.sort_by_cached_key(|index| token_of(&dataset, *index));
+        let offset = rng.next_below((self.indices.len() - count) as u64 + 1) as usize;
+        self.indices.rotate_left(offset);
+        let token_at = |number: usize| self.indices.get(number).map(|index| token_of(&dataset, *index));
         // Up to the next one; a range that would wrap around the end goes up to the end.
-        let first = at(0).unwrap_or(0);
-        let last = at(count).filter(|last| *last > first).unwrap_or(u64::MAX);
+        let first = token_at(0).unwrap_or(0);
+        let last = token_at(count).filter(|last| *last > first).unwrap_or(u64::MAX);
         (first, last)
     }
 
     /// A key that was never used, of a token within the range.
-    fn fresh(&mut self, range: Option<(u64, u64)>) -> Result<u64, CliError> {
+    fn next_unused(&mut self, range: Option<(u64, u64)>) -> Result<u64, CliError> {
         let Some((first, last)) = range else {
-            self.next += 1;
-            return Ok(self.next - 1);
+            self.next_index += 1;
+            return Ok(self.next_index - 1);
         };
-        let part = (last - first) as f64 / u64::MAX as f64;
-        let patience = (PATIENCE as f64 / part.max(1e-15)) as u64;
-        for index in self.next..self.next.saturating_add(patience).min(self.data.keys_max()) {
-            if (first..=last).contains(&token(&self.data, index)) {
-                self.next = index + 1;
+        let fraction = (last - first) as f64 / u64::MAX as f64;
+        let attempts_max = (SEARCH_LIMIT_FACTOR as f64 / fraction.max(1e-15)) as u64;
+        for index in
+            self.next_index..self.next_index.saturating_add(attempts_max).min(self.dataset.keys_max())
+        {
+            if (first..=last).contains(&token_of(&self.dataset, index)) {
+                self.next_index = index + 1;
                 return Ok(index);
             }
         }
@@ -488,54 +520,54 @@ impl Keys {
     }
 }
 
-fn token(data: &Data, index: u64) -> u64 {
-    model::Key::new(data.key(index)).map_or(0, |key| key.token().0)
+fn token_of(dataset: &Dataset, index: u64) -> u64 {
+    model::Key::new(dataset.key(index)).map_or(0, |key| key.token().0)
 }
 
 // One repair between two nodes, from being asked for to equal roots.
 
 /// Longest time for one repair. It may take several sessions.
-const REPAIR_WITHIN: Duration = Duration::from_secs(1800);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Between two looks at a session: at first short, since it may take a millisecond, then longer, since looking costs
 /// the node time that would count as repair's.
-const LOOK_FIRST: Duration = Duration::from_millis(2);
-const LOOK_MAX: Duration = Duration::from_millis(100);
+const SESSION_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
+const SESSION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 /// What a repair cost, all of its sessions and both directions together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct Costs {
+struct RepairCosts {
     sessions: u64,
     round_trips: u64,
-    found: u64,
-    bytes_find: u64,
-    bytes_names: u64,
-    bytes_total: u64,
-    bytes_ideal: u64,
-    wall: Duration,
+    differing_found: u64,
+    diff_bytes: u64,
+    offer_bytes: u64,
+    total_bytes: u64,
+    ideal_bytes: u64,
+    wall_time: Duration,
 }
 
-impl Costs {
+impl RepairCosts {
     fn add(&mut self, session: &RepairSession) {
         self.sessions += 1;
         self.round_trips += u64::from(session.round_trips);
-        self.found += session.found;
-        self.bytes_find += session.bytes_find;
-        self.bytes_names += session.bytes_names;
-        self.bytes_total += session.bytes_total();
-        self.bytes_ideal += session.bytes_ideal;
-        self.wall += Duration::from_micros(session.elapsed_us);
+        self.differing_found += session.found;
+        self.diff_bytes += session.bytes_find;
+        self.offer_bytes += session.bytes_names;
+        self.total_bytes += session.bytes_total();
+        self.ideal_bytes += session.bytes_ideal;
+        self.wall_time += Duration::from_micros(session.elapsed_us);
     }
 }
 
 /// The costs, and how what differed was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Repaired {
-    costs: Costs,
+struct RepairTotals {
+    costs: RepairCosts,
     methods: Vec<&'static str>,
 }
 
-impl Repaired {
+impl RepairTotals {
     fn add(&mut self, session: &RepairSession) {
         self.costs.add(session);
         if let Some(method) = session.method.map(RepairMethod::name)
@@ -547,25 +579,30 @@ impl Repaired {
 }
 
 /// Has a node repair itself with a member, and waits until a session has proven both identical.
-async fn repair(node: &Client, peer: &str, into: &mut Repaired) -> Result<(), CliError> {
-    let begun = node.repair(peer).await.map_err(explain_write)?;
-    let deadline = Instant::now() + REPAIR_WITHIN;
-    let mut pause = LOOK_FIRST;
+async fn repair_with_peer(node: &Client, peer: &str, totals: &mut RepairTotals) -> Result<(), CliError> {
+    let started = node.repair(peer).await.map_err(explain_write)?;
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
+    let mut poll_interval = SESSION_POLL_INTERVAL_MIN;
     loop {
-        sleep(pause).await;
-        pause = (pause * 2).min(LOOK_MAX);
+        sleep(poll_interval).await;
+        poll_interval = (poll_interval * 2).min(SESSION_POLL_INTERVAL_MAX);
         let mut sessions = node.repairs().await?.repairs;
-        sessions.retain(|session| session.peer == peer && session.started_ms >= begun.since_ms);
+        sessions.retain(|session| session.peer == peer && session.started_ms >= started.since_ms);
         if let Some(failed) = sessions.iter().find(|session| is_failure(session)) {
-            let why = failed.failure.as_deref().unwrap_or("it does not say why");
-            return Err(CliError::Failed(format!("a session with {peer} was given up: {why}")));
+            let reason = failed.failure.as_deref().unwrap_or("it does not say why");
+            return Err(CliError::Failed(format!("a session with {peer} was given up: {reason}")));
         }
         if sessions.iter().any(|session| session.outcome == Some(RepairOutcome::Identical)) {
-            sessions.iter().filter(|session| session.outcome.is_some()).for_each(|session| into.add(session));
+            sessions
+                .iter()
+                .filter(|session| session.outcome.is_some())
+                .for_each(|session| totals.add(session));
             return Ok(());
         }
         if Instant::now() >= deadline {
-            return Err(CliError::Failed(format!("a repair with {peer} took longer than {REPAIR_WITHIN:?}")));
+            return Err(CliError::Failed(format!(
+                "a repair with {peer} took longer than {REPAIR_TIMEOUT:?}"
+            )));
         }
     }
 }
@@ -581,38 +618,43 @@ fn is_failure(session: &RepairSession) -> bool {
 const ROUNDS_MAX: usize = 4;
 
 /// How long nodes may take to see each other.
-const SEEN_WITHIN: Duration = Duration::from_secs(60);
+const MEMBERS_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Between writing and measuring, so that what the writes left to do is done.
-const SETTLE: Duration = Duration::from_millis(1_500);
+const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
 
-type Show<'a> = &'a mut dyn FnMut(Row) -> Result<(), CliError>;
+type RowSink<'a> = &'a mut dyn FnMut(CaseResult) -> Result<(), CliError>;
 
 /// Measures all cells.
-async fn on_own_nodes(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    loaded(nodes, plan).await?;
-    let mut keys = Keys::new(plan.data, plan.keys);
-    let mut fresh = true;
+async fn run_on_local_cluster(
+    nodes: &mut LocalCluster,
+    plan: &BenchPlan,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    preload_keys(nodes, plan).await?;
+    let mut keys = KeySet::new(plan.dataset, plan.keys);
+    let mut is_first_run = true;
     for method in &plan.methods {
         for rtt in &plan.rtts {
-            let settings = settings(*method, *rtt, "fsync");
+            let flags = node_flags(*method, *rtt, "fsync");
             for index in 0..plan.nodes {
                 nodes.stop(index).await?;
             }
-            if fresh {
-                show(filled(nodes, plan, *method, *rtt, &settings).await?)?;
+            if is_first_run {
+                emit(measure_initial_fill(nodes, plan, *method, *rtt, &flags).await?)?;
             } else {
                 for index in 0..plan.nodes {
-                    nodes.start(index, &settings)?;
+                    nodes.start(index, &flags)?;
                 }
             }
-            fresh = false;
-            let controls = up(nodes, plan).await?;
+            is_first_run = false;
+            let control_clients = wait_all_ready(nodes, plan).await?;
             for shape in &plan.shapes {
-                for differ in &plan.differ {
-                    let cell = own_cell(plan, *differ, shape.word(), *method, *rtt);
-                    let samples = cell_measured(nodes, plan, &controls, &mut keys, (*differ, *shape)).await?;
-                    show(Row { cell, samples })?;
+                for differing in &plan.differing_counts {
+                    let case = local_case(plan, *differing, shape.as_str(), *method, *rtt);
+                    let samples =
+                        measure_case(nodes, plan, &control_clients, &mut keys, (*differing, *shape)).await?;
+                    emit(CaseResult { case, samples })?;
                 }
             }
         }
@@ -620,88 +662,97 @@ async fn on_own_nodes(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<
     Ok(())
 }
 
-fn own_cell(plan: &Plan, differ: u64, shape: &'static str, method: Method, rtt: Duration) -> Cell {
-    Cell {
+fn local_case(
+    plan: &BenchPlan,
+    differing: u64,
+    shape: &'static str,
+    method: Method,
+    rtt: Duration,
+) -> BenchCase {
+    BenchCase {
         keys: plan.keys,
-        differ,
+        differing,
         shape,
-        method: method.word(),
+        method: method.as_str(),
         nodes: plan.nodes,
         rtt: Some(rtt),
-        key_bytes: plan.data.key_bytes,
-        value_bytes: plan.data.value_bytes,
+        key_bytes: plan.dataset.key_bytes,
+        value_bytes: plan.dataset.value_bytes,
     }
 }
 
 /// Nothing but what is asked for: no sessions of their own, no rumors.
-fn settings(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
-    let one_way = format!("{}us", (rtt / 2).as_micros());
-    let said = [
+fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
+    let one_way_delay = format!("{}us", (rtt / 2).as_micros());
+    let pairs = [
         ["--anti-entropy", "off"],
         ["--rumors", "off"],
-        ["--repair-method", method.word()],
-        ["--transport-delay", &one_way],
+        ["--repair-method", method.as_str()],
+        ["--transport-delay", &one_way_delay],
         ["--durability", durability],
     ];
-    said.iter().flatten().map(|word| (*word).to_owned()).collect()
+    pairs.iter().flatten().map(|text| (*text).to_owned()).collect()
 }
 
 /// All keys by clients into the first node; nothing is measured, so it need not wait for the disk.
-async fn loaded(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    nodes.start(0, &settings(Method::Auto, Duration::ZERO, "interval"))?;
-    nodes.ready(0).await?;
+async fn preload_keys(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<(), CliError> {
+    nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
+    nodes.wait_ready(0).await?;
     let progress = Progress::new("writing keys", plan.keys);
-    let write = |number: u64| Write { node: 0, index: number, version: 0 };
-    fill(&[nodes.host(0)?], plan.data, plan.keys, &write, plan.clients, &progress).await
+    let write_at = |number: u64| WriteSpec { node: 0, key_number: number, version: 0 };
+    fill(&[nodes.host(0)?], plan.dataset, plan.keys, &write_at, plan.clients, &progress).await
 }
 
 /// The nodes without anything are filled: the repair of everything. The row is of the second node.
-async fn filled(
-    nodes: &mut Nodes,
-    plan: &Plan,
+async fn measure_initial_fill(
+    nodes: &mut LocalCluster,
+    plan: &BenchPlan,
     method: Method,
     rtt: Duration,
-    settings: &[String],
-) -> Result<Row, CliError> {
-    nodes.start(0, settings)?;
-    nodes.ready(0).await?;
-    sleep(SETTLE).await;
-    let (cpu, name) = (nodes.cpu(), nodes.name(1)?);
-    nodes.start(1, settings)?;
-    nodes.ready(1).await?;
+    flags: &[String],
+) -> Result<CaseResult, CliError> {
+    nodes.start(0, flags)?;
+    nodes.wait_ready(0).await?;
+    sleep(SETTLE_DELAY).await;
+    let (cpu_before, name) = (nodes.sample_cpu(), nodes.name(1)?);
+    nodes.start(1, flags)?;
+    nodes.wait_ready(1).await?;
     // The second node's whole life, and what the first one did meanwhile.
-    let used = nodes.cpu_since(&[cpu, vec![Default::default()]].concat());
-    let controls = vec![nodes.host(0)?.remote()?, nodes.host(1)?.remote()?];
-    let held = match same(&controls).await? {
-        Some(held) => held,
+    let cpu_time = nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat());
+    let control_clients = vec![nodes.host(0)?.control_client()?, nodes.host(1)?.control_client()?];
+    let key_count = match key_count_if_converged(&control_clients).await? {
+        Some(key_count) => key_count,
         None => return Err(CliError::Failed(format!("{name} is ready and does not hold what n1 holds"))),
     };
-    let sessions = match controls.last() {
-        Some(control) => control.repairs().await?.repairs,
+    let sessions = match control_clients.last() {
+        Some(control_client) => control_client.repairs().await?.repairs,
         None => Vec::new(),
     };
-    let mut repaired = Repaired::default();
-    sessions.iter().filter(|session| session.found + session.received > 0).for_each(|s| repaired.add(s));
-    let wall = repaired.costs.wall;
+    let mut totals = RepairTotals::default();
+    sessions
+        .iter()
+        .filter(|session| session.found + session.received > 0)
+        .for_each(|session| totals.add(session));
+    let wall_time = totals.costs.wall_time;
     for index in 2..plan.nodes {
-        nodes.start(index, settings)?;
-        nodes.ready(index).await?;
+        nodes.start(index, flags)?;
+        nodes.wait_ready(index).await?;
     }
-    let cell = own_cell(plan, plan.keys, "empty", method, rtt);
-    Ok(Row { cell, samples: vec![Sample { repaired, wall, cpu: Some(used), held }] })
+    let case = local_case(plan, plan.keys, "empty", method, rtt);
+    Ok(CaseResult { case, samples: vec![Sample { totals, wall_time, cpu: Some(cpu_time), key_count }] })
 }
 
 /// Waits until all nodes serve and see each other, and checks that they hold the same.
-async fn up(nodes: &mut Nodes, plan: &Plan) -> Result<Vec<Client>, CliError> {
-    let mut controls = Vec::new();
+async fn wait_all_ready(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
+    let mut control_clients = Vec::new();
     for index in 0..plan.nodes {
-        nodes.ready(index).await?;
-        controls.push(nodes.host(index)?.remote()?);
+        nodes.wait_ready(index).await?;
+        control_clients.push(nodes.host(index)?.control_client()?);
     }
-    let deadline = Instant::now() + SEEN_WITHIN;
-    for (index, control) in controls.iter().enumerate() {
+    let deadline = Instant::now() + MEMBERS_ALIVE_TIMEOUT;
+    for (index, control_client) in control_clients.iter().enumerate() {
         loop {
-            let members = control.cluster().await?.members;
+            let members = control_client.cluster().await?.members;
             let alive = members.iter().filter(|member| member.liveness == Liveness::Alive).count();
             if alive >= plan.nodes {
                 break;
@@ -712,161 +763,173 @@ async fn up(nodes: &mut Nodes, plan: &Plan) -> Result<Vec<Client>, CliError> {
             sleep(Duration::from_millis(50)).await;
         }
     }
-    if same(&controls).await?.is_none() {
+    if key_count_if_converged(&control_clients).await?.is_none() {
         return Err(CliError::Failed(
             "the nodes do not hold the same before anything is measured".to_owned(),
         ));
     }
-    Ok(controls)
+    Ok(control_clients)
 }
 
 /// All repeats of one cell. A repeat after which roots are not equal is an error, never a number.
-async fn cell_measured(
-    nodes: &Nodes,
-    plan: &Plan,
-    controls: &[Client],
-    keys: &mut Keys,
-    (differ, shape): (u64, Shape),
+async fn measure_case(
+    nodes: &LocalCluster,
+    plan: &BenchPlan,
+    control_clients: &[Client],
+    keys: &mut KeySet,
+    (differing, shape): (u64, DivergenceShape),
 ) -> Result<Vec<Sample>, CliError> {
     let mut samples = Vec::new();
     let hosts = (0..plan.nodes).map(|index| nodes.host(index)).collect::<Result<Vec<_>, _>>()?;
     for _ in 0..plan.repeat {
-        let held = keys.count();
-        let writes = keys.differ(differ, shape, plan.nodes)?;
-        let progress = Progress::new(format!("making {differ} keys differ"), writes.len() as u64);
-        let nothing = Write { node: 0, index: 0, version: 0 };
-        let write = |number: u64| writes.get(number as usize).copied().unwrap_or(nothing);
-        fill(&hosts, plan.data, writes.len() as u64, &write, plan.clients, &progress).await?;
+        let key_count = keys.count();
+        let writes = keys.diverge(differing, shape, plan.nodes)?;
+        let progress = Progress::new(format!("making {differing} keys differ"), writes.len() as u64);
+        let placeholder = WriteSpec { node: 0, key_number: 0, version: 0 };
+        let write_at = |number: u64| writes.get(number as usize).copied().unwrap_or(placeholder);
+        fill(&hosts, plan.dataset, writes.len() as u64, &write_at, plan.clients, &progress).await?;
         drop(progress);
-        sleep(SETTLE).await;
-        let cpu = nodes.cpu();
-        let repaired = repaired(nodes, plan, controls).await?;
-        let used = nodes.cpu_since(&cpu);
-        let equal = same(controls).await?;
-        if equal != Some(keys.count()) {
+        sleep(SETTLE_DELAY).await;
+        let cpu_before = nodes.sample_cpu();
+        let totals = repair_until_converged(nodes, plan, control_clients).await?;
+        let cpu_time = nodes.cpu_time_since(&cpu_before);
+        let converged_keys = key_count_if_converged(control_clients).await?;
+        if converged_keys != Some(keys.count()) {
             return Err(CliError::Failed(format!(
-                "{differ} keys differed and the nodes did not become equal with {} keys: {equal:?}",
+                "{differing} keys differed and the nodes did not become equal with {} keys: {converged_keys:?}",
                 keys.count()
             )));
         }
-        samples.push(Sample { wall: repaired.costs.wall, repaired, cpu: Some(used), held });
+        samples.push(Sample { wall_time: totals.costs.wall_time, totals, cpu: Some(cpu_time), key_count });
     }
     Ok(samples)
 }
 
 /// Rounds of repairs between the first node and each other one, until all roots are equal.
-async fn repaired(nodes: &Nodes, plan: &Plan, controls: &[Client]) -> Result<Repaired, CliError> {
-    let mut total = Repaired::default();
+async fn repair_until_converged(
+    nodes: &LocalCluster,
+    plan: &BenchPlan,
+    control_clients: &[Client],
+) -> Result<RepairTotals, CliError> {
+    let mut totals = RepairTotals::default();
     for round in 0..ROUNDS_MAX {
-        if round > 0 && same(controls).await?.is_some() {
+        if round > 0 && key_count_if_converged(control_clients).await?.is_some() {
             break;
         }
         for index in 1..plan.nodes {
             let name = nodes.name(index)?;
-            if let Some(first) = controls.first() {
-                repair(first, &name, &mut total).await?;
+            if let Some(first) = control_clients.first() {
+                repair_with_peer(first, &name, &mut totals).await?;
             }
         }
     }
-    Ok(total)
+    Ok(totals)
 }
 
 // The measurement on a cluster that runs already: one member is held apart, the two sides are written to, and
 // their becoming equal again is timed from outside.
 
 /// How long the nodes may take to answer at all, and to hold the same before anything is measured.
-const READY_WITHIN: Duration = Duration::from_secs(60);
-const SAME_WITHIN: Duration = Duration::from_secs(900);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Between two lines that say what is waited for.
-const SAY_EVERY: Duration = Duration::from_secs(8);
+const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(8);
 
 /// How often roots are asked for; the times measured are as exact as this.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The least time apart: that much is needed for the others to notice.
-const APART_MIN: Duration = Duration::from_secs(8);
+const DEFAULT_ISOLATION_MIN: Duration = Duration::from_secs(8);
 
 /// Measures all cells.
-async fn on_running_cluster(urls: &[String], plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
+async fn run_on_external_cluster(
+    urls: &[String],
+    plan: &BenchPlan,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     for url in urls {
-        hosts.push(Arc::new(Host::find(url.trim()).await?));
+        hosts.push(Arc::new(Host::resolve(url.trim()).await?));
     }
-    let controls: Vec<Client> = hosts.iter().map(|host| host.remote()).collect::<Result<_, _>>()?;
-    wait_same(&controls, READY_WITHIN).await?;
-    may_drill(&hosts, &controls).await?;
+    let control_clients: Vec<Client> =
+        hosts.iter().map(|host| host.control_client()).collect::<Result<_, _>>()?;
+    wait_converged(&control_clients, READY_TIMEOUT).await?;
+    ensure_drills_allowed(&hosts, &control_clients).await?;
     let progress = Progress::new("writing keys", plan.keys);
     let count = hosts.len() as u64;
-    let write = |number: u64| Write { node: (number % count) as usize, index: number, version: 0 };
-    let began = Instant::now();
-    fill(&hosts, plan.data, plan.keys, &write, plan.clients, &progress).await?;
-    let rate = plan.keys as f64 / began.elapsed().as_secs_f64().max(1e-3);
+    let write_at =
+        |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+    let started_at = Instant::now();
+    fill(&hosts, plan.dataset, plan.keys, &write_at, plan.clients, &progress).await?;
+    let rate = plan.keys as f64 / started_at.elapsed().as_secs_f64().max(1e-3);
     drop(progress);
-    wait_same(&controls, SAME_WITHIN).await?;
-    let mut keys = Keys::new(plan.data, plan.keys);
+    wait_converged(&control_clients, CONVERGENCE_TIMEOUT).await?;
+    let mut keys = KeySet::new(plan.dataset, plan.keys);
     for shape in &plan.shapes {
-        for differ in &plan.differ {
+        for differing in &plan.differing_counts {
             let mut samples = Vec::new();
             for _ in 0..plan.repeat {
-                let apart = plan.isolate.unwrap_or_else(|| apart(*differ, rate));
-                let cluster = Cluster { hosts: &hosts, controls: &controls, plan };
-                samples.push(cluster.measured(&mut keys, *differ, *shape, apart).await?);
+                let isolation_time =
+                    plan.isolate.unwrap_or_else(|| estimate_isolation_time(*differing, rate));
+                let cluster = ExternalCluster { hosts: &hosts, control_clients: &control_clients, plan };
+                samples.push(cluster.measure_partition(&mut keys, *differing, *shape, isolation_time).await?);
             }
-            show(Row { cell: cluster_cell(plan, hosts.len(), *differ, *shape), samples })?;
+            emit(CaseResult { case: external_case(plan, hosts.len(), *differing, *shape), samples })?;
         }
     }
     Ok(())
 }
 
 /// Long enough for the writes at a quarter of the rate at which the cluster took the first ones.
-fn apart(differ: u64, rate: f64) -> Duration {
-    let writing = Duration::from_secs_f64((differ as f64 * 4.0 / rate.max(1.0)).min(600.0));
-    (APART_MIN + writing).min(ISOLATE_MAX)
+fn estimate_isolation_time(differing: u64, rate: f64) -> Duration {
+    let write_time = Duration::from_secs_f64((differing as f64 * 4.0 / rate.max(1.0)).min(600.0));
+    (DEFAULT_ISOLATION_MIN + write_time).min(ISOLATE_MAX)
 }
 
-fn cluster_cell(plan: &Plan, nodes: usize, differ: u64, shape: Shape) -> Cell {
-    Cell {
+fn external_case(plan: &BenchPlan, nodes: usize, differing: u64, shape: DivergenceShape) -> BenchCase {
+    BenchCase {
         keys: plan.keys,
-        differ,
-        shape: shape.word(),
+        differing,
+        shape: shape.as_str(),
         method: "auto",
         nodes,
         rtt: None,
-        key_bytes: plan.data.key_bytes,
-        value_bytes: plan.data.value_bytes,
+        key_bytes: plan.dataset.key_bytes,
+        value_bytes: plan.dataset.value_bytes,
     }
 }
 
 /// Waits until all nodes answer and show the same root; says what it waits for, now and then.
-async fn wait_same(controls: &[Client], within: Duration) -> Result<(), CliError> {
-    let deadline = Instant::now() + within;
-    let mut say_at = Instant::now() + SAY_EVERY / 4;
+async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result<(), CliError> {
+    let deadline = Instant::now() + timeout;
+    let mut next_log_at = Instant::now() + WAIT_LOG_INTERVAL / 4;
     loop {
-        let outcome = same(controls).await;
-        if matches!(outcome, Ok(Some(_))) {
+        let result = key_count_if_converged(control_clients).await;
+        if matches!(result, Ok(Some(_))) {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let unequal = || CliError::Failed(format!("the nodes do not hold the same after {within:?}"));
-            return Err(outcome.err().unwrap_or_else(unequal));
+            let timeout_error =
+                || CliError::Failed(format!("the nodes do not hold the same after {timeout:?}"));
+            return Err(result.err().unwrap_or_else(timeout_error));
         }
-        if Instant::now() >= say_at {
-            say_at += SAY_EVERY;
-            let left = deadline.duration_since(Instant::now()).as_secs();
-            let why = match &outcome {
+        if Instant::now() >= next_log_at {
+            next_log_at += WAIT_LOG_INTERVAL;
+            let remaining = deadline.duration_since(Instant::now()).as_secs();
+            let reason = match &result {
                 Err(error) => error.message().unwrap_or_default(),
                 Ok(_) => "they do not hold the same yet".to_owned(),
             };
-            output::print_stderr(&format!("waiting for the nodes, for up to {left} s more: {why}"));
+            output::print_stderr(&format!("waiting for the nodes, for up to {remaining} s more: {reason}"));
         }
         sleep(Duration::from_millis(200)).await;
     }
 }
 
 /// Asks the member that will be held apart whether it lets itself be, before a million keys are written.
-async fn may_drill(hosts: &[Arc<Host>], controls: &[Client]) -> Result<(), CliError> {
-    let (Some(host), Some(last)) = (hosts.last(), controls.last()) else { return Ok(()) };
+async fn ensure_drills_allowed(hosts: &[Arc<Host>], control_clients: &[Client]) -> Result<(), CliError> {
+    let (Some(host), Some(last)) = (hosts.last(), control_clients.last()) else { return Ok(()) };
     if last.drills().await?.allowed {
         return Ok(());
     }
@@ -876,65 +939,67 @@ async fn may_drill(hosts: &[Arc<Host>], controls: &[Client]) -> Result<(), CliEr
     )))
 }
 
-struct Cluster<'a> {
+struct ExternalCluster<'a> {
     hosts: &'a [Arc<Host>],
-    controls: &'a [Client],
-    plan: &'a Plan,
+    control_clients: &'a [Client],
+    plan: &'a BenchPlan,
 }
 
-impl Cluster<'_> {
+impl ExternalCluster<'_> {
     /// Holds the last member apart, makes it and the first differ, and times how they become equal.
-    async fn measured(
+    async fn measure_partition(
         self,
-        keys: &mut Keys,
-        differ: u64,
-        shape: Shape,
-        apart: Duration,
+        keys: &mut KeySet,
+        differing: u64,
+        shape: DivergenceShape,
+        isolation_time: Duration,
     ) -> Result<Sample, CliError> {
-        let (held, writes) = (keys.count(), keys.differ(differ, shape, 2)?);
+        let (key_count, writes) = (keys.count(), keys.diverge(differing, shape, 2)?);
         let sides: Vec<Arc<Host>> =
             self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
-        let Some(last) = self.controls.last() else {
+        let Some(last) = self.control_clients.last() else {
             return Err(CliError::Failed("there is no node to hold apart".to_owned()));
         };
-        let drill = last.drill_isolate(apart).await.map_err(explain_write)?;
-        let left = drill.remaining_ms.map_or(apart, Duration::from_millis);
-        let ends = Instant::now() + left;
-        let progress = Progress::new(format!("making {differ} keys differ"), writes.len() as u64);
-        let nothing = Write { node: 0, index: 0, version: 0 };
-        let write = |number: u64| writes.get(number as usize).copied().unwrap_or(nothing);
-        fill(&sides, self.plan.data, writes.len() as u64, &write, self.plan.clients, &progress).await?;
+        let drill = last.drill_isolate(isolation_time).await.map_err(explain_write)?;
+        let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
+        let heals_at = Instant::now() + remaining;
+        let progress = Progress::new(format!("making {differing} keys differ"), writes.len() as u64);
+        let placeholder = WriteSpec { node: 0, key_number: 0, version: 0 };
+        let write_at = |number: u64| writes.get(number as usize).copied().unwrap_or(placeholder);
+        fill(&sides, self.plan.dataset, writes.len() as u64, &write_at, self.plan.clients, &progress).await?;
         drop(progress);
-        if Instant::now() >= ends {
+        if Instant::now() >= heals_at {
             return Err(CliError::Failed(format!(
-                "writing {differ} keys took longer than the {apart:?} that the member was held apart: choose a \
+                "writing {differing} keys took longer than the {isolation_time:?} that the member was held apart: choose a \
                  longer --isolate"
             )));
         }
         // Asked while it is apart: the session that repairs may begin before this process wakes.
-        let since = last.repairs().await?.now_ms;
-        sleep_until(ends).await;
-        let wall = loop {
-            if same(self.controls).await?.is_some() {
-                break ends.elapsed();
+        let since_ms = last.repairs().await?.now_ms;
+        sleep_until(heals_at).await;
+        let wall_time = loop {
+            if key_count_if_converged(self.control_clients).await?.is_some() {
+                break heals_at.elapsed();
             }
-            if ends.elapsed() > SAME_WITHIN {
-                let text =
-                    format!("{differ} keys differed and the nodes did not become equal in {SAME_WITHIN:?}");
-                return Err(CliError::Failed(text));
+            if heals_at.elapsed() > CONVERGENCE_TIMEOUT {
+                let message = format!(
+                    "{differing} keys differed and the nodes did not become equal in {CONVERGENCE_TIMEOUT:?}"
+                );
+                return Err(CliError::Failed(message));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(ROOT_POLL_INTERVAL).await;
         };
-        let mut repaired = Repaired::default();
+        let mut totals = RepairTotals::default();
         // The session that made them equal may still have to say so to the other side.
         sleep(Duration::from_millis(300)).await;
-        let sessions = match self.controls.last() {
+        let sessions = match self.control_clients.last() {
             Some(last) => last.repairs().await?.repairs,
             None => Vec::new(),
         };
-        let of_this = sessions.iter().filter(|session| session.started_ms >= since && session.found > 0);
-        of_this.for_each(|session| repaired.add(session));
-        Ok(Sample { repaired, wall, cpu: None, held })
+        let new_sessions =
+            sessions.iter().filter(|session| session.started_ms >= since_ms && session.found > 0);
+        new_sessions.for_each(|session| totals.add(session));
+        Ok(Sample { totals, wall_time, cpu: None, key_count })
     }
 }
 
@@ -944,34 +1009,36 @@ mod tests {
 
     use clap::Parser;
 
-    use super::report::Spread;
+    use super::report::SampleSummary;
     use super::*;
 
     #[test]
-    fn fixed_segments_cost_what_their_shape_says() {
-        assert_eq!(fixed_segments(1_000_000, 16, 0.0), 20.0);
+    fn fixed_segment_model_gives_expected_byte_counts() {
+        assert_eq!(fixed_segment_tree_bytes(1_000_000, 16, 0.0), 20.0);
         // All buckets and one bucket's segments: twice 1,024 hashes.
-        assert!((40_000.0..42_000.0).contains(&fixed_segments(1_000_000, 16, 1.0)));
+        assert!((40_000.0..42_000.0).contains(&fixed_segment_tree_bytes(1_000_000, 16, 1.0)));
         // Nearly every bucket is touched long before all segments are.
-        let each = |differ: u32| fixed_segments(1_000_000, 16, f64::from(differ)) / f64::from(differ);
-        assert!((12_000.0..15_000.0).contains(&each(1_000)), "{}", each(1_000));
-        assert!((2_000.0..2_500.0).contains(&each(10_000)), "{}", each(10_000));
-        assert!((200.0..300.0).contains(&each(100_000)), "{}", each(100_000));
+        let bytes_per_key = |differing: u32| {
+            fixed_segment_tree_bytes(1_000_000, 16, f64::from(differing)) / f64::from(differing)
+        };
+        assert!((12_000.0..15_000.0).contains(&bytes_per_key(1_000)), "{}", bytes_per_key(1_000));
+        assert!((2_000.0..2_500.0).contains(&bytes_per_key(10_000)), "{}", bytes_per_key(10_000));
+        assert!((200.0..300.0).contains(&bytes_per_key(100_000)), "{}", bytes_per_key(100_000));
     }
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
-        repair: Repair,
+        args: RepairArgs,
     }
 
-    fn repair(arguments: &[&str]) -> Repair {
-        Line::try_parse_from(["repair"].iter().chain(arguments)).unwrap().repair
+    fn parse_args(arguments: &[&str]) -> RepairArgs {
+        TestCli::try_parse_from(["repair"].iter().chain(arguments)).unwrap().args
     }
 
     #[test]
-    fn impossible_arguments_are_one_line_each() {
-        for (arguments, says) in [
+    fn rejects_invalid_arguments_with_one_line_errors() {
+        for (arguments, expected) in [
             (["--keys", "10", "--differ", "0,11"].as_slice(), "--differ is 11, more than the --keys"),
             (&["--differ", "many"], "--differ is \"many\""),
             (&["--differ=-1,2"], "--differ is \"-1\""),
@@ -993,69 +1060,84 @@ mod tests {
             (&["--cluster", "a:1,b:1", "--rtt", "50ms"], "settings of own nodes"),
             (&["--cluster", "a:1,b:1", "--isolate", "1h"], "--isolate is \"1h\""),
         ] {
-            let error = plan(&repair(arguments)).unwrap_err();
+            let error = build_plan(&parse_args(arguments)).unwrap_err();
             let line = error.message().unwrap();
             assert!(
-                error.exit_code() == 2 && line.contains(says) && !line.contains('\n'),
+                error.exit_code() == 2 && line.contains(expected) && !line.contains('\n'),
                 "{arguments:?}: {line}"
             );
         }
         let plan =
-            plan(&repair(&["--rtt", "0,50ms", "--method", "tree,sketch", "--keys", "100000"])).unwrap();
+            build_plan(&parse_args(&["--rtt", "0,50ms", "--method", "tree,sketch", "--keys", "100000"]))
+                .unwrap();
         assert_eq!(plan.rtts, [Duration::ZERO, Duration::from_millis(50)]);
         assert_eq!(plan.methods, [Method::Tree, Method::Sketch]);
-        assert_eq!((plan.differ.len(), plan.nodes, plan.repeat), (6, 2, 5));
-        assert!(plan.bytes_needed() > 100_000_000);
+        assert_eq!((plan.differing_counts.len(), plan.nodes, plan.repeat), (6, 2, 5));
+        assert!(plan.estimate_disk_bytes() > 100_000_000);
     }
 
-    fn keys(count: u64) -> Keys {
-        Keys::new(plan(&repair(&[])).unwrap().data, count)
+    fn key_set(count: u64) -> KeySet {
+        KeySet::new(build_plan(&parse_args(&[])).unwrap().dataset, count)
     }
 
     #[test]
-    fn the_same_seed_makes_the_same_differences() {
-        let (mut one, mut two) = (keys(1_000), keys(1_000));
-        for shape in Shape::ALL {
-            let writes = one.differ(100, shape, 2).unwrap();
-            assert_eq!(writes, two.differ(100, shape, 2).unwrap());
-            assert_ne!(writes, two.clone().differ(100, shape, 2).unwrap(), "each time others");
-            let written: BTreeSet<u64> = writes.iter().map(|write| write.index).collect();
+    fn same_seed_generates_same_differences() {
+        let (mut first, mut second) = (key_set(1_000), key_set(1_000));
+        for shape in DivergenceShape::ALL {
+            let writes = first.diverge(100, shape, 2).unwrap();
+            assert_eq!(writes, second.diverge(100, shape, 2).unwrap());
+            assert_ne!(writes, second.clone().diverge(100, shape, 2).unwrap(), "each time others");
+            let written: BTreeSet<u64> = writes.iter().map(|write| write.key_number).collect();
             assert_eq!(written.len(), 100, "{shape:?}: no key twice");
         }
-        assert_eq!(one.count(), 1_000 + 50 + 50 + 100);
+        assert_eq!(first.count(), 1_000 + 50 + 50 + 100);
     }
 
     #[test]
-    fn each_shape_writes_what_it_says() {
-        let new = |writes: &[Write], node| {
-            writes.iter().filter(|write| write.index >= 1_000 && write.node == node).count()
+    fn each_shape_generates_expected_writes() {
+        let count_created = |writes: &[WriteSpec], node| {
+            writes.iter().filter(|write| write.key_number >= 1_000 && write.node == node).count()
         };
-        let old = |writes: &[Write]| writes.iter().filter(|write| write.index < 1_000).count();
-        let of = |shape| keys(1_000).differ(40, shape, 2).unwrap();
-        let random = of(Shape::Random);
-        assert_eq!((old(&random), new(&random, 0), new(&random, 1)), (20, 10, 10));
-        let missing = of(Shape::Missing);
-        assert_eq!((old(&missing), new(&missing, 0), new(&missing, 1)), (0, 40, 0));
-        assert_eq!(old(&of(Shape::Updated)), 40);
-        let cluster = of(Shape::Cluster);
-        assert_eq!((old(&cluster), new(&cluster, 0), new(&cluster, 1)), (20, 10, 10));
-        let data = plan(&repair(&[])).unwrap().data;
-        let token = |write: &Write| model::Key::new(data.key(write.index)).unwrap().token().0;
+        let count_updated =
+            |writes: &[WriteSpec]| writes.iter().filter(|write| write.key_number < 1_000).count();
+        let writes_for = |shape| key_set(1_000).diverge(40, shape, 2).unwrap();
+        let random = writes_for(DivergenceShape::Random);
+        assert_eq!(
+            (count_updated(&random), count_created(&random, 0), count_created(&random, 1)),
+            (20, 10, 10)
+        );
+        let missing = writes_for(DivergenceShape::Missing);
+        assert_eq!(
+            (count_updated(&missing), count_created(&missing, 0), count_created(&missing, 1)),
+            (0, 40, 0)
+        );
+        assert_eq!(count_updated(&writes_for(DivergenceShape::Updated)), 40);
+        let cluster = writes_for(DivergenceShape::ExternalCluster);
+        assert_eq!(
+            (count_updated(&cluster), count_created(&cluster, 0), count_created(&cluster, 1)),
+            (20, 10, 10)
+        );
+        let dataset = build_plan(&parse_args(&[])).unwrap().dataset;
+        let token = |write: &WriteSpec| model::Key::new(dataset.key(write.key_number)).unwrap().token().0;
         let tokens: Vec<u64> = cluster.iter().map(token).collect();
         let width = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
         assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys lie within a thirtieth");
-        for differ in [0, 1, 3, 4, 999, 1_000] {
-            for shape in Shape::ALL {
-                assert_eq!(keys(1_000).differ(differ, shape, 3).unwrap().len() as u64, differ, "{shape:?}");
+        for differing in [0, 1, 3, 4, 999, 1_000] {
+            for shape in DivergenceShape::ALL {
+                assert_eq!(
+                    key_set(1_000).diverge(differing, shape, 3).unwrap().len() as u64,
+                    differing,
+                    "{shape:?}"
+                );
             }
         }
     }
 
     /// A row such as real nodes give.
-    fn row(differ: u64, repeats: u64) -> Row {
-        let cell = Cell {
+    fn sample_row(differing: u64, repeats: u64) -> CaseResult {
+        let case = BenchCase {
             keys: 1_000_000,
-            differ,
+            differing,
             shape: "random",
             method: "auto",
             nodes: 2,
@@ -1064,88 +1146,95 @@ mod tests {
             value_bytes: 128,
         };
         let sample = |number: u64| {
-            let costs = Costs {
+            let costs = RepairCosts {
                 sessions: 1,
                 round_trips: 2,
-                found: differ,
-                bytes_find: 150 + 12 * differ,
-                bytes_names: 20 * differ,
-                bytes_total: 500 + 200 * differ,
-                bytes_ideal: 170 * differ,
-                wall: Duration::from_micros(1_500 + 20 * differ + number),
+                differing_found: differing,
+                diff_bytes: 150 + 12 * differing,
+                offer_bytes: 20 * differing,
+                total_bytes: 500 + 200 * differing,
+                ideal_bytes: 170 * differing,
+                wall_time: Duration::from_micros(1_500 + 20 * differing + number),
             };
-            let repaired = Repaired { costs, methods: vec!["sketch"] };
+            let totals = RepairTotals { costs, methods: vec!["sketch"] };
             Sample {
-                wall: costs.wall,
-                repaired,
-                cpu: Some(Duration::from_micros(900 + 15 * differ)),
-                held: 1_000_000,
+                wall_time: costs.wall_time,
+                totals,
+                cpu: Some(Duration::from_micros(900 + 15 * differing)),
+                key_count: 1_000_000,
             }
         };
-        Row { cell, samples: (0..repeats).map(sample).collect() }
+        CaseResult { case, samples: (0..repeats).map(sample).collect() }
     }
 
     #[test]
-    fn the_median_and_what_lies_around_it() {
-        let of = |numbers: &[f64]| Spread::of(numbers.to_vec()).map(|s| (s.min, s.median, s.max));
-        assert_eq!(of(&[]), None);
-        assert_eq!(of(&[3.0]), Some((3.0, 3.0, 3.0)));
-        assert_eq!(of(&[9.0, 1.0, 2.0]), Some((1.0, 2.0, 9.0)));
-        assert_eq!(of(&[4.0, 1.0, 2.0, 9.0]), Some((1.0, 3.0, 9.0)));
+    fn summarizes_min_median_and_max() {
+        let summarize = |numbers: &[f64]| {
+            SampleSummary::from_values(numbers.to_vec())
+                .map(|summary| (summary.min, summary.median, summary.max))
+        };
+        assert_eq!(summarize(&[]), None);
+        assert_eq!(summarize(&[3.0]), Some((3.0, 3.0, 3.0)));
+        assert_eq!(summarize(&[9.0, 1.0, 2.0]), Some((1.0, 2.0, 9.0)));
+        assert_eq!(summarize(&[4.0, 1.0, 2.0, 9.0]), Some((1.0, 3.0, 9.0)));
     }
 
     #[test]
-    fn rows_as_a_table() {
-        let rows: Vec<Row> = [0, 1, 1_000, 100_000].map(|differ| row(differ, 3)).into();
-        insta::assert_snapshot!(report::table(Screen::PLAIN, &rows));
+    fn formats_rows_as_table() {
+        let rows: Vec<CaseResult> = [0, 1, 1_000, 100_000].map(|differing| sample_row(differing, 3)).into();
+        insta::assert_snapshot!(report::format_table(Screen::PLAIN, &rows));
     }
 
     #[test]
-    fn rows_as_json_and_as_comma_separated_values() {
-        insta::assert_snapshot!(output::json_line(&row(1_000, 2)).unwrap());
-        let csv = report::csv(&row(1_000, 2), true)
-            + &report::csv(&Row { cell: Cell { rtt: None, ..row(1, 1).cell }, ..row(1, 1) }, false);
+    fn formats_rows_as_json_and_csv() {
+        insta::assert_snapshot!(output::json_line(&sample_row(1_000, 2)).unwrap());
+        let csv = report::format_csv(&sample_row(1_000, 2), true)
+            + &report::format_csv(
+                &CaseResult { case: BenchCase { rtt: None, ..sample_row(1, 1).case }, ..sample_row(1, 1) },
+                false,
+            );
         insta::assert_snapshot!(csv);
         let counts: BTreeSet<usize> = csv.lines().map(|line| line.split(',').count()).collect();
         assert_eq!(counts.len(), 1, "{counts:?}");
     }
 
     #[test]
-    fn the_chart_is_well_formed_whatever_was_measured() {
-        let plan = plan(&repair(&[])).unwrap();
-        let rows: Vec<Row> = [0, 1, 100, 1_000, 10_000, 100_000].map(|differ| row(differ, 1)).into();
-        let chart = report::svg(&rows, &plan);
-        well_formed(&chart);
+    fn chart_is_well_formed_for_any_row_count() {
+        let plan = build_plan(&parse_args(&[])).unwrap();
+        let rows: Vec<CaseResult> =
+            [0, 1, 100, 1_000, 10_000, 100_000].map(|differing| sample_row(differing, 1)).into();
+        let chart = report::render_svg(&rows, &plan);
+        assert_well_formed(&chart);
         insta::assert_snapshot!(chart);
         assert_eq!(chart.matches("<polyline").count(), 4);
         assert_eq!(chart.matches("<circle").count(), 5, "a logarithm has no place for 0");
-        for words in ["Mangrove (measured)", "ideal", "naive", "fixed segments", "1,000,000 keys", "dark"] {
-            assert!(chart.contains(words), "{words}");
+        for label in ["Mangrove (measured)", "ideal", "naive", "fixed segments", "1,000,000 keys", "dark"] {
+            assert!(chart.contains(label), "{label}");
         }
-        for few in [&rows[..0], &rows[..1], &rows[1..2]] {
-            let chart = report::svg(few, &plan);
-            well_formed(&chart);
+        for subset in [&rows[..0], &rows[..1], &rows[1..2]] {
+            let chart = report::render_svg(subset, &plan);
+            assert_well_formed(&chart);
             assert!(!chart.contains("NaN") && !chart.contains("inf"), "{chart}");
         }
     }
 
     /// Every tag is closed in order, every attribute quoted.
-    fn well_formed(xml: &str) {
-        let mut open = Vec::new();
+    fn assert_well_formed(xml: &str) {
+        let mut open_tags = Vec::new();
         let mut rest = xml;
-        while let Some(at) = rest.find('<') {
-            let end = at + rest[at..].find('>').expect("a tag ends");
-            let tag = &rest[at + 1..end];
+        while let Some(start) = rest.find('<') {
+            let end = start + rest[start..].find('>').expect("a tag ends");
+            let tag = &rest[start + 1..end];
             assert!(tag.matches('"').count().is_multiple_of(2), "{tag}");
             let name = |tag: &str| tag.split_whitespace().next().unwrap().to_owned();
             match tag.strip_prefix('/') {
-                Some(closed) => assert_eq!(open.pop().as_deref(), Some(closed)),
+                Some(closed) => assert_eq!(open_tags.pop().as_deref(), Some(closed)),
                 None if tag.ends_with('/') => {}
-                None => open.push(name(tag)),
+                None => open_tags.push(name(tag)),
             }
             rest = &rest[end + 1..];
             assert!(!rest[..rest.find('<').unwrap_or(rest.len())].contains('&'));
         }
-        assert!(open.is_empty(), "{open:?}");
+        assert!(open_tags.is_empty(), "{open_tags:?}");
     }
 }

@@ -14,13 +14,13 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::data::Data;
-use super::fill::{Act, Write, each, fill};
+use super::connection::{Connection, Host, RequestError};
+use super::dataset::Dataset;
+use super::fill::{KeyAction, WriteSpec, apply_to_keys, fill};
 use super::load::Durability;
-use super::measure::{Job, Members, Mix, Operation, Until, measure, per_second};
-use super::nodes::Nodes;
+use super::measure::{LoadSpec, Operation, OperationMix, QuorumArgs, StopCondition, measure, per_second};
+use super::nodes::LocalCluster;
 use super::progress::Progress;
-use super::wire::{Fault, Host, Wire};
 use crate::bench;
 use crate::error::CliError;
 use crate::output::{self, Screen, TableCell};
@@ -30,8 +30,8 @@ pub(crate) const NODES: usize = 3;
 
 /// How it is measured.
 #[derive(Debug, Clone)]
-pub(crate) struct Plan {
-    pub(crate) data: Data,
+pub(crate) struct ScenarioConfig {
+    pub(crate) dataset: Dataset,
     /// Rows that a node misses after it was down, and that a wiped one is refilled with, beside what the load wrote.
     pub(crate) keys: u64,
     pub(crate) clients: usize,
@@ -42,7 +42,7 @@ pub(crate) struct Plan {
 
 /// One measured row.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-struct Row {
+struct ResultRow {
     /// What was measured.
     row: &'static str,
     value: f64,
@@ -52,65 +52,65 @@ struct Row {
     note: String,
 }
 
-impl Row {
+impl ResultRow {
     fn new(row: &'static str, value: f64, unit: &'static str) -> Self {
         Self { row, value: (value * 100.0).round() / 100.0, unit, note: String::new() }
     }
 
-    fn noted(mut self, note: impl Into<String>) -> Self {
+    fn with_note(mut self, note: impl Into<String>) -> Self {
         self.note = note.into();
         self
     }
 }
 
 /// Measures all rows by which clusters are compared.
-pub(crate) async fn run(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    let mut shown = Shown::new(plan);
-    measure_cluster(nodes, plan, &mut |row| shown.show(row)).await?;
-    shown.end()
+pub(crate) async fn run_cluster(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter::new(config);
+    measure_cluster(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
 }
 
 /// Writes all keys, deletes them, and measures what is given back, and when.
-pub(crate) async fn deletes(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    let mut shown = Shown::new(plan);
-    measure_deletes(nodes, plan, &mut |row| shown.show(row)).await?;
-    shown.end()
+pub(crate) async fn run_deletes(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter::new(config);
+    measure_deletes(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
 }
 
 /// Writes all keys with a time to live while one node is down, and measures when nothing is left of them.
-pub(crate) async fn expiry(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    let mut shown = Shown::new(plan);
-    measure_expiry(nodes, plan, &mut |row| shown.show(row)).await?;
-    shown.end()
+pub(crate) async fn run_expiry(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter::new(config);
+    measure_expiry(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
 }
 
 /// Measures what watches cost one node, and how soon a write has reached a thousand of them.
-pub(crate) async fn watches(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    let mut shown = Shown::new(plan);
-    measure_watches(nodes, plan, &mut |row| shown.show(row)).await?;
-    shown.end()
+pub(crate) async fn run_watches(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter::new(config);
+    measure_watches(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
 }
 
 /// Lists all keys of one node in several ways, and writes in batches and without them.
-pub(crate) async fn many(nodes: &mut Nodes, plan: &Plan) -> Result<(), CliError> {
-    let mut shown = Shown { title: "one node", ..Shown::new(plan) };
-    measure_many(nodes, plan, &mut |row| shown.show(row)).await?;
-    shown.end()
+pub(crate) async fn run_bulk(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
+    let mut reporter = Reporter { title: "one node", ..Reporter::new(config) };
+    measure_bulk(nodes, config, &mut |row| reporter.add(row)).await?;
+    reporter.finish()
 }
 
 /// Rows, each shown when it is known where programs read, as one table at the end for people.
-struct Shown {
+struct Reporter {
     title: &'static str,
     json: bool,
-    rows: Vec<Row>,
+    rows: Vec<ResultRow>,
 }
 
-impl Shown {
-    fn new(plan: &Plan) -> Self {
-        Self { title: "three nodes, one machine", json: plan.json, rows: Vec::new() }
+impl Reporter {
+    fn new(config: &ScenarioConfig) -> Self {
+        Self { title: "three nodes, one machine", json: config.json, rows: Vec::new() }
     }
 
-    fn show(&mut self, row: Row) -> Result<(), CliError> {
+    fn add(&mut self, row: ResultRow) -> Result<(), CliError> {
         if self.json {
             output::print(output::json_line(&row)?)?;
         }
@@ -118,151 +118,177 @@ impl Shown {
         Ok(())
     }
 
-    fn end(self) -> Result<(), CliError> {
-        if self.json { Ok(()) } else { output::print(text(Screen::stdout(), self.title, &self.rows)) }
+    fn finish(self) -> Result<(), CliError> {
+        if self.json { Ok(()) } else { output::print(format_table(Screen::stdout(), self.title, &self.rows)) }
     }
 }
 
-fn text(screen: Screen, title: &str, rows: &[Row]) -> String {
-    let cells = |row: &Row| {
+fn format_table(screen: Screen, title: &str, rows: &[ResultRow]) -> String {
+    let to_cells = |row: &ResultRow| {
         let value =
             if row.value >= 100.0 { format!("{:.0}", row.value) } else { format!("{:.2}", row.value) };
         [row.row.to_owned(), value, row.unit.to_owned(), row.note.clone()].map(TableCell::plain).to_vec()
     };
-    screen.table(&[title, "", "", ""], rows.iter().map(cells).collect())
+    screen.table(&[title, "", "", ""], rows.iter().map(to_cells).collect())
 }
 
 // The measurements of a three-node cluster, one after the other.
 
 /// How many rows a node misses while it is down.
-const MISSED: u64 = 100_000;
+const MISSED_KEYS: u64 = 100_000;
 
 /// Writes that are followed to every node.
-const FOLLOWED: u64 = 500;
+const VISIBILITY_SAMPLES: u64 = 500;
 
 /// How often a node that starts is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(3);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
 /// How long the nodes may take to hold the same.
-const SAME_WITHIN: Duration = Duration::from_secs(600);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long nothing is asked before the idle cost is measured, so that what went before has died away: nodes compare
 /// themselves less and less often, until after some fifteen seconds it is every eighth.
-const QUIET: Duration = Duration::from_secs(20);
+const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
 
-type Show<'a> = &'a mut dyn FnMut(Row) -> Result<(), CliError>;
+type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
 
-async fn measure_cluster(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    up(nodes, Durability::Interval).await?;
-    let one = nodes.host(0)?;
-    written(&one, plan, 0, plan.keys, "writing keys").await?;
-    same(nodes).await?;
-    show(put_rate(&one, plan, "single PUT, interval durability").await?)?;
-    same(nodes).await?;
+async fn measure_cluster(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    start_all(nodes, Durability::Interval).await?;
+    let first_host = nodes.host(0)?;
+    write_keys(&first_host, config, 0, config.keys, "writing keys").await?;
+    wait_converged(nodes).await?;
+    emit(measure_put_rate(&first_host, config, "single PUT, interval durability").await?)?;
+    wait_converged(nodes).await?;
     for index in 0..NODES {
         nodes.stop(index).await?;
     }
-    up(nodes, Durability::Fsync).await?;
-    show(put_rate(&one, plan, "single PUT, fsync").await?)?;
-    same(nodes).await?;
-    visible(nodes, plan, show).await?;
-    same(nodes).await?;
-    idle(nodes, plan, show).await?;
-    caught_up(nodes, plan, show).await?;
-    refilled(nodes, show).await
+    start_all(nodes, Durability::Fsync).await?;
+    emit(measure_put_rate(&first_host, config, "single PUT, fsync").await?)?;
+    wait_converged(nodes).await?;
+    measure_visibility(nodes, config, emit).await?;
+    wait_converged(nodes).await?;
+    measure_idle(nodes, config, emit).await?;
+    measure_catch_up(nodes, config, emit).await?;
+    measure_refill(nodes, emit).await
 }
 
-async fn up(nodes: &mut Nodes, durability: Durability) -> Result<(), CliError> {
-    let settings = ["--durability".to_owned(), durability.word().to_owned()];
+async fn start_all(nodes: &mut LocalCluster, durability: Durability) -> Result<(), CliError> {
+    let flags = ["--durability".to_owned(), durability.as_str().to_owned()];
     for index in 0..NODES {
-        nodes.start(index, &settings)?;
+        nodes.start(index, &flags)?;
     }
     for index in 0..NODES {
-        nodes.ready(index).await?;
+        nodes.wait_ready(index).await?;
     }
     Ok(())
 }
 
-async fn written(host: &Arc<Host>, plan: &Plan, from: u64, count: u64, what: &str) -> Result<(), CliError> {
-    let write = |number: u64| Write { node: 0, index: from + number, version: 0 };
-    let progress = Progress::new(what, count);
-    fill(std::slice::from_ref(host), plan.data, count, &write, plan.clients, &progress).await
+async fn write_keys(
+    host: &Arc<Host>,
+    config: &ScenarioConfig,
+    first_key: u64,
+    count: u64,
+    label: &str,
+) -> Result<(), CliError> {
+    let write_at = |number: u64| WriteSpec { node: 0, key_number: first_key + number, version: 0 };
+    let progress = Progress::new(label, count);
+    fill(std::slice::from_ref(host), config.dataset, count, &write_at, config.clients, &progress).await
 }
 
 /// Waits until all nodes hold the same and gives back how many keys.
-async fn same(nodes: &Nodes) -> Result<u64, CliError> {
-    let mut controls = Vec::new();
+async fn wait_converged(nodes: &LocalCluster) -> Result<u64, CliError> {
+    let mut control_clients = Vec::new();
     for index in 0..NODES {
-        controls.push(nodes.host(index)?.remote()?);
+        control_clients.push(nodes.host(index)?.control_client()?);
     }
-    let deadline = Instant::now() + SAME_WITHIN;
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     loop {
-        if let Some(keys) = bench::same(&controls).await? {
+        if let Some(keys) = bench::key_count_if_converged(&control_clients).await? {
             return Ok(keys);
         }
         if Instant::now() >= deadline {
-            return Err(CliError::Failed(format!("the nodes did not hold the same within {SAME_WITHIN:?}")));
+            return Err(CliError::Failed(format!(
+                "the nodes did not hold the same within {CONVERGENCE_TIMEOUT:?}"
+            )));
         }
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn put_rate(host: &Arc<Host>, plan: &Plan, name: &'static str) -> Result<Row, CliError> {
-    let measured = measure(Job {
+async fn measure_put_rate(
+    host: &Arc<Host>,
+    config: &ScenarioConfig,
+    name: &'static str,
+) -> Result<ResultRow, CliError> {
+    let measurement = measure(LoadSpec {
         hosts: vec![host.clone()],
-        data: plan.data,
-        keys: plan.keys,
-        mix: Mix::only(Operation::Put),
-        members: Members::default(),
-        clients: plan.clients,
-        threads: plan.threads,
+        dataset: config.dataset,
+        keys: config.keys,
+        mix: OperationMix::only(Operation::Put),
+        quorums: QuorumArgs::default(),
+        clients: config.clients,
+        threads: config.threads,
         rate: None,
-        until: Until::after(Duration::from_secs(plan.seconds)),
+        stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
     })
     .await?;
-    let failed = measured.tally.failed();
-    let p99 = measured.tally.kinds().map(|(_, kind)| kind.latencies.value_at_quantile(0.99)).max();
+    let failed = measurement.stats.failed();
+    let p99 = measurement.stats.operations().map(|(_, stats)| stats.latencies.value_at_quantile(0.99)).max();
     let note = format!(
         "{} clients on one node, p99 {:.1} ms{}",
-        plan.clients,
+        config.clients,
         p99.unwrap_or_default() as f64 / 1000.0,
         if failed == 0 { String::new() } else { format!(", {failed} failed") }
     );
-    Ok(Row::new(name, measured.per_second(), "a second").noted(note))
+    Ok(ResultRow::new(name, measurement.per_second(), "a second").with_note(note))
 }
 
 /// Writes single keys to one node and asks the others for each until both have it.
-async fn visible(nodes: &Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    let mut writer = Wire::new(nodes.host(0)?);
-    let mut others = (Wire::new(nodes.host(1)?), Wire::new(nodes.host(2)?));
-    let (mut value, mut times) = (Vec::new(), Vec::new());
-    for number in 0..FOLLOWED {
-        let index = plan.keys + MISSED + number;
-        plan.data.value(index, 0, &mut value);
-        let target = format!("/v1/kv/{}", plan.data.key(index));
-        let began = Instant::now();
-        match writer.call("PUT", &target, &value).await {
-            Ok(reply) if reply.status < 300 => {}
+async fn measure_visibility(
+    nodes: &LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let mut writer = Connection::new(nodes.host(0)?);
+    let mut readers = (Connection::new(nodes.host(1)?), Connection::new(nodes.host(2)?));
+    let (mut value, mut latencies) = (Vec::new(), Vec::new());
+    for number in 0..VISIBILITY_SAMPLES {
+        let index = config.keys + MISSED_KEYS + number;
+        config.dataset.write_value(index, 0, &mut value);
+        let target = format!("/v1/kv/{}", config.dataset.key(index));
+        let started_at = Instant::now();
+        match writer.request("PUT", &target, &value).await {
+            Ok(response) if response.status < 300 => {}
             _ => return Err(CliError::Failed("a key could not be written".to_owned())),
         }
-        let (one, two) = tokio::join!(appears(&mut others.0, &target), appears(&mut others.1, &target));
-        one.and(two)?;
-        times.push(began.elapsed());
+        let (first, second) = tokio::join!(
+            wait_until_visible(&mut readers.0, &target),
+            wait_until_visible(&mut readers.1, &target)
+        );
+        first.and(second)?;
+        latencies.push(started_at.elapsed());
         sleep(Duration::from_millis(3)).await;
     }
-    times.sort_unstable();
-    for (name, part) in [("visible on all nodes, p50", 50), ("visible on all nodes, p99", 99)] {
-        let at = times.len() * part / 100;
-        let time = times.get(at).copied().unwrap_or_default();
-        show(Row::new(name, time.as_secs_f64() * 1000.0, "ms").noted("from the start of the write, fsync"))?;
+    latencies.sort_unstable();
+    for (name, percentile) in [("visible on all nodes, p50", 50), ("visible on all nodes, p99", 99)] {
+        let rank = latencies.len() * percentile / 100;
+        let latency = latencies.get(rank).copied().unwrap_or_default();
+        emit(
+            ResultRow::new(name, latency.as_secs_f64() * 1000.0, "ms")
+                .with_note("from the start of the write, fsync"),
+        )?;
     }
     Ok(())
 }
 
-async fn appears(wire: &mut Wire, target: &str) -> Result<(), CliError> {
-    let deadline = Instant::now() + SAME_WITHIN;
+async fn wait_until_visible(connection: &mut Connection, target: &str) -> Result<(), CliError> {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     while Instant::now() < deadline {
-        if wire.call("GET", target, b"").await.is_ok_and(|reply| reply.status == 200) {
+        if connection.request("GET", target, b"").await.is_ok_and(|response| response.status == 200) {
             return Ok(());
         }
         // Not at once again: on a small machine the asking would slow down what is waited for.
@@ -271,19 +297,23 @@ async fn appears(wire: &mut Wire, target: &str) -> Result<(), CliError> {
     Err(CliError::Failed("a key did not appear on another node".to_owned()))
 }
 
-async fn idle(nodes: &Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    sleep(QUIET).await;
-    let time = Duration::from_secs(plan.seconds.max(5));
-    let (cpu, bytes, began) = (nodes.cpu(), loopback_bytes(), Instant::now());
-    sleep(time).await;
-    let (after, time) = (loopback_bytes(), began.elapsed());
-    let used = nodes.cpu_since(&cpu).as_secs_f64() * 1000.0 / time.as_secs_f64();
-    if let (Some(before), Some(after)) = (bytes, after) {
-        let rate = per_second(after.saturating_sub(before), time);
+async fn measure_idle(
+    nodes: &LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    sleep(IDLE_SETTLE_DELAY).await;
+    let duration = Duration::from_secs(config.seconds.max(5));
+    let (cpu_before, bytes_before, started_at) = (nodes.sample_cpu(), loopback_bytes(), Instant::now());
+    sleep(duration).await;
+    let (after, elapsed) = (loopback_bytes(), started_at.elapsed());
+    let cpu_ms_per_second = nodes.cpu_time_since(&cpu_before).as_secs_f64() * 1000.0 / elapsed.as_secs_f64();
+    if let (Some(before), Some(after)) = (bytes_before, after) {
+        let rate = per_second(after.saturating_sub(before), elapsed);
         let note = "all that went over loopback, headers and other programs included";
-        show(Row::new("idle, between all nodes", rate, "B a second").noted(note))?;
+        emit(ResultRow::new("idle, between all nodes", rate, "B a second").with_note(note))?;
     }
-    show(Row::new("idle, CPU of all nodes", used, "ms a second"))
+    emit(ResultRow::new("idle, CPU of all nodes", cpu_ms_per_second, "ms a second"))
 }
 
 /// Bytes that have arrived over the loopback interface.
@@ -294,70 +324,95 @@ fn loopback_bytes() -> Option<u64> {
 }
 
 /// What a node's return looked like from outside.
-struct Return {
-    first: Duration,
-    all: Duration,
+struct CatchUpStats {
+    first_row_after: Duration,
+    converged_after: Duration,
     rows: u64,
 }
 
-impl Return {
+impl CatchUpStats {
     /// Rows a second from the first that came on; of a single look, from the start on.
     fn rows_per_second(&self) -> f64 {
-        let time = self.all.saturating_sub(self.first);
-        per_second(self.rows, if time.is_zero() { self.all } else { time })
+        let transfer_time = self.converged_after.saturating_sub(self.first_row_after);
+        per_second(self.rows, if transfer_time.is_zero() { self.converged_after } else { transfer_time })
     }
 }
 
-async fn caught_up(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    let before = same(nodes).await?;
+async fn measure_catch_up(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let keys_before = wait_converged(nodes).await?;
     let last = NODES - 1;
     nodes.stop(last).await?;
-    let one = nodes.host(0)?;
-    written(&one, plan, plan.keys, MISSED, "writing what a node misses").await?;
-    let seen = returned(nodes, last, before).await?;
-    let note = format!("{} rows, {:.2} s after the process started", seen.rows, seen.all.as_secs_f64());
-    show(Row::new("catch-up after a node was down", seen.rows_per_second(), "rows a second").noted(note))?;
-    show(Row::new("first missing row back", seen.first.as_secs_f64(), "s").noted("after the process started"))
+    let first_host = nodes.host(0)?;
+    write_keys(&first_host, config, config.keys, MISSED_KEYS, "writing what a node misses").await?;
+    let stats = restart_and_time_catch_up(nodes, last, keys_before).await?;
+    let note = format!(
+        "{} rows, {:.2} s after the process started",
+        stats.rows,
+        stats.converged_after.as_secs_f64()
+    );
+    emit(
+        ResultRow::new("catch-up after a node was down", stats.rows_per_second(), "rows a second")
+            .with_note(note),
+    )?;
+    emit(
+        ResultRow::new("first missing row back", stats.first_row_after.as_secs_f64(), "s")
+            .with_note("after the process started"),
+    )
 }
 
-async fn refilled(nodes: &mut Nodes, show: Show<'_>) -> Result<(), CliError> {
+async fn measure_refill(nodes: &mut LocalCluster, emit: RowSink<'_>) -> Result<(), CliError> {
     let last = NODES - 1;
     nodes.kill(last).await?;
     nodes.wipe(last)?;
-    let seen = returned(nodes, last, 0).await?;
-    let sessions = nodes.host(last)?.remote()?.repairs().await?.repairs;
+    let stats = restart_and_time_catch_up(nodes, last, 0).await?;
+    let sessions = nodes.host(last)?.control_client()?.repairs().await?.repairs;
     let bytes: u64 = sessions.iter().map(|session| session.bytes_total()).sum();
-    let note = format!("{} rows, {:.2} s after the process started", seen.rows, seen.all.as_secs_f64());
-    show(Row::new("wiped node refilled", seen.rows_per_second(), "rows a second").noted(note))?;
-    let each = bytes as f64 / seen.rows.max(1) as f64;
-    show(Row::new("wiped node refilled, on the wire", each, "bytes a row").noted("frames, both directions"))
+    let note = format!(
+        "{} rows, {:.2} s after the process started",
+        stats.rows,
+        stats.converged_after.as_secs_f64()
+    );
+    emit(ResultRow::new("wiped node refilled", stats.rows_per_second(), "rows a second").with_note(note))?;
+    let bytes_per_row = bytes as f64 / stats.rows.max(1) as f64;
+    emit(
+        ResultRow::new("wiped node refilled, on the wire", bytes_per_row, "bytes a row")
+            .with_note("frames, both directions"),
+    )
 }
 
 /// Starts a node that held `before` keys and watches it until it holds what the others do.
-async fn returned(nodes: &mut Nodes, index: usize, before: u64) -> Result<Return, CliError> {
-    let target = nodes.host(0)?.remote()?.cluster().await?;
-    let control = nodes.host(index)?.remote()?;
-    let settings = ["--durability".to_owned(), Durability::Fsync.word().to_owned()];
-    let began = Instant::now();
-    nodes.start(index, &settings)?;
-    let mut first = None;
-    while began.elapsed() < SAME_WITHIN {
-        if let Ok(held) = control.cluster().await {
-            if held.keys > before {
-                first.get_or_insert_with(|| began.elapsed());
+async fn restart_and_time_catch_up(
+    nodes: &mut LocalCluster,
+    index: usize,
+    keys_before: u64,
+) -> Result<CatchUpStats, CliError> {
+    let reference = nodes.host(0)?.control_client()?.cluster().await?;
+    let control_client = nodes.host(index)?.control_client()?;
+    let flags = ["--durability".to_owned(), Durability::Fsync.as_str().to_owned()];
+    let started_at = Instant::now();
+    nodes.start(index, &flags)?;
+    let mut first_row_after = None;
+    while started_at.elapsed() < CONVERGENCE_TIMEOUT {
+        if let Ok(status) = control_client.cluster().await {
+            if status.keys > keys_before {
+                first_row_after.get_or_insert_with(|| started_at.elapsed());
             }
-            if held.root == target.root {
-                let all = began.elapsed();
-                return Ok(Return {
-                    first: first.unwrap_or(all),
-                    all,
-                    rows: held.keys.saturating_sub(before),
+            if status.root == reference.root {
+                let converged_after = started_at.elapsed();
+                return Ok(CatchUpStats {
+                    first_row_after: first_row_after.unwrap_or(converged_after),
+                    converged_after,
+                    rows: status.keys.saturating_sub(keys_before),
                 });
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
     }
-    Err(CliError::Failed(format!("the node did not hold the same within {SAME_WITHIN:?}")))
+    Err(CliError::Failed(format!("the node did not hold the same within {CONVERGENCE_TIMEOUT:?}")))
 }
 
 // What a cluster gives back: after its keys were deleted, and after they have expired while a node is down.
@@ -365,158 +420,187 @@ async fn returned(nodes: &mut Nodes, index: usize, before: u64) -> Result<Return
 /// The shortest that a node takes.
 const GRACE_MINUTES: u64 = 6;
 /// From the last write on, or from the last expiry: much longer than it takes.
-const GONE_WITHIN: Duration = Duration::from_secs(1_800);
-const GONE_LOOK_EVERY: Duration = Duration::from_millis(250);
+const GC_TIMEOUT: Duration = Duration::from_secs(1_800);
+const GC_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Keys live so long that most are there at once, where this many are written a second.
-const KEYS_A_SECOND: u64 = 5_000;
+const ASSUMED_WRITES_PER_SECOND: u64 = 5_000;
 const TTL_SECONDS_MIN: u64 = 5;
 
 /// Three nodes, or what is left of them.
-struct Cluster<'a> {
-    nodes: &'a mut Nodes,
+struct GcCluster<'a> {
+    nodes: &'a mut LocalCluster,
     hosts: Vec<Arc<Host>>,
-    plan: &'a Plan,
+    config: &'a ScenarioConfig,
 }
 
-impl<'a> Cluster<'a> {
-    async fn start(nodes: &'a mut Nodes, plan: &'a Plan) -> Result<Cluster<'a>, CliError> {
-        let mut cluster = Cluster { nodes, hosts: Vec::new(), plan };
+impl<'a> GcCluster<'a> {
+    async fn start(
+        nodes: &'a mut LocalCluster,
+        config: &'a ScenarioConfig,
+    ) -> Result<GcCluster<'a>, CliError> {
+        let mut cluster = GcCluster { nodes, hosts: Vec::new(), config };
         for index in 0..NODES {
-            cluster.begin(index)?;
+            cluster.start_node(index)?;
         }
         for index in 0..NODES {
-            cluster.nodes.ready(index).await?;
+            cluster.nodes.wait_ready(index).await?;
             cluster.hosts.push(cluster.nodes.host(index)?);
         }
         Ok(cluster)
     }
 
-    fn begin(&mut self, index: usize) -> Result<(), CliError> {
+    fn start_node(&mut self, index: usize) -> Result<(), CliError> {
         let grace = format!("{GRACE_MINUTES}m");
-        let settings = ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace];
-        self.nodes.start(index, &settings.map(str::to_owned))
+        let flags = ["--durability", "interval", "--forget-deletes", "on", "--forget-grace", &grace];
+        self.nodes.start(index, &flags.map(str::to_owned))
     }
 
     /// Does the same with every key, at all nodes in turn.
-    async fn each(&self, act: Act, what: &str) -> Result<(), CliError> {
-        let (plan, count) = (self.plan, self.hosts.len() as u64);
-        let write = |number: u64| Write { node: (number % count) as usize, index: number, version: 0 };
-        let progress = Progress::new(what, plan.keys);
-        each(&self.hosts, plan.data, plan.keys, (act, &write), plan.clients, &progress).await
+    async fn apply_to_all_keys(&self, action: KeyAction, label: &str) -> Result<(), CliError> {
+        let (config, count) = (self.config, self.hosts.len() as u64);
+        let write_at =
+            |number: u64| WriteSpec { node: (number % count) as usize, key_number: number, version: 0 };
+        let progress = Progress::new(label, config.keys);
+        apply_to_keys(
+            &self.hosts,
+            config.dataset,
+            config.keys,
+            (action, &write_at),
+            config.clients,
+            &progress,
+        )
+        .await
     }
 
-    async fn views(&self) -> Result<Vec<ClusterView>, CliError> {
+    async fn fetch_views(&self) -> Result<Vec<ClusterView>, CliError> {
         let mut views = Vec::new();
         for host in &self.hosts {
-            views.push(host.remote()?.cluster().await?);
+            views.push(host.control_client()?.cluster().await?);
         }
         Ok(views)
     }
 
     /// Waits until every node's view is as wanted and all roots are equal, and says how long it took since `from`.
-    async fn until(
+    async fn wait_until(
         &self,
-        what: &str,
-        from: Instant,
-        wanted: impl Fn(&ClusterView) -> bool,
+        label: &str,
+        since: Instant,
+        condition: impl Fn(&ClusterView) -> bool,
     ) -> Result<Duration, CliError> {
         loop {
-            let views = self.views().await?;
-            let equal = views.windows(2).all(|two| matches!(two, [one, other] if one.root == other.root));
-            if equal && views.iter().all(&wanted) {
-                return Ok(from.elapsed());
+            let views = self.fetch_views().await?;
+            let roots_equal = views.windows(2).all(|pair| matches!(pair, [a, b] if a.root == b.root));
+            if roots_equal && views.iter().all(&condition) {
+                return Ok(since.elapsed());
             }
-            if from.elapsed() >= GONE_WITHIN {
-                let seen: Vec<String> = views.iter().map(summary).collect();
-                let seen = seen.join("; ");
-                return Err(CliError::Failed(format!("{what}: not within {GONE_WITHIN:?}: {seen}")));
+            if since.elapsed() >= GC_TIMEOUT {
+                let summaries: Vec<String> = views.iter().map(summarize).collect();
+                let summaries = summaries.join("; ");
+                return Err(CliError::Failed(format!("{label}: not within {GC_TIMEOUT:?}: {summaries}")));
             }
-            sleep(GONE_LOOK_EVERY).await;
+            sleep(GC_POLL_INTERVAL).await;
         }
     }
 
     /// Shows what the nodes hold at this moment: tree and sketch, rows on disk, memory, files.
-    async fn weigh(&self, when: &str, show: Show<'_>) -> Result<(), CliError> {
-        let views = self.views().await?;
-        let sum = |of: fn(&ClusterView) -> u64| views.iter().map(of).sum::<u64>() as f64;
-        let note = |what: &str| format!("{when}; {what}, all nodes");
-        let each = views.len() as f64;
-        show(Row::new("rows a node has on disk", sum(rows) / each, "").noted(when))?;
-        let tree = Row::new("tree and sketch", sum(|view| view.tree_bytes) / 1_024.0, "KiB");
-        show(tree.noted(note("memory")))?;
-        if let Some(resident) = self.nodes.resident() {
-            let row = Row::new("processes", mib(resident as f64), "MiB");
-            show(row.noted(note("resident memory, the engines' caches included")))?;
+    async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
+        let views = self.fetch_views().await?;
+        let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
+        let note = |label: &str| format!("{stage}; {label}, all nodes");
+        let node_count = views.len() as f64;
+        emit(ResultRow::new("rows a node has on disk", sum(rows_on_disk) / node_count, "").with_note(stage))?;
+        let tree = ResultRow::new("tree and sketch", sum(|view| view.tree_bytes) / 1_024.0, "KiB");
+        emit(tree.with_note(note("memory")))?;
+        if let Some(resident) = self.nodes.resident_bytes() {
+            let row = ResultRow::new("processes", to_mib(resident as f64), "MiB");
+            emit(row.with_note(note("resident memory, the engines' caches included")))?;
         }
-        let files = Row::new("files", mib(self.nodes.on_disk() as f64), "MiB");
-        show(files.noted(note("the engine reuses room rather than give it back")))
+        let files = ResultRow::new("files", to_mib(self.nodes.disk_bytes() as f64), "MiB");
+        emit(files.with_note(note("the engine reuses room rather than give it back")))
     }
 }
 
-fn rows(view: &ClusterView) -> u64 {
+fn rows_on_disk(view: &ClusterView) -> u64 {
     view.keys + view.tombstones + view.forgetting.waiting.purged
 }
 
-fn mib(bytes: f64) -> f64 {
+fn to_mib(bytes: f64) -> f64 {
     bytes / f64::from(1 << 20)
 }
 
-fn summary(view: &ClusterView) -> String {
-    let waits = view.forgetting.waits_for.as_ref().map_or("nobody", |waits| &waits.name);
+fn summarize(view: &ClusterView) -> String {
+    let blocker = view.forgetting.waits_for.as_ref().map_or("nobody", |blocker| &blocker.name);
     format!(
-        "{}: {} keys, {} tombstones, {} more on disk, waits for {waits}",
+        "{}: {} keys, {} tombstones, {} more on disk, waits for {blocker}",
         view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged
     )
 }
 
-async fn measure_deletes(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    let cluster = Cluster::start(nodes, plan).await?;
-    cluster.weigh("empty", show).await?;
-    cluster.each(Act::Put, "writing keys").await?;
-    cluster.until("all nodes hold all keys", Instant::now(), |view| view.keys == plan.keys).await?;
-    cluster.weigh("all keys written", show).await?;
-    let began = Instant::now();
-    cluster.each(Act::Delete, "deleting them").await?;
-    let deleted = Instant::now();
-    let rate = plan.keys as f64 / deleted.duration_since(began).as_secs_f64().max(0.001);
-    show(Row::new("deletes", rate, "a second").noted(format!("{} of them", plan.keys)))?;
-    let told = cluster.until("all nodes know all deletes", deleted, |view| view.keys == 0).await?;
-    show(Row::new("known to all nodes", told.as_secs_f64(), "s").noted("after the last delete"))?;
-    let gone = |view: &ClusterView| view.keys + view.tombstones == 0;
-    let left = cluster.until("tombstones leave the trees", deleted, gone).await?;
-    show(
-        Row::new("tombstones out of tree and count", left.as_secs_f64(), "s").noted("after the last delete"),
+async fn measure_deletes(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let cluster = GcCluster::start(nodes, config).await?;
+    cluster.report_footprint("empty", emit).await?;
+    cluster.apply_to_all_keys(KeyAction::Put, "writing keys").await?;
+    cluster.wait_until("all nodes hold all keys", Instant::now(), |view| view.keys == config.keys).await?;
+    cluster.report_footprint("all keys written", emit).await?;
+    let started_at = Instant::now();
+    cluster.apply_to_all_keys(KeyAction::Delete, "deleting them").await?;
+    let deleted_at = Instant::now();
+    let rate = config.keys as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
+    emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.keys)))?;
+    let propagation_time =
+        cluster.wait_until("all nodes know all deletes", deleted_at, |view| view.keys == 0).await?;
+    emit(
+        ResultRow::new("known to all nodes", propagation_time.as_secs_f64(), "s")
+            .with_note("after the last delete"),
     )?;
-    cluster.weigh("tombstones out of the trees", show).await?;
-    let left = cluster.until("tombstones leave the disks", deleted, |view| rows(view) == 0).await?;
+    let is_tree_empty = |view: &ClusterView| view.keys + view.tombstones == 0;
+    let gc_time = cluster.wait_until("tombstones leave the trees", deleted_at, is_tree_empty).await?;
+    emit(
+        ResultRow::new("tombstones out of tree and count", gc_time.as_secs_f64(), "s")
+            .with_note("after the last delete"),
+    )?;
+    cluster.report_footprint("tombstones out of the trees", emit).await?;
+    let purge_time =
+        cluster.wait_until("tombstones leave the disks", deleted_at, |view| rows_on_disk(view) == 0).await?;
     let note = format!("after the last delete; the grace is {GRACE_MINUTES} min");
-    show(Row::new("tombstones off the disks", left.as_secs_f64(), "s").noted(note))?;
-    cluster.weigh("tombstones off the disks", show).await
+    emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
+    cluster.report_footprint("tombstones off the disks", emit).await
 }
 
-async fn measure_expiry(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    let mut cluster = Cluster::start(nodes, plan).await?;
+async fn measure_expiry(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    let mut cluster = GcCluster::start(nodes, config).await?;
     let last = NODES - 1;
     cluster.nodes.stop(last).await?;
     cluster.hosts.truncate(last);
-    cluster.weigh("empty, one node down", show).await?;
-    let ttl = (plan.keys / KEYS_A_SECOND).max(TTL_SECONDS_MIN);
-    cluster.each(Act::PutFor(ttl), "writing keys that expire").await?;
-    let written = Instant::now();
-    cluster.weigh("all keys written", show).await?;
-    let expired = written + Duration::from_secs(ttl);
-    let left = cluster.until("keys vanish", written, |view| rows(view) == 0).await?;
-    let after = left.saturating_sub(expired.duration_since(written));
-    let note = format!("after the last of {} expired, {ttl} s after its write; one node is down", plan.keys);
-    show(Row::new("nothing left of any key", after.as_secs_f64(), "s").noted(note))?;
-    cluster.weigh("all expired", show).await?;
-    cluster.begin(last)?;
-    let began = Instant::now();
-    cluster.nodes.ready(last).await?;
+    cluster.report_footprint("empty, one node down", emit).await?;
+    let ttl = (config.keys / ASSUMED_WRITES_PER_SECOND).max(TTL_SECONDS_MIN);
+    cluster.apply_to_all_keys(KeyAction::PutWithTtl(ttl), "writing keys that expire").await?;
+    let written_at = Instant::now();
+    cluster.report_footprint("all keys written", emit).await?;
+    let expired_at = written_at + Duration::from_secs(ttl);
+    let purge_time = cluster.wait_until("keys vanish", written_at, |view| rows_on_disk(view) == 0).await?;
+    let after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
+    let note =
+        format!("after the last of {} expired, {ttl} s after its write; one node is down", config.keys);
+    emit(ResultRow::new("nothing left of any key", after_expiry.as_secs_f64(), "s").with_note(note))?;
+    cluster.report_footprint("all expired", emit).await?;
+    cluster.start_node(last)?;
+    let started_at = Instant::now();
+    cluster.nodes.wait_ready(last).await?;
     cluster.hosts.push(cluster.nodes.host(last)?);
-    let back = cluster.until("the third node is back", began, |view| rows(view) == 0).await?;
-    show(
-        Row::new("the third node back, as empty", back.as_secs_f64(), "s").noted("after its process started"),
+    let rejoin_time =
+        cluster.wait_until("the third node is back", started_at, |view| rows_on_disk(view) == 0).await?;
+    emit(
+        ResultRow::new("the third node back, as empty", rejoin_time.as_secs_f64(), "s")
+            .with_note("after its process started"),
     )
 }
 
@@ -525,85 +609,100 @@ async fn measure_expiry(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Resul
 /// Watches at once, at least.
 const WATCHES: usize = 1_000;
 /// Measurements with and without watches, in turn, so that a machine that gets slower harms both.
-const TURNS: usize = 3;
+const WATCH_ROUNDS: usize = 3;
 /// Writes that are followed to all watches.
-const FOLLOWED_TO_WATCHES: u64 = 200;
-const REACHED_WITHIN: Duration = Duration::from_secs(30);
+const FANOUT_SAMPLES: u64 = 200;
+const WATCH_DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn measure_watches(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.word().to_owned()])?;
-    nodes.ready(0).await?;
+async fn measure_watches(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
+    nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
     // Nothing that is measured writes a key for the first time.
-    Puts::default().measure(nodes, &host, plan).await?;
-    let elsewhere: Vec<String> = (0..WATCHES).map(|number| format!("elsewhere/{number}/")).collect();
-    let mut own = split(WATCHES);
-    own.iter_mut().for_each(|prefix| *prefix = plan.data.padding() + prefix);
-    for (prefixes, name, what) in [
-        (elsewhere, "PUT rate kept, watches of other keys", "no write is told to any"),
-        (own, "PUT rate kept, watches of these keys", "each write is told to one"),
+    PutStats::default().measure(nodes, &host, config).await?;
+    let unrelated_prefixes: Vec<String> = (0..WATCHES).map(|number| format!("elsewhere/{number}/")).collect();
+    let mut matching_prefixes = hex_prefixes(WATCHES);
+    matching_prefixes.iter_mut().for_each(|prefix| *prefix = config.dataset.padded_prefix() + prefix);
+    for (prefixes, name, description) in [
+        (unrelated_prefixes, "PUT rate kept, watches of other keys", "no write is told to any"),
+        (matching_prefixes, "PUT rate kept, watches of these keys", "each write is told to one"),
     ] {
-        let (mut without, mut with, mut told) = (Puts::default(), Puts::default(), 0);
-        for _ in 0..TURNS {
-            without.measure(nodes, &host, plan).await?;
-            let crowd = Crowd::begin(&host, prefixes.clone()).await?;
-            with.measure(nodes, &host, plan).await?;
-            told += crowd.told();
-            crowd.end()?;
+        let (mut without_watches, mut with_watches, mut events) =
+            (PutStats::default(), PutStats::default(), 0);
+        for _ in 0..WATCH_ROUNDS {
+            without_watches.measure(nodes, &host, config).await?;
+            let watchers = WatcherPool::start(&host, prefixes.clone()).await?;
+            with_watches.measure(nodes, &host, config).await?;
+            events += watchers.event_count();
+            watchers.stop()?;
         }
-        let note =
-            format!("with {} watches {with}, without {without}; {what}; {told} events", prefixes.len());
-        show(Row::new(name, 100.0 * with.rate() / without.rate().max(1.0), "%").noted(note))?;
+        let note = format!(
+            "with {} watches {with_watches}, without {without_watches}; {description}; {events} events",
+            prefixes.len()
+        );
+        emit(
+            ResultRow::new(name, 100.0 * with_watches.rate() / without_watches.rate().max(1.0), "%")
+                .with_note(note),
+        )?;
     }
-    reached(&host, show).await
+    measure_watch_fanout(&host, emit).await
 }
 
 /// Writes at full speed, and what they took of the node's processor.
 #[derive(Debug, Default)]
-struct Puts {
+struct PutStats {
     count: u64,
-    time: Duration,
+    elapsed: Duration,
     cpu: Duration,
 }
 
-impl Puts {
-    async fn measure(&mut self, nodes: &Nodes, host: &Arc<Host>, plan: &Plan) -> Result<(), CliError> {
-        let before = nodes.cpu();
-        let measured = measure(Job {
+impl PutStats {
+    async fn measure(
+        &mut self,
+        nodes: &LocalCluster,
+        host: &Arc<Host>,
+        config: &ScenarioConfig,
+    ) -> Result<(), CliError> {
+        let cpu_before = nodes.sample_cpu();
+        let measuring = measure(LoadSpec {
             hosts: vec![host.clone()],
-            data: plan.data,
-            keys: plan.keys,
-            mix: Mix::only(Operation::Put),
-            members: Members::default(),
-            clients: plan.clients,
-            threads: plan.threads,
+            dataset: config.dataset,
+            keys: config.keys,
+            mix: OperationMix::only(Operation::Put),
+            quorums: QuorumArgs::default(),
+            clients: config.clients,
+            threads: config.threads,
             rate: None,
-            until: Until::after(Duration::from_secs(plan.seconds)),
+            stop_condition: StopCondition::after(Duration::from_secs(config.seconds)),
         });
-        let measured = measured.await?;
-        self.cpu += nodes.cpu_since(&before);
-        self.count += measured.tally.done();
-        self.time += measured.time;
-        match measured.tally.failed() {
+        let measurement = measuring.await?;
+        self.cpu += nodes.cpu_time_since(&cpu_before);
+        self.count += measurement.stats.succeeded();
+        self.elapsed += measurement.elapsed;
+        match measurement.stats.failed() {
             0 => Ok(()),
             failed => Err(CliError::Failed(format!("{failed} writes failed"))),
         }
     }
 
     fn rate(&self) -> f64 {
-        per_second(self.count, self.time)
+        per_second(self.count, self.elapsed)
     }
 }
 
-impl fmt::Display for Puts {
+impl fmt::Display for PutStats {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let each = self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64;
-        write!(formatter, "{:.0} a second at {each:.0} us of the node's CPU", self.rate())
+        let cpu_us_per_put = self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64;
+        write!(formatter, "{:.0} a second at {cpu_us_per_put:.0} us of the node's CPU", self.rate())
     }
 }
 
 /// Prefixes of hexadecimal digits, at least so many: each number begins with exactly one of them.
-fn split(count: usize) -> Vec<String> {
+fn hex_prefixes(count: usize) -> Vec<String> {
     let mut prefixes = std::collections::VecDeque::from([String::new()]);
     while prefixes.len() < count {
         let shortest = prefixes.pop_front().unwrap_or_default();
@@ -613,92 +712,98 @@ fn split(count: usize) -> Vec<String> {
 }
 
 /// Writes single keys, and waits for each until all watches have told it.
-async fn reached(host: &Arc<Host>, show: Show<'_>) -> Result<(), CliError> {
-    let crowd = Crowd::begin(host, vec!["bell".to_owned(); WATCHES]).await?;
-    let mut writer = Wire::new(host.clone());
-    let (mut written, mut times) = (Vec::new(), Vec::new());
-    for number in 1..=FOLLOWED_TO_WATCHES {
-        let began = Instant::now();
-        match writer.call("PUT", "/v1/kv/bell", &number.to_le_bytes()).await {
-            Ok(reply) if reply.status < 300 => written.push(began.elapsed()),
+async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
+    let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCHES]).await?;
+    let mut writer = Connection::new(host.clone());
+    let (mut write_latencies, mut latencies) = (Vec::new(), Vec::new());
+    for number in 1..=FANOUT_SAMPLES {
+        let started_at = Instant::now();
+        match writer.request("PUT", "/v1/kv/bell", &number.to_le_bytes()).await {
+            Ok(response) if response.status < 300 => write_latencies.push(started_at.elapsed()),
             _ => return Err(CliError::Failed("a key could not be written".to_owned())),
         }
-        crowd.until(number * WATCHES as u64).await?;
-        times.push(began.elapsed());
+        watchers.wait_for_events(number * WATCHES as u64).await?;
+        latencies.push(started_at.elapsed());
         sleep(Duration::from_millis(5)).await;
     }
-    crowd.end()?;
-    let at = |times: &mut Vec<Duration>, percent: usize| {
-        times.sort_unstable();
-        times.get(times.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1000.0
+    watchers.stop()?;
+    let percentile_ms = |latencies: &mut Vec<Duration>, percent: usize| {
+        latencies.sort_unstable();
+        latencies.get(latencies.len() * percent / 100).copied().unwrap_or_default().as_secs_f64() * 1000.0
     };
-    let note = format!("from the start of the write, which itself took {:.2} ms", at(&mut written, 50));
-    show(Row::new("one write told to 1,000 watches, p50", at(&mut times, 50), "ms").noted(note))?;
-    show(Row::new("one write told to 1,000 watches, p99", at(&mut times, 99), "ms"))
+    let note = format!(
+        "from the start of the write, which itself took {:.2} ms",
+        percentile_ms(&mut write_latencies, 50)
+    );
+    emit(
+        ResultRow::new("one write told to 1,000 watches, p50", percentile_ms(&mut latencies, 50), "ms")
+            .with_note(note),
+    )?;
+    emit(ResultRow::new("one write told to 1,000 watches, p99", percentile_ms(&mut latencies, 99), "ms"))
 }
 
 /// Watches that read and count, in a thread of their own.
-struct Crowd {
-    shared: Arc<Counts>,
-    _stop: oneshot::Sender<()>,
+struct WatcherPool {
+    shared: Arc<WatchCounters>,
+    _stop_sender: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
-struct Counts {
-    begun: AtomicU64,
-    told: AtomicU64,
+struct WatchCounters {
+    started: AtomicU64,
+    events: AtomicU64,
     ended: AtomicU64,
     /// Rung when all have begun, at each event that makes the count a multiple of theirs, and when one ends.
-    bell: Notify,
+    notify: Notify,
 }
 
-impl Crowd {
-    async fn begin(host: &Host, prefixes: Vec<String>) -> Result<Self, CliError> {
-        let (stop, stopped) = oneshot::channel::<()>();
-        let shared = Arc::new(Counts::default());
-        let (count, counts, address) = (prefixes.len() as u64, Arc::clone(&shared), host.address());
+impl WatcherPool {
+    async fn start(host: &Host, prefixes: Vec<String>) -> Result<Self, CliError> {
+        let (stop_sender, stop_receiver) = oneshot::channel::<()>();
+        let shared = Arc::new(WatchCounters::default());
+        let (count, counters, address) = (prefixes.len() as u64, Arc::clone(&shared), host.address());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| CliError::Failed(error.to_string()))?;
         std::thread::spawn(move || {
             runtime.block_on(async move {
                 for prefix in prefixes {
-                    let counts = Arc::clone(&counts);
+                    let counters = Arc::clone(&counters);
                     tokio::spawn(async move {
-                        let _ended = read(address, &prefix, count, &counts).await;
-                        counts.ended.fetch_add(1, Ordering::SeqCst);
-                        counts.bell.notify_one();
+                        let _result = run_watch(address, &prefix, count, &counters).await;
+                        counters.ended.fetch_add(1, Ordering::SeqCst);
+                        counters.notify.notify_one();
                     });
                 }
-                let _ = stopped.await;
+                let _ = stop_receiver.await;
             });
         });
-        let crowd = Self { shared, _stop: stop };
-        crowd.wait(|counts| counts.begun.load(Ordering::SeqCst) >= count).await?;
-        Ok(crowd)
+        let watchers = Self { shared, _stop_sender: stop_sender };
+        watchers.wait_for(|counters| counters.started.load(Ordering::SeqCst) >= count).await?;
+        Ok(watchers)
     }
 
-    fn told(&self) -> u64 {
-        self.shared.told.load(Ordering::SeqCst)
+    fn event_count(&self) -> u64 {
+        self.shared.events.load(Ordering::SeqCst)
     }
 
     /// Waits until so many events have come, of all watches together.
-    async fn until(&self, events: u64) -> Result<(), CliError> {
-        self.wait(|counts| counts.told.load(Ordering::SeqCst) >= events).await
+    async fn wait_for_events(&self, events: u64) -> Result<(), CliError> {
+        self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= events).await
     }
 
-    async fn wait(&self, enough: impl Fn(&Counts) -> bool) -> Result<(), CliError> {
+    async fn wait_for(&self, condition: impl Fn(&WatchCounters) -> bool) -> Result<(), CliError> {
         let waiting = async {
-            while !enough(&self.shared) && self.shared.ended.load(Ordering::SeqCst) == 0 {
-                self.shared.bell.notified().await;
+            while !condition(&self.shared) && self.shared.ended.load(Ordering::SeqCst) == 0 {
+                self.shared.notify.notified().await;
             }
         };
-        timeout(REACHED_WITHIN, waiting).await.map_err(|_| {
-            CliError::Failed(format!("not all watches were reached within {REACHED_WITHIN:?}"))
+        timeout(WATCH_DELIVERY_TIMEOUT, waiting).await.map_err(|_| {
+            CliError::Failed(format!("not all watches were reached within {WATCH_DELIVERY_TIMEOUT:?}"))
         })?;
-        self.check()
+        self.ensure_none_ended()
     }
 
-    fn check(&self) -> Result<(), CliError> {
+    fn ensure_none_ended(&self) -> Result<(), CliError> {
         match self.shared.ended.load(Ordering::SeqCst) {
             0 => Ok(()),
             ended => Err(CliError::Failed(format!("{ended} watches were refused or cut off"))),
@@ -706,60 +811,65 @@ impl Crowd {
     }
 
     /// Ends them. One that the node has ended before is an error.
-    fn end(self) -> Result<(), CliError> {
-        self.check()
+    fn stop(self) -> Result<(), CliError> {
+        self.ensure_none_ended()
     }
 }
 
 /// Watches one prefix and counts its events.
-async fn read(address: std::net::SocketAddr, prefix: &str, all: u64, counts: &Counts) -> std::io::Result<()> {
+async fn run_watch(
+    address: std::net::SocketAddr,
+    prefix: &str,
+    watch_count: u64,
+    counters: &WatchCounters,
+) -> std::io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET /v1/watch?prefix={prefix} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let (mut messages, mut buffer) = (Messages::default(), vec![0; 16 << 10]);
-    let mut begun = false;
+    let (mut counter, mut buffer) = (SseCounter::default(), vec![0; 16 << 10]);
+    let mut has_started = false;
     loop {
         let length = stream.read(&mut buffer).await?;
         if length == 0 {
             return Ok(());
         }
-        let events = messages.add(buffer.get(..length).unwrap_or_default());
-        let before = counts.told.fetch_add(events, Ordering::SeqCst);
-        if !begun && messages.beats > 0 {
-            begun = true;
-            if counts.begun.fetch_add(1, Ordering::SeqCst) + 1 == all {
-                counts.bell.notify_one();
+        let events = counter.feed(buffer.get(..length).unwrap_or_default());
+        let events_before = counters.events.fetch_add(events, Ordering::SeqCst);
+        if !has_started && counter.heartbeats > 0 {
+            has_started = true;
+            if counters.started.fetch_add(1, Ordering::SeqCst) + 1 == watch_count {
+                counters.notify.notify_one();
             }
         }
-        if before / all != (before + events) / all {
-            counts.bell.notify_one();
+        if events_before / watch_count != (events_before + events) / watch_count {
+            counters.notify.notify_one();
         }
     }
 }
 
 /// Tells events from beats, by how each begins.
 #[derive(Debug, Default)]
-struct Messages {
-    before: u8,
-    first: Option<u8>,
-    beats: u64,
+struct SseCounter {
+    previous_byte: u8,
+    first_byte: Option<u8>,
+    heartbeats: u64,
 }
 
-impl Messages {
+impl SseCounter {
     /// How many events end in this piece.
-    fn add(&mut self, piece: &[u8]) -> u64 {
+    fn feed(&mut self, chunk: &[u8]) -> u64 {
         let mut events = 0;
-        for byte in piece.iter().copied().filter(|byte| *byte != b'\r') {
-            if byte == b'\n' && self.before == b'\n' {
-                match self.first.take() {
+        for byte in chunk.iter().copied().filter(|byte| *byte != b'\r') {
+            if byte == b'\n' && self.previous_byte == b'\n' {
+                match self.first_byte.take() {
                     Some(b'e') => events += 1,
-                    Some(b':') => self.beats += 1,
+                    Some(b':') => self.heartbeats += 1,
                     _ => {}
                 }
             } else if byte != b'\n' {
-                self.first.get_or_insert(byte);
+                self.first_byte.get_or_insert(byte);
             }
-            self.before = byte;
+            self.previous_byte = byte;
         }
         events
     }
@@ -768,17 +878,22 @@ impl Messages {
 // Many keys at once, on one node: listings of all of them, and batches beside single puts.
 
 /// Puts in a batch.
-const BATCH: u64 = 1_000;
+const BATCH_SIZE: u64 = 1_000;
 /// How often a listing is read; the fastest counts, since what else the machine does can only slow one down.
-const READ_TIMES: usize = 3;
+const LISTING_REPEATS: usize = 3;
 
-async fn measure_many(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<(), CliError> {
-    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.word().to_owned()])?;
-    nodes.ready(0).await?;
+async fn measure_bulk(
+    nodes: &mut LocalCluster,
+    config: &ScenarioConfig,
+    emit: RowSink<'_>,
+) -> Result<(), CliError> {
+    nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
+    nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
-    let write = |index: u64| Write { node: 0, index, version: 0 };
-    let progress = Progress::new("writing keys", plan.keys);
-    fill(std::slice::from_ref(&host), plan.data, plan.keys, &write, plan.clients, &progress).await?;
+    let write_at = |index: u64| WriteSpec { node: 0, key_number: index, version: 0 };
+    let progress = Progress::new("writing keys", config.keys);
+    fill(std::slice::from_ref(&host), config.dataset, config.keys, &write_at, config.clients, &progress)
+        .await?;
     drop(progress);
     for (name, target) in [
         ("listing, keys alone", "/v1/kv?keys=true"),
@@ -786,73 +901,88 @@ async fn measure_many(nodes: &mut Nodes, plan: &Plan, show: Show<'_>) -> Result<
         ("listing, with values", "/v1/kv?values=true"),
     ] {
         let mut best = None;
-        for _ in 0..READ_TIMES {
-            let read = host.lines(target).await.map_err(failed)?;
-            if read.lines != plan.keys {
-                let text = format!("{} of {} keys were listed", read.lines, plan.keys);
-                return Err(CliError::Failed(text));
+        for _ in 0..LISTING_REPEATS {
+            let listing = host.read_listing(target).await.map_err(no_response_error)?;
+            if listing.lines != config.keys {
+                let message = format!("{} of {} keys were listed", listing.lines, config.keys);
+                return Err(CliError::Failed(message));
             }
-            best = best.filter(|best: &super::wire::Streamed| best.time <= read.time).or(Some(read));
+            best = best
+                .filter(|best: &super::connection::ListingStats| best.elapsed <= listing.elapsed)
+                .or(Some(listing));
         }
         let Some(best) = best else { continue };
-        let note = format!("{} keys, {:.0} MB/s", best.lines, per_second(best.bytes, best.time) / 1e6);
-        show(Row::new(name, per_second(best.lines, best.time), "keys a second").noted(note))?;
+        let note = format!("{} keys, {:.0} MB/s", best.lines, per_second(best.bytes, best.elapsed) / 1e6);
+        emit(ResultRow::new(name, per_second(best.lines, best.elapsed), "keys a second").with_note(note))?;
     }
-    let single = puts(&mut Wire::new(host.clone()), plan, 1).await?;
-    show(Row::new("PUTs of one client", single, "a second").noted("fsync, one after the other"))?;
-    let batched = puts(&mut Wire::new(host), plan, BATCH).await?;
-    let note = format!("fsync, batches of {BATCH}, one after the other");
-    show(Row::new("puts in batches of one client", batched, "a second").noted(note))?;
-    show(Row::new("batches against PUTs", batched / single, "times"))
+    let single_rate = measure_sequential_puts(&mut Connection::new(host.clone()), config, 1).await?;
+    emit(
+        ResultRow::new("PUTs of one client", single_rate, "a second").with_note("fsync, one after the other"),
+    )?;
+    let batch_rate = measure_sequential_puts(&mut Connection::new(host), config, BATCH_SIZE).await?;
+    let note = format!("fsync, batches of {BATCH_SIZE}, one after the other");
+    emit(ResultRow::new("puts in batches of one client", batch_rate, "a second").with_note(note))?;
+    emit(ResultRow::new("batches against PUTs", batch_rate / single_rate, "times"))
 }
 
 /// Overwrites keys, so many with each request, and gives the rate.
-async fn puts(wire: &mut Wire, plan: &Plan, at_a_time: u64) -> Result<f64, CliError> {
-    let (time, began) = (Duration::from_secs(plan.seconds), Instant::now());
-    let (mut done, mut value) = (0, Vec::new());
-    while began.elapsed() < time {
-        if at_a_time == 1 {
-            plan.data.value(done % plan.keys, 1, &mut value);
-            let target = format!("/v1/kv/{}", plan.data.key(done % plan.keys));
-            expect(wire.call("PUT", &target, &value).await.map_err(failed)?.status, 204)?;
+async fn measure_sequential_puts(
+    connection: &mut Connection,
+    config: &ScenarioConfig,
+    batch_size: u64,
+) -> Result<f64, CliError> {
+    let (duration, started_at) = (Duration::from_secs(config.seconds), Instant::now());
+    let (mut completed, mut value) = (0, Vec::new());
+    while started_at.elapsed() < duration {
+        if batch_size == 1 {
+            config.dataset.write_value(completed % config.keys, 1, &mut value);
+            let target = format!("/v1/kv/{}", config.dataset.key(completed % config.keys));
+            expect_equal(
+                connection.request("PUT", &target, &value).await.map_err(no_response_error)?.status,
+                204,
+            )?;
         } else {
-            let body = batch(plan, done, at_a_time, &mut value);
-            let reply = wire.call("POST", "/v1/batch", body.as_bytes()).await.map_err(failed)?;
-            expect(reply.status, 200)?;
-            let stored = reply.body.windows(12).filter(|window| window == b"\"status\":204").count();
-            expect(u16::try_from(stored).unwrap_or_default(), u16::try_from(at_a_time).unwrap_or_default())?;
+            let body = batch_body(config, completed, batch_size, &mut value);
+            let response =
+                connection.request("POST", "/v1/batch", body.as_bytes()).await.map_err(no_response_error)?;
+            expect_equal(response.status, 200)?;
+            let stored = response.body.windows(12).filter(|window| window == b"\"status\":204").count();
+            expect_equal(
+                u16::try_from(stored).unwrap_or_default(),
+                u16::try_from(batch_size).unwrap_or_default(),
+            )?;
         }
-        done += at_a_time;
+        completed += batch_size;
     }
-    Ok(per_second(done, began.elapsed()))
+    Ok(per_second(completed, started_at.elapsed()))
 }
 
-fn batch(plan: &Plan, from: u64, count: u64, value: &mut Vec<u8>) -> String {
+fn batch_body(config: &ScenarioConfig, first_key: u64, count: u64, value: &mut Vec<u8>) -> String {
     let mut body = "{\"operations\":[".to_owned();
-    for number in from..from + count {
-        let index = number % plan.keys;
-        plan.data.value(index, 2, value);
+    for number in first_key..first_key + count {
+        let index = number % config.keys;
+        config.dataset.write_value(index, 2, value);
         let value = STANDARD.encode(&*value);
-        let comma = if number == from { "" } else { "," };
+        let comma = if number == first_key { "" } else { "," };
         // Writing into a string cannot fail.
         let _ = write!(
             body,
             "{comma}{{\"op\":\"put\",\"key\":\"{}\",\"value\":\"{value}\"}}",
-            plan.data.key(index)
+            config.dataset.key(index)
         );
     }
     body + "]}"
 }
 
-fn failed(fault: Fault) -> CliError {
-    CliError::Failed(format!("the node gave no answer: {}", fault.word()))
+fn no_response_error(error: RequestError) -> CliError {
+    CliError::Failed(format!("the node gave no answer: {}", error.as_str()))
 }
 
-fn expect(found: u16, wanted: u16) -> Result<(), CliError> {
-    if found == wanted {
+fn expect_equal(actual: u16, expected: u16) -> Result<(), CliError> {
+    if actual == expected {
         return Ok(());
     }
-    Err(CliError::Failed(format!("the node answered with {found} where {wanted} was expected")))
+    Err(CliError::Failed(format!("the node answered with {actual} where {expected} was expected")))
 }
 
 #[cfg(test)]
@@ -860,32 +990,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_shown() {
+    fn formats_rows_as_table_and_json() {
         let rows = [
-            Row::new("single PUT, fsync", 4_321.987, "a second"),
-            Row::new("visible on all nodes, p50", 2.345, "ms").noted("500 writes"),
+            ResultRow::new("single PUT, fsync", 4_321.987, "a second"),
+            ResultRow::new("visible on all nodes, p50", 2.345, "ms").with_note("500 writes"),
         ];
-        insta::assert_snapshot!(text(Screen::PLAIN, "three nodes, one machine", &rows));
+        insta::assert_snapshot!(format_table(Screen::PLAIN, "three nodes, one machine", &rows));
         insta::assert_snapshot!(serde_json::to_string(&rows[1]).unwrap());
     }
 
     #[test]
-    fn every_key_has_one_prefix() {
-        let prefixes = split(WATCHES);
+    fn every_key_matches_exactly_one_prefix() {
+        let prefixes = hex_prefixes(WATCHES);
         assert_eq!(prefixes.len(), 1_006);
         for number in 0_u64..5_000 {
-            let digits = format!("{:016x}", crate::bench::data::mix(number));
+            let digits = format!("{:016x}", crate::bench::dataset::mix64(number));
             assert_eq!(prefixes.iter().filter(|prefix| digits.starts_with(*prefix)).count(), 1);
         }
     }
 
     #[test]
-    fn events_are_counted_in_pieces_of_any_size() {
+    fn counts_events_across_chunk_boundaries() {
         let text = b"HTTP/1.0 200 OK\r\na: b\r\n\r\n: beat\nid: a-1\n\nevent: put\ndata: 1\n\n\nevent: delete\ndata: 2\n\nev";
         for size in 1..=text.len() {
-            let mut messages = Messages::default();
-            let events: u64 = text.chunks(size).map(|piece| messages.add(piece)).sum();
-            assert_eq!((events, messages.beats), (2, 1), "{size}");
+            let mut counter = SseCounter::default();
+            let events: u64 = text.chunks(size).map(|chunk| counter.feed(chunk)).sum();
+            assert_eq!((events, counter.heartbeats), (2, 1), "{size}");
         }
     }
 }

@@ -19,18 +19,18 @@ use crate::error::CliError;
 use crate::output::{self, Screen, TableCell};
 
 /// Members of the clusters whose failure detection is measured: one that beats, and larger ones that probe.
-const DETECTION_NODES: [usize; 3] = [3, 10, 30];
+const DETECTION_CLUSTER_SIZES: [usize; 3] = [3, 10, 30];
 /// Members that die in each of them.
-const DEATHS: u32 = 50;
+const CRASHES_PER_RUN: u32 = 50;
 /// A progress bar's steps.
-const STEPS: u64 = 1_000;
+const PROGRESS_STEPS: u64 = 1_000;
 
 /// What is asked of an experiment.
 #[derive(Debug, Args)]
-pub(super) struct Experiments {
+pub(super) struct ExperimentArgs {
     /// Experiment with so many nodes: one number is gone up to in steps, a list such as 10,100 or 100, is taken as it is
-    #[arg(long, value_name = "N", value_parser = nodes, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
-    nodes: Option<Nodes>,
+    #[arg(long, value_name = "N", value_parser = parse_node_counts, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
+    nodes: Option<NodeCounts>,
 
     /// Writes, each of a key of its own at a node drawn at random
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = 20,
@@ -38,11 +38,11 @@ pub(super) struct Experiments {
     writes: u16,
 
     /// Datagrams that are lost, such as 1%; as many frames are sent again
-    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = loss)]
+    #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = parse_loss)]
     loss: u32,
 
     /// Cut so many nodes off from the others for so long from the first write on, such as 30%:10s
-    #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = partition)]
+    #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = parse_partition)]
     partition: Option<Partition>,
 
     /// Members that a rumor is pushed to in a round
@@ -51,7 +51,7 @@ pub(super) struct Experiments {
     fanout: u8,
 
     /// How long each cluster runs at least, in its own time
-    #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = time)]
+    #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = parse_duration)]
     simulated: Duration,
 
     /// Spread rumors alone, without stores, sessions, connections and failure detection
@@ -78,80 +78,82 @@ pub(super) struct Experiments {
 }
 
 /// What was measured with so many nodes.
-struct Size {
+struct ClusterSizeResult {
     nodes: usize,
     rumors: SpreadReport,
     /// None where only rumors were asked for.
-    whole: Option<ClusterReport>,
+    full_nodes: Option<ClusterReport>,
 }
 
 /// Everything that was measured.
-struct Found {
-    loss: u32,
+struct ExperimentResults {
+    loss_permille: u32,
     writes: u16,
-    sizes: Vec<Size>,
+    sizes: Vec<ClusterSizeResult>,
     epidemics: u32,
     demers: Vec<EpidemicStats>,
     detection: Vec<(usize, DetectionReport)>,
 }
 
-impl Experiments {
+impl ExperimentArgs {
     /// Whether an experiment is asked for.
-    pub(super) fn is_asked_for(&self) -> bool {
+    pub(super) fn is_requested(&self) -> bool {
         self.nodes.is_some()
     }
 }
 
 /// Runs the experiments.
 pub(super) fn run(
-    experiments: &Experiments,
+    arguments: &ExperimentArgs,
     seed: u64,
-    forgets_deletes: bool,
+    gc_enabled: bool,
     json: bool,
 ) -> Result<(), CliError> {
-    let sizes = sizes(experiments)?;
+    let sizes = validated_sizes(arguments)?;
     // Before hours of work, not after them.
-    if let Some(path) = &experiments.plot {
-        let refused = |why| CliError::Refused(format!("--plot is {}: {why}", path.display()));
-        output::check_writable(path).map_err(refused)?;
+    if let Some(path) = &arguments.plot {
+        let reject = |reason| CliError::Refused(format!("--plot is {}: {reason}", path.display()));
+        output::check_writable(path).map_err(reject)?;
     }
-    let mut found = Found {
-        loss: experiments.loss,
-        writes: experiments.writes,
+    let mut results = ExperimentResults {
+        loss_permille: arguments.loss,
+        writes: arguments.writes,
         sizes: Vec::new(),
-        epidemics: experiments.epidemics,
+        epidemics: arguments.epidemics,
         demers: Vec::new(),
         detection: Vec::new(),
     };
     for nodes in sizes {
-        found.sizes.push(size(experiments, nodes, seed, forgets_deletes)?);
+        results.sizes.push(run_cluster_size(arguments, nodes, seed, gc_enabled)?);
     }
-    if !experiments.spread_only {
-        found.demers = table_of_1987(experiments.epidemics, seed);
+    if !arguments.spread_only {
+        results.demers = run_demers_table(arguments.epidemics, seed);
     }
-    if !experiments.rumors_only && !experiments.spread_only {
-        found.detection =
-            DETECTION_NODES.iter().map(|nodes| (*nodes, detect(experiments, *nodes, seed))).collect();
+    if !arguments.rumors_only && !arguments.spread_only {
+        results.detection = DETECTION_CLUSTER_SIZES
+            .iter()
+            .map(|nodes| (*nodes, run_detection(arguments, *nodes, seed)))
+            .collect();
     }
-    if let Some(path) = &experiments.plot {
-        std::fs::write(path, svg(&found)).map_err(|error| cannot_write(path, &error))?;
+    if let Some(path) = &arguments.plot {
+        std::fs::write(path, render_svg(&results)).map_err(|error| write_error(path, &error))?;
     }
     if json {
-        return output::print_json(&document(&found));
+        return output::print_json(&to_json(&results));
     }
-    output::print(text(Screen::stdout(), &found))
+    output::print(format_report(Screen::stdout(), &results))
 }
 
-fn cannot_write(path: &std::path::Path, error: &std::io::Error) -> CliError {
+fn write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
     CliError::Refused(format!("{} cannot be written: {error}", path.display()))
 }
 
-fn sizes(experiments: &Experiments) -> Result<Vec<usize>, CliError> {
-    let sizes = experiments.nodes.as_ref().map(Nodes::sizes).unwrap_or_default();
-    let most = if experiments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
+fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
+    let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
+    let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
     // The largest is what was asked for; the steps up to it were not.
-    match sizes.iter().max().filter(|nodes| **nodes > most) {
-        Some(nodes) if experiments.rumors_only => {
+    match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
+        Some(nodes) if arguments.rumors_only => {
             Err(CliError::Refused(format!("{nodes} nodes are too many: {RUMOR_NODES_MAX} at most")))
         }
         Some(nodes) => Err(CliError::Refused(format!(
@@ -161,75 +163,76 @@ fn sizes(experiments: &Experiments) -> Result<Vec<usize>, CliError> {
     }
 }
 
-fn size(experiments: &Experiments, nodes: usize, seed: u64, forgets_deletes: bool) -> Result<Size, CliError> {
+fn run_cluster_size(
+    arguments: &ExperimentArgs,
+    nodes: usize,
+    seed: u64,
+    gc_enabled: bool,
+) -> Result<ClusterSizeResult, CliError> {
     let rumors = measure_spread(&SpreadConfig {
         nodes,
-        writes: experiments.writes,
-        fanout: usize::from(experiments.fanout),
-        loss_permille: experiments.loss,
-        partition: experiments.partition,
+        writes: arguments.writes,
+        fanout: usize::from(arguments.fanout),
+        loss_permille: arguments.loss,
+        partition: arguments.partition,
         seed,
     });
-    if experiments.rumors_only {
-        return Ok(Size { nodes, rumors, whole: None });
+    if arguments.rumors_only {
+        return Ok(ClusterSizeResult { nodes, rumors, full_nodes: None });
     }
-    let setting = ClusterConfig {
+    let config = ClusterConfig {
         nodes: u16::try_from(nodes).unwrap_or(u16::MAX),
-        writes: experiments.writes,
-        loss_permille: experiments.loss,
-        partition: experiments.partition,
-        min_duration: experiments.simulated,
+        writes: arguments.writes,
+        loss_permille: arguments.loss,
+        partition: arguments.partition,
+        min_duration: arguments.simulated,
         // As `mangrove serve` has it, unless it is told otherwise.
-        core: CoreConfig {
-            fanout: usize::from(experiments.fanout),
-            gc_enabled: forgets_deletes,
-            ..CoreConfig::default()
-        },
+        core: CoreConfig { fanout: usize::from(arguments.fanout), gc_enabled, ..CoreConfig::default() },
         seed,
     };
-    let progress = Progress::new(format!("{nodes} nodes"), STEPS);
-    let whole = cluster::run(&setting, &mut |share| progress.set(steps(share)));
+    let progress = Progress::new(format!("{nodes} nodes"), PROGRESS_STEPS);
+    let result = cluster::run(&config, &mut |fraction| progress.set(to_progress_steps(fraction)));
     drop(progress);
-    let whole = whole.map_err(|violation| {
+    let report = result.map_err(|violation| {
         CliError::Failed(format!(
             "{nodes} nodes: {violation}\n{}\nreplay with the same arguments and --seed {seed}",
-            super::commit()
+            super::commit_line()
         ))
     })?;
-    Ok(Size { nodes, rumors, whole: Some(whole) })
+    Ok(ClusterSizeResult { nodes, rumors, full_nodes: Some(report) })
 }
 
-fn steps(share: f64) -> u64 {
-    (share.clamp(0.0, 1.0) * STEPS as f64) as u64
+fn to_progress_steps(fraction: f64) -> u64 {
+    (fraction.clamp(0.0, 1.0) * PROGRESS_STEPS as f64) as u64
 }
 
-fn table_of_1987(epidemics: u32, seed: u64) -> Vec<EpidemicStats> {
+fn run_demers_table(epidemics: u32, seed: u64) -> Vec<EpidemicStats> {
     let progress = Progress::new("the table of 1987", demers::TABLE_1987.len() as u64);
-    let row = |row: &EpidemicStats| {
-        let row = demers::measure_epidemics(row.k, 1, epidemics, seed);
+    let run_row = |run_row: &EpidemicStats| {
+        let row = demers::measure_epidemics(run_row.k, 1, epidemics, seed);
         progress.add(1);
         row
     };
-    let rows = demers::TABLE_1987.iter().map(row).collect();
+    let rows = demers::TABLE_1987.iter().map(run_row).collect();
     drop(progress);
     rows
 }
 
-fn detect(experiments: &Experiments, nodes: usize, seed: u64) -> DetectionReport {
-    let time = Duration::from_secs(3_600) * experiments.node_hours / u32::try_from(nodes).unwrap_or(1);
+fn run_detection(arguments: &ExperimentArgs, nodes: usize, seed: u64) -> DetectionReport {
+    let duration = Duration::from_secs(3_600) * arguments.node_hours / u32::try_from(nodes).unwrap_or(1);
     let liveness = CoreConfig::default().liveness;
-    let setting = DetectionConfig {
+    let config = DetectionConfig {
         nodes,
-        loss_permille: experiments.loss,
-        duration: time,
-        crashes: DEATHS,
+        loss_permille: arguments.loss,
+        duration,
+        crashes: CRASHES_PER_RUN,
         liveness,
         seed,
     };
-    let progress = Progress::new(format!("failure detection, {nodes} nodes"), STEPS);
-    let found = measure_detection(&setting, &mut |share| progress.set(steps(share)));
+    let progress = Progress::new(format!("failure detection, {nodes} nodes"), PROGRESS_STEPS);
+    let report = measure_detection(&config, &mut |fraction| progress.set(to_progress_steps(fraction)));
     drop(progress);
-    found
+    report
 }
 
 // Arguments of an experiment, from words.
@@ -237,48 +240,48 @@ fn detect(experiments: &Experiments, nodes: usize, seed: u64) -> DetectionReport
 /// Steps of the number of nodes.
 const NODE_STEPS: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
 /// More is lost on no network that is worth the name.
-const LOSS_MAX: f64 = 50.0;
+const LOSS_PERCENT_MAX: f64 = 50.0;
 /// A cluster runs no longer than this.
-const TIME_MAX: Duration = Duration::from_secs(3_600);
+const DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// How many nodes: up to a number, or a list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Nodes {
+enum NodeCounts {
     /// So many at most, gone up to in steps.
     UpTo(usize),
     /// These, as they are.
-    These(Vec<usize>),
+    List(Vec<usize>),
 }
 
-impl Nodes {
+impl NodeCounts {
     /// Up to a single number in steps; a list as it is.
     fn sizes(&self) -> Vec<usize> {
         match self {
-            Self::UpTo(most) => {
-                let steps = NODE_STEPS.iter().copied().filter(|step| *step >= 10 && step < most);
-                steps.chain([*most]).collect()
+            Self::UpTo(limit) => {
+                let steps = NODE_STEPS.iter().copied().filter(|step| *step >= 10 && step < limit);
+                steps.chain([*limit]).collect()
             }
-            Self::These(list) => list.clone(),
+            Self::List(list) => list.clone(),
         }
     }
 }
 
-fn nodes(text: &str) -> Result<Nodes, String> {
-    let number = |text: &str| match text.trim().parse::<usize>() {
+fn parse_node_counts(text: &str) -> Result<NodeCounts, String> {
+    let parse_count = |text: &str| match text.trim().parse::<usize>() {
         Ok(0) => Err("a cluster has one node at least".to_owned()),
         Ok(number) => Ok(number),
         Err(_) => Err(format!("{text:?} is not a number of nodes, nor a list such as 10,100")),
     };
     if !text.contains(',') {
-        return number(text).map(Nodes::UpTo);
+        return parse_count(text).map(NodeCounts::UpTo);
     }
     // A list of one ends with a comma.
     let list = text.strip_suffix(',').unwrap_or(text);
-    list.split(',').map(number).collect::<Result<_, _>>().map(Nodes::These)
+    list.split(',').map(parse_count).collect::<Result<_, _>>().map(NodeCounts::List)
 }
 
 /// In hundredths, as `30%` or `30`.
-fn percent(text: &str) -> Result<f64, String> {
+fn parse_percent(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').unwrap_or(text).trim();
     let percent: f64 = number.parse().map_err(|_| format!("{text:?} is not a share such as 1%"))?;
     if (0.0..=100.0).contains(&percent) {
@@ -289,10 +292,10 @@ fn percent(text: &str) -> Result<f64, String> {
 }
 
 /// In thousandths.
-fn loss(text: &str) -> Result<u32, String> {
-    let percent = percent(text)?;
-    if percent > LOSS_MAX {
-        return Err(format!("at most {LOSS_MAX}% may be lost: beyond that nothing is to be learned"));
+fn parse_loss(text: &str) -> Result<u32, String> {
+    let percent = parse_percent(text)?;
+    if percent > LOSS_PERCENT_MAX {
+        return Err(format!("at most {LOSS_PERCENT_MAX}% may be lost: beyond that nothing is to be learned"));
     }
     let permille = percent * 10.0;
     if (permille - permille.round()).abs() > 1e-9 {
@@ -301,59 +304,67 @@ fn loss(text: &str) -> Result<u32, String> {
     Ok(permille.round() as u32)
 }
 
-fn partition(text: &str) -> Result<Partition, String> {
-    let wrong = || format!("{text:?} is not a partition such as 30%:10s: how many are cut off, and how long");
-    let (share, time) = text.split_once(':').ok_or_else(wrong)?;
-    let share = percent(share)?;
-    if !(1.0..=99.0).contains(&share) || share.fract() != 0.0 {
-        return Err(format!("{share}% is not a whole number between 1% and 99%"));
+fn parse_partition(text: &str) -> Result<Partition, String> {
+    let invalid =
+        || format!("{text:?} is not a partition such as 30%:10s: how many are cut off, and how long");
+    let (percent_text, duration_text) = text.split_once(':').ok_or_else(invalid)?;
+    let percent = parse_percent(percent_text)?;
+    if !(1.0..=99.0).contains(&percent) || percent.fract() != 0.0 {
+        return Err(format!("{percent}% is not a whole number between 1% and 99%"));
     }
-    let time = self::time(time)?;
-    Ok(Partition { percent: share as u32, duration: time })
+    let duration = self::parse_duration(duration_text)?;
+    Ok(Partition { percent: percent as u32, duration })
 }
 
-fn time(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|error| format!("{text:?}: {error}"))?;
-    if time > TIME_MAX {
+fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = humantime::parse_duration(text).map_err(|error| format!("{text:?}: {error}"))?;
+    if duration > DURATION_MAX {
         return Err(format!("{text} is too long: an hour at most"));
     }
-    Ok(time)
+    Ok(duration)
 }
 
 // What was measured, as tables for people and as one JSON document for programs.
 
 /// Wrong verdicts that a thousand hours of a member may have.
-const WRONG_MAX: f64 = 1.0;
+const FALSE_POSITIVES_MAX: f64 = 1.0;
 /// A death is known to all within this time.
-const DETECTED_MAX: Duration = Duration::from_secs(5);
+const DETECTION_TIME_MAX: Duration = Duration::from_secs(5);
 
-fn text(screen: Screen, found: &Found) -> String {
+fn format_report(screen: Screen, results: &ExperimentResults) -> String {
     let mut text = String::new();
-    let loss = f64::from(found.loss) / 10.0;
-    let _ = writeln!(text, "{} writes, {loss}% lost: rumors alone, without anti-entropy\n", found.writes);
-    text += &rumors(screen, found);
-    if found.sizes.iter().any(|size| size.whole.is_some()) {
+    let loss_percent = f64::from(results.loss_permille) / 10.0;
+    let _ = writeln!(
+        text,
+        "{} writes, {loss_percent}% lost: rumors alone, without anti-entropy\n",
+        results.writes
+    );
+    text += &rumor_table(screen, results);
+    if results.sizes.iter().any(|size| size.full_nodes.is_some()) {
         let _ = writeln!(text, "\nWhole nodes: rumors, anti-entropy, heartbeats, stores\n");
-        text += &whole(screen, found);
+        text += &full_nodes_table(screen, results);
     }
-    if !found.demers.is_empty() {
+    if !results.demers.is_empty() {
         let _ = writeln!(
             text,
             "\nThe rumor beside Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact a \
              round.\nTheirs first; then this one, which also says who has been told, on average over {} \
              epidemics.\nThe paper's law for all such rumors: s = e^-m\n",
-            found.epidemics
+            results.epidemics
         );
-        text += &beside_1987(screen, &found.demers);
+        text += &demers_table(screen, &results.demers);
     }
-    if !found.detection.is_empty() {
-        let _ = writeln!(text, "\nFailure detection alone, {loss}% lost; {DEATHS} deaths in each\n");
-        text += &detection_table(screen, found);
+    if !results.detection.is_empty() {
+        let _ = writeln!(
+            text,
+            "\nFailure detection alone, {loss_percent}% lost; {CRASHES_PER_RUN} deaths in each\n"
+        );
+        text += &detection_table(screen, results);
     }
     text
 }
 
-fn rumors(screen: Screen, found: &Found) -> String {
+fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "rounds",
@@ -364,28 +375,28 @@ fn rumors(screen: Screen, found: &Found) -> String {
         "busiest node",
         "a central one",
     ];
-    let row = |size: &Size| {
-        let Size { nodes, rumors, .. } = size;
+    let to_row = |size: &ClusterSizeResult| {
+        let ClusterSizeResult { nodes, rumors, .. } = size;
         [
             nodes.to_string(),
             rumors.rounds.to_string(),
-            ms(rumors.mean_latency),
-            ms(rumors.max_latency),
-            share(rumors.residue),
+            format_millis(rumors.mean_latency),
+            format_millis(rumors.max_latency),
+            format_percent(rumors.residue),
             format!("{:.2}", rumors.traffic),
             rumors.max_messages_sent.to_string(),
-            central(found, *nodes).to_string(),
+            central_broadcast_messages(results, *nodes).to_string(),
         ]
     };
-    screen.table(&header, found.sizes.iter().map(|size| cells(row(size))).collect())
+    screen.table(&header, results.sizes.iter().map(|size| plain_cells(to_row(size))).collect())
 }
 
 /// Messages that one node sends which tells all others itself.
-fn central(found: &Found, nodes: usize) -> u64 {
-    nodes.saturating_sub(1) as u64 * u64::from(found.writes)
+fn central_broadcast_messages(results: &ExperimentResults, nodes: usize) -> u64 {
+    nodes.saturating_sub(1) as u64 * u64::from(results.writes)
 }
 
-fn whole(screen: Screen, found: &Found) -> String {
+fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "mean",
@@ -398,45 +409,45 @@ fn whole(screen: Screen, found: &Found) -> String {
         "steps",
         "checks",
     ];
-    let row = |size: &Size| {
-        let whole = size.whole.as_ref()?;
-        Some(cells([
+    let to_row = |size: &ClusterSizeResult| {
+        let full_nodes = size.full_nodes.as_ref()?;
+        Some(plain_cells([
             size.nodes.to_string(),
-            ms(whole.mean_latency),
-            ms(whole.mean_convergence),
-            ms(whole.max_convergence),
-            whole.max_rumors_sent.to_string(),
-            format!("{:.1}", whole.datagram_rate),
-            format!("{:.1}", whole.frame_rate),
-            format!("{:.0}", whole.byte_rate),
-            whole.stats.steps.to_string(),
-            whole.stats.checks.to_string(),
+            format_millis(full_nodes.mean_latency),
+            format_millis(full_nodes.mean_convergence),
+            format_millis(full_nodes.max_convergence),
+            full_nodes.max_rumors_sent.to_string(),
+            format!("{:.1}", full_nodes.datagram_rate),
+            format!("{:.1}", full_nodes.frame_rate),
+            format!("{:.0}", full_nodes.byte_rate),
+            full_nodes.stats.steps.to_string(),
+            full_nodes.stats.checks.to_string(),
         ]))
     };
-    screen.table(&header, found.sizes.iter().filter_map(row).collect())
+    screen.table(&header, results.sizes.iter().filter_map(to_row).collect())
 }
 
-fn beside_1987(screen: Screen, rows: &[EpidemicStats]) -> String {
+fn demers_table(screen: Screen, rows: &[EpidemicStats]) -> String {
     let header = ["k", "residue s", "", "traffic m", "", "e^-m", "", "t_ave", "", "t_last", ""];
-    let row = |(theirs, ours): (&EpidemicStats, &EpidemicStats)| {
-        cells([
-            theirs.k.to_string(),
-            format!("{}", theirs.residue),
-            format!("{:.4}", ours.residue),
-            format!("{}", theirs.traffic),
-            format!("{:.2}", ours.traffic),
-            format!("{:.4}", (-theirs.traffic).exp()),
-            format!("{:.4}", (-ours.traffic).exp()),
-            format!("{:.1}", theirs.t_ave),
-            format!("{:.1}", ours.t_ave),
-            format!("{:.1}", theirs.t_last),
-            format!("{:.1}", ours.t_last),
+    let to_row = |(paper, measured): (&EpidemicStats, &EpidemicStats)| {
+        plain_cells([
+            paper.k.to_string(),
+            format!("{}", paper.residue),
+            format!("{:.4}", measured.residue),
+            format!("{}", paper.traffic),
+            format!("{:.2}", measured.traffic),
+            format!("{:.4}", (-paper.traffic).exp()),
+            format!("{:.4}", (-measured.traffic).exp()),
+            format!("{:.1}", paper.t_ave),
+            format!("{:.1}", measured.t_ave),
+            format!("{:.1}", paper.t_last),
+            format!("{:.1}", measured.t_last),
         ])
     };
-    screen.table(&header, TABLE_1987.iter().zip(rows).map(row).collect())
+    screen.table(&header, TABLE_1987.iter().zip(rows).map(to_row).collect())
 }
 
-fn detection_table(screen: Screen, found: &Found) -> String {
+fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "node-hours",
@@ -448,99 +459,99 @@ fn detection_table(screen: Screen, found: &Found) -> String {
         "at worst",
         "bytes/s",
     ];
-    let row = |(nodes, found): &(usize, DetectionReport)| {
-        cells([
+    let to_row = |(nodes, report): &(usize, DetectionReport)| {
+        plain_cells([
             nodes.to_string(),
-            format!("{:.0}", found.node_hours),
-            found.suspicions.to_string(),
-            found.false_positives.to_string(),
-            format!("{:.2}", found.false_positives_per_thousand_hours()),
-            ms(found.mean_first_detection),
-            ms(found.mean_full_detection),
-            if found.undetected > 0 {
-                format!("{} not seen", found.undetected)
+            format!("{:.0}", report.node_hours),
+            report.suspicions.to_string(),
+            report.false_positives.to_string(),
+            format!("{:.2}", report.false_positives_per_thousand_hours()),
+            format_millis(report.mean_first_detection),
+            format_millis(report.mean_full_detection),
+            if report.undetected > 0 {
+                format!("{} not seen", report.undetected)
             } else {
-                ms(found.max_full_detection)
+                format_millis(report.max_full_detection)
             },
-            format!("{:.0}", found.byte_rate),
+            format!("{:.0}", report.byte_rate),
         ])
     };
-    let mut text = screen.table(&header, found.detection.iter().map(row).collect());
-    let kept = found.detection.iter().all(|(_, found)| {
-        found.false_positives_per_thousand_hours() <= WRONG_MAX
-            && found.undetected == 0
-            && found.max_full_detection <= DETECTED_MAX
+    let mut text = screen.table(&header, results.detection.iter().map(to_row).collect());
+    let targets_met = results.detection.iter().all(|(_, report)| {
+        report.false_positives_per_thousand_hours() <= FALSE_POSITIVES_MAX
+            && report.undetected == 0
+            && report.max_full_detection <= DETECTION_TIME_MAX
     });
-    let verdict = if kept { "reached" } else { "missed" };
+    let verdict = if targets_met { "reached" } else { "missed" };
     let _ = writeln!(
         text,
-        "\nwanted: at most {WRONG_MAX} wrongly down in 1,000 node-hours, a death known to all within {} s: {verdict}",
-        DETECTED_MAX.as_secs()
+        "\nwanted: at most {FALSE_POSITIVES_MAX} wrongly down in 1,000 node-hours, a death known to all within {} s: {verdict}",
+        DETECTION_TIME_MAX.as_secs()
     );
     text
 }
 
-fn cells<const N: usize>(texts: [String; N]) -> Vec<TableCell> {
+fn plain_cells<const N: usize>(texts: [String; N]) -> Vec<TableCell> {
     texts.into_iter().map(TableCell::plain).collect()
 }
 
-fn ms(time: Duration) -> String {
-    let ms = time.as_secs_f64() * 1_000.0;
+fn format_millis(duration: Duration) -> String {
+    let ms = duration.as_secs_f64() * 1_000.0;
     if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
 }
 
-fn share(share: f64) -> String {
-    if share <= 0.0 { "none".to_owned() } else { format!("{:.3}%", share * 100.0) }
+fn format_percent(fraction: f64) -> String {
+    if fraction <= 0.0 { "none".to_owned() } else { format!("{:.3}%", fraction * 100.0) }
 }
 
-fn millis(time: Duration) -> Value {
-    json!(time.as_micros() as f64 / 1_000.0)
+fn millis_json(duration: Duration) -> Value {
+    json!(duration.as_micros() as f64 / 1_000.0)
 }
 
-fn document(found: &Found) -> Value {
-    let size = |size: &Size| {
-        let rumors = &size.rumors;
-        let whole = size.whole.as_ref().map(|whole| {
+fn to_json(results: &ExperimentResults) -> Value {
+    let size_json = |size_json: &ClusterSizeResult| {
+        let rumors = &size_json.rumors;
+        let full_nodes = size_json.full_nodes.as_ref().map(|full_nodes| {
             json!({
-                "mean_ms": millis(whole.mean_latency), "all_mean_ms": millis(whole.mean_convergence),
-                "all_max_ms": millis(whole.max_convergence), "busiest_rumors": whole.max_rumors_sent,
-                "datagrams_per_node_second": whole.datagram_rate, "frames_per_node_second": whole.frame_rate,
-                "bytes_per_node_second": whole.byte_rate, "simulated_ms": millis(whole.simulated_time),
-                "steps": whole.stats.steps, "frames": whole.stats.frames, "checks": whole.stats.checks,
+                "mean_ms": millis_json(full_nodes.mean_latency), "all_mean_ms": millis_json(full_nodes.mean_convergence),
+                "all_max_ms": millis_json(full_nodes.max_convergence), "busiest_rumors": full_nodes.max_rumors_sent,
+                "datagrams_per_node_second": full_nodes.datagram_rate, "frames_per_node_second": full_nodes.frame_rate,
+                "bytes_per_node_second": full_nodes.byte_rate, "simulated_ms": millis_json(full_nodes.simulated_time),
+                "steps": full_nodes.stats.steps, "frames": full_nodes.stats.frames, "checks": full_nodes.stats.checks,
             })
         });
         json!({
-            "nodes": size.nodes, "whole": whole, "central_messages": central(found, size.nodes),
+            "nodes": size_json.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size_json.nodes),
             "rumors": {
-                "rounds": rumors.rounds, "mean_ms": millis(rumors.mean_latency), "last_ms": millis(rumors.max_latency),
+                "rounds": rumors.rounds, "mean_ms": millis_json(rumors.mean_latency), "last_ms": millis_json(rumors.max_latency),
                 "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
                 "told_max": rumors.informed_max,
             },
         })
     };
-    let row = |row: &EpidemicStats| {
+    let row_json = |row_json: &EpidemicStats| {
         json!({
-            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
+            "k": row_json.k, "residue": row_json.residue, "traffic": row_json.traffic, "t_ave": row_json.t_ave, "t_last": row_json.t_last,
         })
     };
-    let one = |(nodes, found): &(usize, DetectionReport)| {
+    let detection_json = |(nodes, report): &(usize, DetectionReport)| {
         json!({
-            "nodes": nodes, "node_hours": found.node_hours, "wrongly_down": found.false_positives,
-            "wrong_verdicts": found.false_verdicts, "suspicions": found.suspicions,
-            "wrongly_down_per_1000_node_hours": found.false_positives_per_thousand_hours(),
-            "first_ms": millis(found.mean_first_detection), "all_mean_ms": millis(found.mean_full_detection),
-            "all_max_ms": millis(found.max_full_detection), "deaths": DEATHS, "missed": found.undetected,
-            "datagrams_per_node_second": found.datagram_rate, "bytes_per_node_second": found.byte_rate,
+            "nodes": nodes, "node_hours": report.node_hours, "wrongly_down": report.false_positives,
+            "wrong_verdicts": report.false_verdicts, "suspicions": report.suspicions,
+            "wrongly_down_per_1000_node_hours": report.false_positives_per_thousand_hours(),
+            "first_ms": millis_json(report.mean_first_detection), "all_mean_ms": millis_json(report.mean_full_detection),
+            "all_max_ms": millis_json(report.max_full_detection), "deaths": CRASHES_PER_RUN, "missed": report.undetected,
+            "datagrams_per_node_second": report.datagram_rate, "bytes_per_node_second": report.byte_rate,
         })
     };
     json!({
-        "writes": found.writes, "loss_percent": f64::from(found.loss) / 10.0,
-        "sizes": found.sizes.iter().map(size).collect::<Vec<_>>(),
+        "writes": results.writes, "loss_percent": f64::from(results.loss_permille) / 10.0,
+        "sizes": results.sizes.iter().map(size_json).collect::<Vec<_>>(),
         "table_1987": {
-            "theirs": TABLE_1987.iter().map(row).collect::<Vec<_>>(),
-            "ours": found.demers.iter().map(row).collect::<Vec<_>>(),
+            "theirs": TABLE_1987.iter().map(row_json).collect::<Vec<_>>(),
+            "ours": results.demers.iter().map(row_json).collect::<Vec<_>>(),
         },
-        "failure_detection": found.detection.iter().map(one).collect::<Vec<_>>(),
+        "failure_detection": results.detection.iter().map(detection_json).collect::<Vec<_>>(),
     })
 }
 
@@ -548,11 +559,11 @@ fn document(found: &Found) -> Value {
 
 const WIDTH: f64 = 1_380.0;
 const HEIGHT: f64 = 460.0;
-const PANEL: f64 = 450.0;
-const LEFT: f64 = 76.0;
-const RIGHT: f64 = 16.0;
-const TOP: f64 = 96.0;
-const BOTTOM: f64 = 62.0;
+const PANEL_WIDTH: f64 = 450.0;
+const MARGIN_LEFT: f64 = 76.0;
+const MARGIN_RIGHT: f64 = 16.0;
+const MARGIN_TOP: f64 = 96.0;
+const MARGIN_BOTTOM: f64 = 62.0;
 
 /// Colours for light and for dark surroundings; a program that does not know of the two shows the light ones.
 const STYLE: &str = "
@@ -569,7 +580,7 @@ const STYLE: &str = "
 ";
 
 /// What one line shows, in which colour, at which points.
-struct Line {
+struct Series {
     class: &'static str,
     name: &'static str,
     points: Vec<(f64, f64)>,
@@ -577,89 +588,96 @@ struct Line {
 
 struct Panel {
     title: &'static str,
-    across: &'static str,
+    x_label: &'static str,
     /// Whether the x axis is logarithmic; whole numbers otherwise.
-    log: bool,
+    is_log_x: bool,
     unit: &'static str,
-    lines: Vec<Line>,
+    series: Vec<Series>,
 }
 
 /// Draws everything that was measured.
-fn svg(found: &Found) -> String {
+fn render_svg(results: &ExperimentResults) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
          height=\"{HEIGHT}\" role=\"img\" aria-label=\"How a write spreads over many nodes\">\n<style>{STYLE}</style>\n\
          <rect class=\"paper\" width=\"{WIDTH}\" height=\"{HEIGHT}\" rx=\"10\"/>\n"
     );
-    for (place, panel) in panels(found).iter().enumerate() {
-        draw(&mut svg, panel, PANEL * place as f64 + 10.0);
+    for (index, panel) in build_panels(results).iter().enumerate() {
+        draw_panel(&mut svg, panel, PANEL_WIDTH * index as f64 + 10.0);
     }
     svg.push_str("</svg>\n");
     svg
 }
 
-fn panels(found: &Found) -> [Panel; 3] {
-    let of = |value: &dyn Fn(&Size) -> Option<f64>| -> Vec<(f64, f64)> {
-        let point = |size: &Size| Some((size.nodes as f64, value(size)?)).filter(|(_, y)| *y > 0.0);
-        found.sizes.iter().filter_map(point).collect()
+fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
+    let points_of = |value: &dyn Fn(&ClusterSizeResult) -> Option<f64>| -> Vec<(f64, f64)> {
+        let point =
+            |size: &ClusterSizeResult| Some((size.nodes as f64, value(size)?)).filter(|(_, y)| *y > 0.0);
+        results.sizes.iter().filter_map(point).collect()
     };
-    let ms = |time: std::time::Duration| time.as_secs_f64() * 1_000.0;
-    let residue = |rows: &[sim::experiments::demers::EpidemicStats]| -> Vec<(f64, f64)> {
+    let to_millis = |duration: std::time::Duration| duration.as_secs_f64() * 1_000.0;
+    let residue_points = |rows: &[sim::experiments::demers::EpidemicStats]| -> Vec<(f64, f64)> {
         rows.iter().filter(|row| row.residue > 0.0).map(|row| (f64::from(row.k), row.residue)).collect()
     };
     [
         Panel {
             title: "Until all have a write",
-            across: "nodes",
-            log: true,
+            x_label: "nodes",
+            is_log_x: true,
             unit: " ms",
-            lines: vec![
-                Line {
+            series: vec![
+                Series {
                     class: "ours",
                     name: "whole nodes, slowest write",
-                    points: of(&|size| size.whole.as_ref().map(|whole| ms(whole.max_convergence))),
+                    points: points_of(&|size| {
+                        size.full_nodes.as_ref().map(|full_nodes| to_millis(full_nodes.max_convergence))
+                    }),
                 },
-                Line {
+                Series {
                     class: "rumor",
                     name: "rumors alone, last one reached",
-                    points: of(&|size| Some(ms(size.rumors.max_latency))),
+                    points: points_of(&|size| Some(to_millis(size.rumors.max_latency))),
                 },
-                Line {
+                Series {
                     class: "other",
                     name: "rumors alone, on average",
-                    points: of(&|size| Some(ms(size.rumors.mean_latency))),
+                    points: points_of(&|size| Some(to_millis(size.rumors.mean_latency))),
                 },
             ],
         },
         Panel {
             title: "Messages of the busiest node",
-            across: "nodes",
-            log: true,
+            x_label: "nodes",
+            is_log_x: true,
             unit: "",
-            lines: vec![
-                Line {
+            series: vec![
+                Series {
                     class: "other",
                     name: "a central broadcaster",
-                    points: of(&|size| Some(central(found, size.nodes) as f64)),
+                    points: points_of(&|size| Some(central_broadcast_messages(results, size.nodes) as f64)),
                 },
-                Line {
+                Series {
                     class: "rumor",
                     name: "rumors and answers",
-                    points: of(&|size| Some(size.rumors.max_messages_sent as f64)),
+                    points: points_of(&|size| Some(size.rumors.max_messages_sent as f64)),
                 },
             ],
         },
         Panel {
             title: "Not reached by the rumor, 1,000 sites",
-            across: "counter k",
-            log: false,
+            x_label: "counter k",
+            is_log_x: false,
             unit: "",
-            lines: vec![
-                Line { class: "other", name: "Demers et al., 1987, table 1", points: residue(&TABLE_1987) },
-                Line {
+            series: vec![
+                Series {
+                    class: "other",
+                    name: "Demers et al., 1987, table 1",
+                    points: residue_points(&TABLE_1987),
+                },
+                Series {
                     class: "rumor",
                     name: "this rumor, which says who was told",
-                    points: residue(&found.demers),
+                    points: residue_points(&results.demers),
                 },
             ],
         },
@@ -668,44 +686,53 @@ fn panels(found: &Found) -> [Panel; 3] {
 
 /// From numbers to places in a panel.
 struct Scale {
-    at: f64,
-    log: bool,
-    from: (f64, f64),
-    to: (f64, f64),
+    x_offset: f64,
+    is_log_x: bool,
+    min: (f64, f64),
+    max: (f64, f64),
 }
 
 impl Scale {
-    fn around(panel: &Panel, at: f64) -> Self {
-        let all = || panel.lines.iter().flat_map(|line| line.points.iter().copied());
-        let across = |x: f64| if panel.log { x.log10() } else { x };
-        let least = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::INFINITY, f64::min);
-        let most = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::NEG_INFINITY, f64::max);
-        let mut from =
-            (least(&mut all().map(|p| across(p.0))).floor(), least(&mut all().map(|p| p.1.log10())).floor());
-        let mut to =
-            (most(&mut all().map(|p| across(p.0))).ceil(), most(&mut all().map(|p| p.1.log10())).ceil());
-        if !from.0.is_finite() || !to.0.is_finite() {
-            (from, to) = ((0.0, 0.0), (1.0, 1.0));
+    fn fit(panel: &Panel, x_offset: f64) -> Self {
+        let points = || panel.series.iter().flat_map(|series| series.points.iter().copied());
+        let scale_x = |x: f64| if panel.is_log_x { x.log10() } else { x };
+        let min_of = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::INFINITY, f64::min);
+        let max_of = |values: &mut dyn Iterator<Item = f64>| values.fold(f64::NEG_INFINITY, f64::max);
+        let mut min = (
+            min_of(&mut points().map(|p| scale_x(p.0))).floor(),
+            min_of(&mut points().map(|p| p.1.log10())).floor(),
+        );
+        let mut max = (
+            max_of(&mut points().map(|p| scale_x(p.0))).ceil(),
+            max_of(&mut points().map(|p| p.1.log10())).ceil(),
+        );
+        if !min.0.is_finite() || !max.0.is_finite() {
+            (min, max) = ((0.0, 0.0), (1.0, 1.0));
         }
-        (to.0, to.1) = (to.0.max(from.0 + 1.0), to.1.max(from.1 + 1.0));
-        Self { at, log: panel.log, from, to }
+        (max.0, max.1) = (max.0.max(min.0 + 1.0), max.1.max(min.1 + 1.0));
+        Self { x_offset, is_log_x: panel.is_log_x, min, max }
     }
 
     fn x(&self, x: f64) -> f64 {
-        let x = if self.log { x.log10() } else { x };
-        self.at + LEFT + (x - self.from.0) / (self.to.0 - self.from.0) * (PANEL - LEFT - RIGHT)
+        let x = if self.is_log_x { x.log10() } else { x };
+        self.x_offset
+            + MARGIN_LEFT
+            + (x - self.min.0) / (self.max.0 - self.min.0) * (PANEL_WIDTH - MARGIN_LEFT - MARGIN_RIGHT)
     }
 
     fn y(&self, y: f64) -> f64 {
-        HEIGHT - BOTTOM - (y.log10() - self.from.1) / (self.to.1 - self.from.1) * (HEIGHT - TOP - BOTTOM)
+        HEIGHT
+            - MARGIN_BOTTOM
+            - (y.log10() - self.min.1) / (self.max.1 - self.min.1) * (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM)
     }
 }
 
-fn draw(svg: &mut String, panel: &Panel, at: f64) {
-    let scale = Scale::around(panel, at);
-    let (left, right, bottom) = (at + LEFT, at + PANEL - RIGHT, HEIGHT - BOTTOM);
+fn draw_panel(svg: &mut String, panel: &Panel, x_offset: f64) {
+    let scale = Scale::fit(panel, x_offset);
+    let (left, right, bottom) =
+        (x_offset + MARGIN_LEFT, x_offset + PANEL_WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
     let _ = writeln!(svg, "<text x=\"{left}\" y=\"32\" class=\"ink title\">{}</text>", panel.title);
-    for power in (scale.from.1 as i32)..=(scale.to.1 as i32) {
+    for power in (scale.min.1 as i32)..=(scale.max.1 as i32) {
         let y = scale.y(10f64.powi(power));
         let _ = writeln!(
             svg,
@@ -713,18 +740,18 @@ fn draw(svg: &mut String, panel: &Panel, at: f64) {
              y=\"{:.1}\" class=\"soft\" text-anchor=\"end\">{}{}</text>",
             left - 8.0,
             y + 5.0,
-            number(10f64.powi(power)),
+            format_tick(10f64.powi(power)),
             panel.unit
         );
     }
-    for step in (scale.from.0 as i32)..=(scale.to.0 as i32) {
-        let value = if panel.log { 10f64.powi(step) } else { f64::from(step) };
+    for step in (scale.min.0 as i32)..=(scale.max.0 as i32) {
+        let value = if panel.is_log_x { 10f64.powi(step) } else { f64::from(step) };
         let _ = writeln!(
             svg,
             "<text x=\"{:.1}\" y=\"{:.1}\" class=\"soft\" text-anchor=\"middle\">{}</text>",
             scale.x(value),
             bottom + 20.0,
-            number(value)
+            format_tick(value)
         );
     }
     let _ = writeln!(
@@ -732,18 +759,18 @@ fn draw(svg: &mut String, panel: &Panel, at: f64) {
         "<text x=\"{:.1}\" y=\"{:.1}\" class=\"ink\" text-anchor=\"middle\">{}</text>",
         (left + right) / 2.0,
         bottom + 42.0,
-        panel.across
+        panel.x_label
     );
-    for (place, line) in panel.lines.iter().enumerate() {
-        let (class, name) = (line.class, line.name);
-        let y = 54.0 + place as f64 * 18.0;
-        if line.points.is_empty() {
+    for (index, series) in panel.series.iter().enumerate() {
+        let (class, name) = (series.class, series.name);
+        let y = 54.0 + index as f64 * 18.0;
+        if series.points.is_empty() {
             continue;
         }
-        let places: Vec<String> =
-            line.points.iter().map(|(x, y)| format!("{:.1},{:.1}", scale.x(*x), scale.y(*y))).collect();
-        let _ = writeln!(svg, "<polyline class=\"line {class}\" points=\"{}\"/>", places.join(" "));
-        for (x, y) in &line.points {
+        let coordinates: Vec<String> =
+            series.points.iter().map(|(x, y)| format!("{:.1},{:.1}", scale.x(*x), scale.y(*y))).collect();
+        let _ = writeln!(svg, "<polyline class=\"line {class}\" points=\"{}\"/>", coordinates.join(" "));
+        for (x, y) in &series.points {
             let (x, y) = (scale.x(*x), scale.y(*y));
             let _ = writeln!(svg, "<circle class=\"{class}-ink\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"4\"/>");
         }
@@ -751,7 +778,7 @@ fn draw(svg: &mut String, panel: &Panel, at: f64) {
     }
 }
 
-fn number(value: f64) -> String {
+fn format_tick(value: f64) -> String {
     match value {
         value if value >= 1e6 => format!("{}M", value / 1e6),
         value if value >= 1e3 => format!("{}k", value / 1e3),
@@ -764,31 +791,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_number_of_nodes_is_gone_up_to_and_a_list_is_taken_as_it_is() {
-        assert_eq!(nodes("1000").unwrap().sizes(), [10, 30, 100, 300, 1_000]);
-        assert_eq!(nodes("42").unwrap().sizes(), [10, 30, 42]);
-        assert_eq!(nodes("4").unwrap().sizes(), [4]);
-        assert_eq!(nodes("5,2").unwrap().sizes(), [5, 2]);
-        assert_eq!(nodes("1000,").unwrap().sizes(), [1_000]);
-        for wrong in ["0", "", ",", "5,,", "5,0", "-1", "many", "1.5"] {
-            assert!(nodes(wrong).is_err(), "{wrong}");
+    fn expands_single_node_count_and_keeps_lists() {
+        assert_eq!(parse_node_counts("1000").unwrap().sizes(), [10, 30, 100, 300, 1_000]);
+        assert_eq!(parse_node_counts("42").unwrap().sizes(), [10, 30, 42]);
+        assert_eq!(parse_node_counts("4").unwrap().sizes(), [4]);
+        assert_eq!(parse_node_counts("5,2").unwrap().sizes(), [5, 2]);
+        assert_eq!(parse_node_counts("1000,").unwrap().sizes(), [1_000]);
+        for invalid in ["0", "", ",", "5,,", "5,0", "-1", "many", "1.5"] {
+            assert!(parse_node_counts(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn loss_is_a_share_of_at_most_a_half() {
-        assert_eq!((loss("1%"), loss("0.5"), loss("0%")), (Ok(10), Ok(5), Ok(0)));
-        for wrong in ["101%", "-1%", "60%", "0.01%", "NaN", "x", ""] {
-            assert!(loss(wrong).is_err(), "{wrong}");
+    fn parses_loss_up_to_fifty_percent() {
+        assert_eq!((parse_loss("1%"), parse_loss("0.5"), parse_loss("0%")), (Ok(10), Ok(5), Ok(0)));
+        for invalid in ["101%", "-1%", "60%", "0.01%", "NaN", "x", ""] {
+            assert!(parse_loss(invalid).is_err(), "{invalid}");
         }
-        assert!(loss("150%").unwrap_err().contains("between 0% and 100%"));
+        assert!(parse_loss("150%").unwrap_err().contains("between 0% and 100%"));
     }
 
     #[test]
-    fn a_partition_is_a_share_and_a_time() {
-        assert_eq!(partition("30%:10s"), Ok(Partition { percent: 30, duration: Duration::from_secs(10) }));
-        for wrong in ["30%", "0%:1s", "100%:1s", "200%:1s", "30%:", "30%:2h", "1.5%:1s", ":"] {
-            assert!(partition(wrong).is_err(), "{wrong}");
+    fn parses_partition_percent_and_duration() {
+        assert_eq!(
+            parse_partition("30%:10s"),
+            Ok(Partition { percent: 30, duration: Duration::from_secs(10) })
+        );
+        for invalid in ["30%", "0%:1s", "100%:1s", "200%:1s", "30%:", "30%:2h", "1.5%:1s", ":"] {
+            assert!(parse_partition(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -18,11 +18,11 @@ use model::Key;
 use storage::{Batch, Engine, EngineOptions, SledEngine, Space};
 
 /// As long as a token of one writer is.
-const CONTEXT: HeaderValue =
+const CONTEXT_TOKEN: HeaderValue =
     HeaderValue::from_static("AQAAAAAAAAAAAAAAAQ8TbDq8iyGxAAAAAZ3q2Tkq1nWd5hW9xgYrxlqhYB0B");
-const FLUSH_EVERY: Duration = Duration::from_secs(1);
+const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-struct Plain {
+struct PlainState {
     engine: SledEngine,
     writes: AtomicU64,
 }
@@ -30,24 +30,24 @@ struct Plain {
 /// Serves the handler that keeps values in an engine of its own, flushed every second.
 pub fn serve_plain(address: SocketAddr, dir: &Path) {
     let opened = SledEngine::open(dir, &EngineOptions::default()).unwrap();
-    let plain = Arc::new(Plain { engine: opened.engine, writes: AtomicU64::new(0) });
-    let flushed = Arc::clone(&plain);
+    let state = Arc::new(PlainState { engine: opened.engine, writes: AtomicU64::new(0) });
+    let flusher_state = Arc::clone(&state);
     std::thread::spawn(move || {
         loop {
-            std::thread::sleep(FLUSH_EVERY);
-            flushed.engine.flush().unwrap();
+            std::thread::sleep(FLUSH_INTERVAL);
+            flusher_state.engine.flush().unwrap();
         }
     });
-    let router = Router::new().route("/v1/kv/{*key}", get(read).put(write)).with_state(plain);
+    let router = Router::new().route("/v1/kv/{*key}", get(handle_get).put(handle_put)).with_state(state);
     serve(address, router);
 }
 
 /// Serves the handler that answers with a value of its own and keeps nothing.
 pub fn serve_bare(address: SocketAddr, value_bytes: usize) {
     let value = Bytes::from(vec![b'x'; value_bytes]);
-    let read = move || std::future::ready(value.clone());
-    let write = |_: Bytes| async { StatusCode::NO_CONTENT };
-    serve(address, Router::new().route("/v1/kv/{*key}", get(read).put(write)));
+    let handle_get = move || std::future::ready(value.clone());
+    let handle_put = |_: Bytes| async { StatusCode::NO_CONTENT };
+    serve(address, Router::new().route("/v1/kv/{*key}", get(handle_get).put(handle_put)));
 }
 
 /// On a runtime like the node's.
@@ -61,10 +61,10 @@ fn serve(address: SocketAddr, router: Router) {
 }
 
 /// Where an entry lies: by its token, as in a node's store.
-fn place(key: &str) -> (Key, Box<[u8]>) {
+fn parse_key(key: &str) -> (Key, Box<[u8]>) {
     let key = Key::new(key.as_bytes().to_vec()).unwrap();
-    let place = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
-    (key, place.into())
+    let storage_key = [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat();
+    (key, storage_key.into())
 }
 
 fn etag(version: &[u8]) -> HeaderValue {
@@ -72,9 +72,9 @@ fn etag(version: &[u8]) -> HeaderValue {
     HeaderValue::from_maybe_shared(Bytes::from(format!("\"{version:032x}\""))).unwrap()
 }
 
-async fn read(State(plain): State<Arc<Plain>>, Captured(key): Captured<String>) -> Response {
-    let (_, place) = place(&key);
-    let Some(record) = plain.engine.get(Space::Entries, &place).unwrap() else {
+async fn handle_get(State(state): State<Arc<PlainState>>, Captured(key): Captured<String>) -> Response {
+    let (_, storage_key) = parse_key(&key);
+    let Some(record) = state.engine.get(Space::Entries, &storage_key).unwrap() else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let mut headers = HeaderMap::with_capacity(8);
@@ -84,24 +84,28 @@ async fn read(State(plain): State<Arc<Plain>>, Captured(key): Captured<String>) 
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     headers.insert("mangrove-siblings", HeaderValue::from(1));
-    headers.insert("mangrove-context", CONTEXT);
+    headers.insert("mangrove-context", CONTEXT_TOKEN);
     (headers, record.slice(16..)).into_response()
 }
 
-async fn write(State(plain): State<Arc<Plain>>, Captured(key): Captured<String>, value: Bytes) -> Response {
-    let (key, place) = place(&key);
-    let held = plain.engine.get(Space::Entries, &place).unwrap();
-    let version = u128::from(plain.writes.fetch_add(1, Ordering::Relaxed)).to_be_bytes();
+async fn handle_put(
+    State(state): State<Arc<PlainState>>,
+    Captured(key): Captured<String>,
+    value: Bytes,
+) -> Response {
+    let (key, storage_key) = parse_key(&key);
+    let existing = state.engine.get(Space::Entries, &storage_key).unwrap();
+    let version = u128::from(state.writes.fetch_add(1, Ordering::Relaxed)).to_be_bytes();
     let mut batch = Batch::new();
-    if held.is_none() {
+    if existing.is_none() {
         batch.put(Space::KeyIndex, key.as_bytes(), Bytes::new());
     }
-    batch.put(Space::Entries, place, [&version[..], &value].concat());
-    plain.engine.apply(&batch).unwrap();
-    let status = if held.is_none() { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
+    batch.put(Space::Entries, storage_key, [&version[..], &value].concat());
+    state.engine.apply(&batch).unwrap();
+    let status = if existing.is_none() { StatusCode::CREATED } else { StatusCode::NO_CONTENT };
     let mut headers = HeaderMap::with_capacity(4);
     headers.insert(header::ETAG, etag(&version));
     headers.insert("mangrove-siblings", HeaderValue::from(1));
-    headers.insert("mangrove-context", CONTEXT);
+    headers.insert("mangrove-context", CONTEXT_TOKEN);
     (status, headers).into_response()
 }

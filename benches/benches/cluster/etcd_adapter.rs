@@ -1,0 +1,175 @@
+//! etcd. Rows are written and read by gRPC, as by its own clients. Questions about nodes go through its JSON gateway, which turns
+//! each into such a call, and so would add work to every write.
+
+use std::io;
+use std::process::{Command, Stdio};
+
+use axum::http::Request;
+use bytes::Bytes;
+use h2::client::SendRequest;
+use serde_json::{Value, json};
+use tokio::net::TcpStream;
+
+use crate::nodes::NodeSlot;
+use crate::system::{Acks, Client, Durability, System, request_json};
+
+pub struct Etcd {
+    version: String,
+}
+
+impl Etcd {
+    /// None where it is not.
+    pub fn installed() -> Option<Etcd> {
+        let output = Command::new("etcd").arg("--version").stderr(Stdio::null()).output().ok()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let version = text.lines().next()?.strip_prefix("etcd Version: ")?.to_owned();
+        Some(Etcd { version })
+    }
+}
+
+impl System for Etcd {
+    type Client = GrpcClient;
+
+    fn name(&self) -> String {
+        format!("etcd {}", self.version)
+    }
+
+    fn durabilities(&self) -> &[Durability] {
+        &[Durability::Fsync]
+    }
+
+    fn ack_levels(&self, _: Durability) -> &[Acks] {
+        &[Acks::Majority]
+    }
+
+    fn node_command(&self, slots: &[NodeSlot], node: usize, _: Durability) -> io::Result<Command> {
+        let urls = |slot: &NodeSlot| slot.addresses.map(|port| format!("http://{port}"));
+        let [clients, peers, _] = urls(&slots[node]);
+        let cluster: Vec<String> =
+            slots.iter().map(|slot| format!("{}={}", slot.name, urls(slot)[1])).collect();
+        // Of no effect where the node has its data. A file beside its folder says that it had some once.
+        let marker = slots[node].dir.with_extension("known");
+        let state = if marker.exists() { "existing" } else { "new" };
+        std::fs::write(marker, "")?;
+        let mut command = Command::new("etcd");
+        command.args(["--name", &slots[node].name, "--logger", "zap", "--log-level", "error"]);
+        command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
+        command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
+        command.args(["--initial-cluster", &cluster.join(","), "--initial-cluster-state", state]);
+        command.arg("--data-dir").arg(&slots[node].dir);
+        Ok(command)
+    }
+
+    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
+        for slot in slots {
+            request_json(slot.addresses[0], "/health", None).await?;
+        }
+        Ok(())
+    }
+
+    async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
+        for (node, slot) in slots.iter().enumerate() {
+            let status = request_json(slot.addresses[0], "/v3/maintenance/status", Some(json!({}))).await?;
+            if status["leader"] == status["header"]["member_id"] {
+                return Ok(node);
+            }
+        }
+        Err(io::Error::other("etcd has no leader"))
+    }
+
+    /// The number of its last write.
+    async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
+        let mut status = request_json(slot.addresses[0], "/v3/maintenance/status", Some(json!({}))).await?;
+        Ok(status["header"]["revision"].take())
+    }
+
+    /// A member without its data is not taken back: it has to be another one.
+    async fn prepare_wiped_node(&self, slots: &[NodeSlot], node: usize) -> io::Result<()> {
+        let other_node = slots[(node + 1) % slots.len()].addresses[0];
+        let peer = json!([format!("http://{}", slots[node].addresses[1])]);
+        let members = request_json(other_node, "/v3/cluster/member/list", Some(json!({}))).await?;
+        let mut members = members["members"].as_array().into_iter().flatten();
+        if let Some(old_member) = members.find(|member| member["peerURLs"] == peer) {
+            request_json(other_node, "/v3/cluster/member/remove", Some(json!({ "ID": old_member["ID"] })))
+                .await?;
+        }
+        request_json(other_node, "/v3/cluster/member/add", Some(json!({ "peerURLs": peer }))).await?;
+        Ok(())
+    }
+
+    async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<GrpcClient> {
+        let stream = TcpStream::connect(slot.addresses[0]).await?;
+        stream.set_nodelay(true)?;
+        let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
+        tokio::task::spawn_local(connection);
+        Ok(GrpcClient { sender, service_url: format!("http://{}/etcdserverpb.KV/", slot.addresses[0]) })
+    }
+}
+
+pub struct GrpcClient {
+    sender: SendRequest<Bytes>,
+    service_url: String,
+}
+
+impl GrpcClient {
+    /// Sends a message and gives back the one that answers it.
+    async fn call(&mut self, method: &str, message: &[u8]) -> io::Result<Vec<u8>> {
+        self.round_trip(method, message)
+            .await
+            .map_err(io::Error::other)?
+            .ok_or_else(|| io::Error::other(format!("etcd refused a {method}")))
+    }
+
+    async fn round_trip(&mut self, method: &str, message: &[u8]) -> Result<Option<Vec<u8>>, h2::Error> {
+        let request = Request::post(format!("{}{method}", self.service_url))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers");
+        let mut sender = self.sender.clone().ready().await?;
+        let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
+        // Not compressed, and its length.
+        let mut frame = vec![0];
+        frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
+        frame.extend_from_slice(message);
+        body.send_data(frame.into(), true)?;
+        let (mut response_body, mut buffer) = (response.await?.into_body(), Vec::new());
+        while let Some(data) = response_body.data().await {
+            let data = data?;
+            response_body.flow_control().release_capacity(data.len())?;
+            buffer.extend_from_slice(&data);
+        }
+        let trailers = response_body.trailers().await?;
+        let is_ok =
+            trailers.is_some_and(|trailers| trailers.get("grpc-status").is_some_and(|status| status == "0"));
+        Ok(is_ok.then_some(buffer))
+    }
+}
+
+/// Adds a field of bytes as protobuf has it.
+fn put_bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
+    message.push(number << 3 | 2);
+    let mut length = bytes.len();
+    while length > 0x7f {
+        message.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    message.push(length as u8);
+    message.extend_from_slice(bytes);
+}
+
+impl Client for GrpcClient {
+    async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
+        let mut message = Vec::with_capacity(128);
+        put_bytes_field(&mut message, 1, key.as_bytes());
+        put_bytes_field(&mut message, 2, value);
+        self.call("Put", &message).await.map(|_| 0)
+    }
+
+    async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
+        let mut message = Vec::with_capacity(128);
+        put_bytes_field(&mut message, 1, key.as_bytes());
+        // `serializable`: what this node has, without asking the leader.
+        message.extend([7 << 3, 1]);
+        let response = self.call("Range", &message).await?;
+        Ok(response.windows(key.len()).any(|window| window == key.as_bytes()))
+    }
+}

@@ -1,0 +1,132 @@
+//! Mangrove, with each engine that the program knows. Spoken to over HTTP, as by all its clients.
+
+use std::io;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::connection::Connection;
+use crate::nodes::NodeSlot;
+use crate::system::{Acks, Client, Durability, System, request_json};
+
+pub struct Mangrove {
+    /// None where the program has only one.
+    engine: Option<String>,
+}
+
+fn self_command() -> Command {
+    Command::new(std::env::current_exe().unwrap())
+}
+
+impl Mangrove {
+    /// One for each engine that the help of `mangrove serve` lists.
+    pub fn for_each_engine() -> Vec<Mangrove> {
+        let help = self_command().args(["serve", "--help"]).output().unwrap();
+        let engines = parse_engines(&String::from_utf8_lossy(&help.stdout));
+        if engines.is_empty() {
+            return vec![Mangrove { engine: None }];
+        }
+        engines.into_iter().map(|engine| Mangrove { engine: Some(engine) }).collect()
+    }
+}
+
+/// From `--engine <one|other>`.
+fn parse_engines(help: &str) -> Vec<String> {
+    let listed = help.split_once("--engine <").and_then(|(_, rest)| rest.split_once('>'));
+    listed.map_or(Vec::new(), |(engines, _)| engines.split('|').map(str::to_owned).collect())
+}
+
+impl System for Mangrove {
+    type Client = HttpClient;
+
+    fn name(&self) -> String {
+        self.engine.as_ref().map_or("Mangrove".to_owned(), |engine| format!("Mangrove, {engine}"))
+    }
+
+    fn durabilities(&self) -> &[Durability] {
+        &[Durability::Fsync, Durability::Deferred]
+    }
+
+    /// What several nodes are to have is on their disks, whatever their settings say.
+    fn ack_levels(&self, durability: Durability) -> &[Acks] {
+        if durability == Durability::Fsync { &[Acks::One, Acks::Majority] } else { &[Acks::One] }
+    }
+
+    fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
+        let slot = &slots[node];
+        let [http, gossip, _] = slot.addresses.map(|port| port.to_string());
+        let others = slots.iter().filter(|other| other.name != slot.name);
+        let seeds: Vec<String> = others.map(|other| other.addresses[1].to_string()).collect();
+        let durability = if durability == Durability::Fsync { "fsync" } else { "interval" };
+        let mut command = self_command();
+        command.args([
+            "serve",
+            "--name",
+            &slot.name,
+            "--http",
+            &http,
+            "--gossip",
+            &gossip,
+            "--log-level",
+            "warn",
+        ]);
+        command.args(["--join", &seeds.join(","), "--durability", durability, "--data-dir"]).arg(&slot.dir);
+        if node == 0 {
+            command.arg("--found");
+        }
+        if let Some(engine) = &self.engine {
+            command.args(["--engine", engine]);
+        }
+        Ok(command)
+    }
+
+    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
+        for slot in slots {
+            request_json(slot.addresses[0], "/readyz", None).await?;
+        }
+        Ok(())
+    }
+
+    /// All are equal.
+    async fn find_leader(&self, _: &[NodeSlot]) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    /// The root of its tree.
+    async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
+        Ok(request_json(slot.addresses[0], "/v1/cluster", None).await?["root"].take())
+    }
+
+    async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<HttpClient> {
+        let connection = Connection::connect(slot.addresses[0]).await?;
+        let query = if acks == Acks::Majority { "?w=quorum" } else { "" };
+        Ok(HttpClient { connection, host: slot.addresses[0].to_string(), query, request: Vec::new() })
+    }
+}
+
+pub struct HttpClient {
+    connection: Connection,
+    host: String,
+    query: &'static str,
+    request: Vec<u8>,
+}
+
+impl Client for HttpClient {
+    async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
+        let (HttpClient { host, query, .. }, length) = (&*self, value.len());
+        let head =
+            format!("PUT /v1/kv/{key}{query} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n");
+        self.request.clear();
+        self.request.extend_from_slice(head.as_bytes());
+        self.request.extend_from_slice(value);
+        match self.connection.request(&self.request).await? {
+            201 | 204 => Ok(0),
+            status => Err(io::Error::other(format!("a PUT was answered {status}"))),
+        }
+    }
+
+    async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
+        let request = format!("GET /v1/kv/{key} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host);
+        Ok(self.connection.request(request.as_bytes()).await? == 200)
+    }
+}

@@ -1,0 +1,165 @@
+//! NATS with JetStream: a bucket of three replicas. Spoken to by its own protocol of text lines, as by all its clients. What one
+//! node has by itself, its monitoring says: a read may be answered by any.
+
+use std::io;
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+use crate::nodes::NodeSlot;
+use crate::system::{Acks, Client, Durability, System, request_json};
+
+/// What it says of its streams.
+const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
+
+pub struct Nats {
+    version: String,
+    /// Whether it can flush each write, as from 2.10 on.
+    supports_fsync: bool,
+}
+
+fn run_nats_server(arguments: &[&str]) -> Option<std::process::Output> {
+    Command::new("nats-server").args(arguments).stderr(Stdio::null()).output().ok()
+}
+
+impl Nats {
+    /// None where it is not.
+    pub fn installed() -> Option<Nats> {
+        let version = String::from_utf8(run_nats_server(&["--version"])?.stdout).ok()?;
+        let version = version.trim().strip_prefix("nats-server: v")?.to_owned();
+        let dir = tempfile::tempdir().ok()?;
+        let file = dir.path().join("nats.conf");
+        std::fs::write(&file, "jetstream { sync_interval: always }").ok()?;
+        let supports_fsync = run_nats_server(&["-t", "-c", file.to_str()?])?.status.success();
+        Some(Nats { version, supports_fsync })
+    }
+}
+
+impl System for Nats {
+    type Client = NatsClient;
+
+    fn name(&self) -> String {
+        format!("NATS {}", self.version)
+    }
+
+    fn durabilities(&self) -> &[Durability] {
+        if self.supports_fsync { &[Durability::Fsync, Durability::Deferred] } else { &[Durability::Deferred] }
+    }
+
+    fn ack_levels(&self, _: Durability) -> &[Acks] {
+        &[Acks::Majority]
+    }
+
+    fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command> {
+        let NodeSlot { name, dir, addresses: [clients, peers, monitoring_address] } = &slots[node];
+        let routes: Vec<String> = slots.iter().map(|slot| format!("nats://{}", slot.addresses[1])).collect();
+        let routes = routes.join(", ");
+        let sync_setting = if durability == Durability::Fsync { "sync_interval: always" } else { "" };
+        let config = format!(
+            "server_name: {name}\nlisten: {clients}\nhttp: {monitoring_address}\n\
+             jetstream {{\n  store_dir: \"{}\"\n  {sync_setting}\n}}\n\
+             cluster {{\n  name: bench\n  listen: {peers}\n  routes: [{routes}]\n}}\n",
+            dir.display()
+        );
+        let file = dir.with_extension("conf");
+        std::fs::write(&file, config)?;
+        let mut command = Command::new("nats-server");
+        command.arg("-c").arg(file);
+        Ok(command)
+    }
+
+    /// Makes the bucket, with the settings of `nats kv add --replicas 3`.
+    async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
+        let bucket = json!({
+            "name": "KV_bench", "subjects": ["$KV.bench.>"], "num_replicas": slots.len(), "max_msgs_per_subject": 1,
+            "storage": "file", "retention": "limits", "discard": "new", "deny_delete": true, "allow_rollup_hdrs": true,
+            "allow_direct": true, "max_msgs": -1, "max_bytes": -1, "max_msg_size": -1, "max_age": 0,
+        });
+        let mut client = self.connect(&slots[0], Acks::Majority).await?;
+        client.request("$JS.API.STREAM.CREATE.KV_bench", bucket.to_string().as_bytes()).await?;
+        self.find_leader(slots).await.map(|_| ())
+    }
+
+    async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize> {
+        let report = request_json(slots[0].addresses[2], STREAMS_PATH, None).await?;
+        let leader = &report["account_details"][0]["stream_detail"][0]["cluster"]["leader"];
+        let node = slots.iter().position(|slot| *leader == *slot.name);
+        node.ok_or_else(|| io::Error::other("the bucket has no leader"))
+    }
+
+    /// The count and the last number of its messages.
+    async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
+        let report = request_json(slot.addresses[2], STREAMS_PATH, None).await?;
+        let state = &report["account_details"][0]["stream_detail"][0]["state"];
+        Ok(json!([state["messages"], state["last_seq"]]))
+    }
+
+    async fn connect(&self, slot: &NodeSlot, _: Acks) -> io::Result<NatsClient> {
+        let stream = TcpStream::connect(slot.addresses[0]).await?;
+        stream.set_nodelay(true)?;
+        let inbox = format!("_INBOX.{}", stream.local_addr()?.port());
+        let mut client = NatsClient {
+            stream: BufReader::new(stream),
+            inbox,
+            monitoring_address: slot.addresses[2],
+            line: String::new(),
+        };
+        let hello = format!(
+            "CONNECT {{\"verbose\":false,\"headers\":true,\"no_responders\":true}}\r\nSUB {} 1\r\n",
+            client.inbox
+        );
+        client.stream.write_all(hello.as_bytes()).await?;
+        Ok(client)
+    }
+}
+
+pub struct NatsClient {
+    stream: BufReader<TcpStream>,
+    inbox: String,
+    monitoring_address: std::net::SocketAddr,
+    line: String,
+}
+
+impl NatsClient {
+    /// Publishes a message and waits for the answer to it.
+    async fn request(&mut self, subject: &str, message: &[u8]) -> io::Result<Value> {
+        let mut frame = format!("PUB {subject} {} {}\r\n", self.inbox, message.len()).into_bytes();
+        frame.extend_from_slice(message);
+        frame.extend_from_slice(b"\r\n");
+        self.stream.write_all(&frame).await?;
+        loop {
+            self.line.clear();
+            self.stream.read_line(&mut self.line).await?;
+            let mut fields = self.line.split_whitespace();
+            match fields.next() {
+                Some("MSG") => break,
+                Some("PING") => self.stream.write_all(b"PONG\r\n").await?,
+                Some("INFO") => {}
+                _ => return Err(io::Error::other(format!("NATS said {:?}", self.line))),
+            }
+        }
+        let length = self.line.split_whitespace().last().and_then(|field| field.parse::<usize>().ok());
+        let mut payload = vec![0; length.unwrap_or(0) + 2];
+        self.stream.read_exact(&mut payload).await?;
+        let response: Value = serde_json::from_slice(&payload)?;
+        match response.get("error") {
+            Some(error) => Err(io::Error::other(format!("NATS answered {error}"))),
+            None => Ok(response),
+        }
+    }
+}
+
+impl Client for NatsClient {
+    async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
+        let response = self.request(&format!("$KV.bench.{key}"), value).await?;
+        response["seq"].as_u64().ok_or_else(|| io::Error::other("a write has no number"))
+    }
+
+    async fn has_row(&mut self, _: &str, seq: u64) -> io::Result<bool> {
+        let report = request_json(self.monitoring_address, STREAMS_PATH, None).await?;
+        let last_seq = &report["account_details"][0]["stream_detail"][0]["state"]["last_seq"];
+        Ok(last_seq.as_u64().is_some_and(|last_seq| last_seq >= seq))
+    }
+}

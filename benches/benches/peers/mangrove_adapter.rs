@@ -1,0 +1,151 @@
+//! Mangrove's own finder: as it chooses by itself, and held to one of its two ways.
+
+use std::marker::PhantomData;
+
+use mangrove_benches::SortedReplica;
+use merkle::{
+    DiffMessage, DiffSearch, DigestWidth, MethodPreference, NextAction, SnapshotEntry, SnapshotReader, Tree,
+};
+
+use crate::method::{ReconciliationMethod, SessionStats};
+use crate::workload::{Item, Key, Workload};
+
+/// Two replicas: sorted entries, as a store would read them, and what the crate keeps in step with them.
+pub struct MangroveMethod<W> {
+    first: SortedReplica,
+    second: SortedReplica,
+    strategy: PhantomData<W>,
+}
+
+/// Which way it goes.
+pub trait Strategy {
+    /// As in the table.
+    const NAME: &'static str;
+    /// What is said of it.
+    const SETTINGS: &'static str;
+    /// What the second side prefers.
+    const PREFERENCE: MethodPreference;
+}
+
+/// As it chooses by itself.
+pub struct AutoSelect;
+
+impl Strategy for AutoSelect {
+    const NAME: &'static str = "Mangrove";
+    const SETTINGS: &'static str =
+        "openings, then sketch or tree as the second side chooses; what a key costs is of both";
+    const PREFERENCE: MethodPreference = MethodPreference::Auto;
+}
+
+/// The tree.
+pub struct TreeOnly;
+
+impl Strategy for TreeOnly {
+    const NAME: &'static str = "Mangrove, tree only";
+    const SETTINGS: &'static str = "openings, and the walk of the range tree";
+    const PREFERENCE: MethodPreference = MethodPreference::Tree;
+}
+
+/// The sketch.
+pub struct SketchOnly;
+
+impl Strategy for SketchOnly {
+    const NAME: &'static str = "Mangrove, sketch only";
+    const SETTINGS: &'static str =
+        "openings, and cells of the sketch; by the tree all the same where it cannot decode";
+    const PREFERENCE: MethodPreference = MethodPreference::Sketch;
+}
+
+fn token(key: &Key) -> u64 {
+    u64::from_be_bytes(blake3::hash(key).as_bytes()[..8].try_into().unwrap())
+}
+
+fn build_replica(items: &[Item]) -> SortedReplica {
+    let entry = |(key, digest): &Item| -> SnapshotEntry { (token(key), key[..].into(), *digest) };
+    SortedReplica::new(items.iter().map(entry).collect())
+}
+
+/// One side of a search.
+struct SearchDriver<'a> {
+    snapshot: &'a SortedReplica,
+    search: DiffSearch,
+    differing_keys: Vec<Key>,
+}
+
+impl SearchDriver<'_> {
+    /// The first step, or the one after a message, and all the work that follows.
+    fn step(&mut self, incoming: Option<DiffMessage>, outgoing: &mut Vec<DiffMessage>) {
+        let mut step = match incoming {
+            None => self.search.start(self.snapshot).unwrap(),
+            Some(message) => self.search.handle_message(self.snapshot, message).unwrap(),
+        };
+        loop {
+            self.differing_keys
+                .extend(step.differing.iter().map(|entry| Key::try_from(&entry.1[..]).unwrap()));
+            outgoing.extend(step.message);
+            match step.next {
+                NextAction::Resume => step = self.search.resume(self.snapshot).unwrap(),
+                NextAction::Wait | NextAction::Done => return,
+            }
+        }
+    }
+}
+
+impl<W: Strategy> ReconciliationMethod for MangroveMethod<W> {
+    type State = Tree;
+
+    const NAME: &'static str = W::NAME;
+    const SETTINGS: &'static str = W::SETTINGS;
+    const MEASURE_OVERHEAD: bool = matches!(W::PREFERENCE, MethodPreference::Auto);
+
+    fn build_state(common: &[Item]) -> Tree {
+        let mut tree = Tree::with_capacity(common.len() as u64);
+        common.iter().for_each(|(key, digest)| tree.update(token(key), None, Some(*digest)));
+        tree
+    }
+
+    fn build_pair(_: &Tree, workload: &Workload) -> MangroveMethod<W> {
+        let (first, second) =
+            (build_replica(&workload.first_items()), build_replica(&workload.second_items()));
+        MangroveMethod { first, second, strategy: PhantomData }
+    }
+
+    fn run_session(&self) -> SessionStats {
+        let mut session = SessionStats { round_trips: 1, ..SessionStats::default() };
+        let initiator_summary = session.send(&self.first.tree_summary().unwrap());
+        let responder_summary = session.send(&self.second.tree_summary().unwrap());
+        let search = DiffSearch::initiator(
+            &self.first.tree_summary().unwrap(),
+            &responder_summary,
+            DigestWidth::Truncated,
+        );
+        let mut initiator = SearchDriver { snapshot: &self.first, search, differing_keys: Vec::new() };
+        let search = DiffSearch::responder(
+            &self.second.tree_summary().unwrap(),
+            &initiator_summary,
+            DigestWidth::Truncated,
+            W::PREFERENCE,
+        );
+        let mut responder = SearchDriver { snapshot: &self.second, search, differing_keys: Vec::new() };
+        let mut outgoing = Vec::new();
+        initiator.step(None, &mut outgoing);
+        responder.step(None, &mut outgoing);
+        let mut responder_sent_last = true;
+        while !outgoing.is_empty() {
+            session.round_trips += usize::from(!responder_sent_last);
+            let receiver = if responder_sent_last { &mut initiator } else { &mut responder };
+            for message in std::mem::take(&mut outgoing) {
+                receiver.step(Some(session.send(&message)), &mut outgoing);
+            }
+            responder_sent_last = !responder_sent_last;
+        }
+        session.differing_keys = initiator.differing_keys;
+        session.differing_keys.extend(responder.differing_keys);
+        session
+    }
+
+    fn apply_writes(tree: &mut Tree, updates: &[(Item, Item)]) -> Option<()> {
+        updates.iter().for_each(|(old, new)| tree.update(token(&old.0), Some(old.1), Some(new.1)));
+        Some(())
+    }
+}

@@ -1,0 +1,380 @@
+//! HTTP/1.1 with one kept connection, as cheap as it gets: the load must be the node's, not the client's.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use client::{Client, ClientOptions};
+use command::explain::explain_client_setup;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::super::error::CliError;
+
+/// Longest time for one request, connecting included.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Longest answer, in bytes: values may be 16 MiB.
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
+
+const HEADERS_MAX: usize = 48;
+const READ_BYTES: usize = 16 * 1024;
+
+/// A node's HTTP address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Host {
+    /// As it was given, for people.
+    pub(crate) url: String,
+    authority: String,
+    /// In front of every path; without a slash at its end.
+    base_path: String,
+    address: SocketAddr,
+}
+
+impl Host {
+    /// The node at this address.
+    pub(crate) fn from_address(address: SocketAddr) -> Self {
+        Self {
+            url: format!("http://{address}"),
+            authority: address.to_string(),
+            base_path: String::new(),
+            address,
+        }
+    }
+
+    /// Where it listens.
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// For questions beside the load, whose cost does not matter.
+    pub(crate) fn control_client(&self) -> Result<Client, CliError> {
+        let options = ClientOptions {
+            connect_time_max: REQUEST_TIMEOUT,
+            request_time_max: REQUEST_TIMEOUT,
+            retry_time_max: Duration::ZERO,
+            ..ClientOptions::default()
+        };
+        Client::with([&self.url], options).map_err(explain_client_setup)
+    }
+
+    /// From `host:port` or `http://host:port`; the name is looked up once.
+    pub(crate) async fn resolve(url: &str) -> Result<Self, CliError> {
+        let (authority, base_path) = split_url(url).ok_or_else(|| {
+            CliError::Refused(format!("{url:?} is no node's address: write one like http://127.0.0.1:7710"))
+        })?;
+        let lookup = tokio::net::lookup_host(&authority).await;
+        let address = lookup.ok().and_then(|mut addresses| addresses.next());
+        let address = address
+            .ok_or_else(|| CliError::Failed(format!("the host of {url} is not known: correct its name")))?;
+        Ok(Self { url: url.to_owned(), authority, base_path, address })
+    }
+}
+
+/// `host:port` and the path in front of all others.
+fn split_url(url: &str) -> Option<(String, String)> {
+    let rest = match url.split_once("://") {
+        Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
+        Some(_) => return None,
+        None => url,
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
+    if rest.is_empty() || !rest.bytes().all(is_allowed) {
+        return None;
+    }
+    let (authority, base_path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    let authority = if has_port { authority.to_owned() } else { format!("{authority}:80") };
+    let has_host = authority.rsplit_once(':').is_some_and(|(host, _)| !host.is_empty());
+    has_host.then(|| (authority, base_path.trim_end_matches('/').to_owned()))
+}
+
+/// Why there was no answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RequestError {
+    /// No connection could be made.
+    Connect,
+    /// The connection ended before the answer did.
+    Closed,
+    /// Nothing came in time.
+    Timeout,
+    /// What came is no answer that is understood here.
+    InvalidResponse,
+}
+
+impl RequestError {
+    /// The word that stands for it in tables and JSON.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Connect => "connect",
+            Self::Closed => "closed",
+            Self::Timeout => "timeout",
+            Self::InvalidResponse => "strange",
+        }
+    }
+}
+
+/// An answer; its body lies in the connection's buffer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Response<'a> {
+    pub(crate) status: u16,
+    pub(crate) body: &'a [u8],
+}
+
+/// A connection to one node, made when it is needed and kept.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    host: Arc<Host>,
+    stream: Option<TcpStream>,
+    write_buffer: Vec<u8>,
+    read_buffer: Vec<u8>,
+}
+
+/// Where the parts of an answer lie.
+struct ResponseHead {
+    status: u16,
+    body_offset: usize,
+    body_bytes: usize,
+    close: bool,
+}
+
+impl Connection {
+    pub(crate) fn new(host: Arc<Host>) -> Self {
+        Self { host, stream: None, write_buffer: Vec::new(), read_buffer: Vec::new() }
+    }
+
+    /// One request and its answer. `target` is a path as it stands in the request.
+    pub(crate) async fn request(
+        &mut self,
+        method: &str,
+        target: &str,
+        body: &[u8],
+    ) -> Result<Response<'_>, RequestError> {
+        self.write_request(method, target, body);
+        let head = match timeout(REQUEST_TIMEOUT, self.round_trip()).await {
+            Ok(Ok(head)) => head,
+            Ok(Err(error)) => {
+                self.stream = None;
+                return Err(error);
+            }
+            Err(_) => {
+                self.stream = None;
+                return Err(RequestError::Timeout);
+            }
+        };
+        if head.close {
+            self.stream = None;
+        }
+        let body =
+            self.read_buffer.get(head.body_offset..head.body_offset + head.body_bytes).unwrap_or_default();
+        Ok(Response { status: head.status, body })
+    }
+
+    fn write_request(&mut self, method: &str, target: &str, body: &[u8]) {
+        self.write_buffer.clear();
+        for part in [method, " ", &self.host.base_path, target, " HTTP/1.1\r\nhost: ", &self.host.authority] {
+            self.write_buffer.extend_from_slice(part.as_bytes());
+        }
+        if method != "GET" {
+            if method == "POST" {
+                self.write_buffer.extend_from_slice(b"\r\ncontent-type: application/json");
+            }
+            self.write_buffer.extend_from_slice(format!("\r\ncontent-length: {}", body.len()).as_bytes());
+        }
+        self.write_buffer.extend_from_slice(b"\r\n\r\n");
+        self.write_buffer.extend_from_slice(body);
+    }
+
+    async fn round_trip(&mut self) -> Result<ResponseHead, RequestError> {
+        let mut stream = match self.stream.take() {
+            Some(stream) => stream,
+            None => {
+                let stream =
+                    TcpStream::connect(self.host.address).await.map_err(|_| RequestError::Connect)?;
+                let _ = stream.set_nodelay(true);
+                stream
+            }
+        };
+        self.read_buffer.clear();
+        stream.write_all(&self.write_buffer).await.map_err(|_| RequestError::Closed)?;
+        let head = loop {
+            read_more(&mut stream, &mut self.read_buffer).await?;
+            if let Some(head) = parse_head(&self.read_buffer)? {
+                break head;
+            }
+        };
+        while self.read_buffer.len() < head.body_offset + head.body_bytes {
+            read_more(&mut stream, &mut self.read_buffer).await?;
+        }
+        self.stream = Some(stream);
+        Ok(head)
+    }
+}
+
+async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(), RequestError> {
+    if buffer.len() > RESPONSE_BYTES_MAX {
+        return Err(RequestError::InvalidResponse);
+    }
+    buffer.reserve(READ_BYTES);
+    match stream.read_buf(buffer).await {
+        Ok(0) | Err(_) => Err(RequestError::Closed),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// The head of an answer, once it is there whole.
+fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut parsed = httparse::Response::new(&mut headers);
+    let body_offset = match parsed.parse(buffer) {
+        Ok(httparse::Status::Complete(length)) => length,
+        Ok(httparse::Status::Partial) => return Ok(None),
+        Err(_) => return Err(RequestError::InvalidResponse),
+    };
+    let status = parsed.code.unwrap_or_default();
+    let (mut body_bytes, mut close) = (None, false);
+    for header in parsed.headers.iter() {
+        if header.name.eq_ignore_ascii_case("content-length") {
+            let text = std::str::from_utf8(header.value).map_err(|_| RequestError::InvalidResponse)?;
+            body_bytes = Some(text.trim().parse::<usize>().map_err(|_| RequestError::InvalidResponse)?);
+        } else if header.name.eq_ignore_ascii_case("connection") {
+            close = header.value.eq_ignore_ascii_case(b"close");
+        }
+    }
+    let has_no_body = matches!(status, 204 | 304);
+    let body_bytes = if has_no_body { 0 } else { body_bytes.ok_or(RequestError::InvalidResponse)? };
+    if body_bytes > RESPONSE_BYTES_MAX {
+        return Err(RequestError::InvalidResponse);
+    }
+    Ok(Some(ResponseHead { status, body_offset, body_bytes, close }))
+}
+
+// Reading a listing as a stream of lines: no more is looked at than its end, so that the node's speed is measured.
+
+const LISTING_READ_BYTES: usize = 256 * 1024;
+/// Bytes at the end that the last line is looked for in.
+const TAIL_BYTES: usize = 512;
+/// How a chunked body ends.
+const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";
+
+/// What came.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ListingStats {
+    pub(crate) lines: u64,
+    pub(crate) bytes: u64,
+    pub(crate) elapsed: Duration,
+}
+
+impl Host {
+    /// Reads all lines that a path answers with.
+    pub(crate) async fn read_listing(&self, target: &str) -> Result<ListingStats, RequestError> {
+        let mut stream = TcpStream::connect(self.address).await.map_err(|_| RequestError::Connect)?;
+        let request = format!(
+            "GET {}{target} HTTP/1.1\r\nhost: {}\r\naccept: application/x-ndjson\r\n\r\n",
+            self.base_path, self.authority
+        );
+        let started_at = Instant::now();
+        stream.write_all(request.as_bytes()).await.map_err(|_| RequestError::Closed)?;
+        let (mut buffer, mut tail, mut bytes) = (vec![0; LISTING_READ_BYTES], Vec::new(), 0);
+        loop {
+            let result = timeout(REQUEST_TIMEOUT, stream.read(&mut buffer))
+                .await
+                .map_err(|_| RequestError::Timeout)?;
+            let count = result.map_err(|_| RequestError::Closed)?;
+            let chunk = buffer.get(..count).filter(|chunk| !chunk.is_empty()).ok_or(RequestError::Closed)?;
+            bytes += chunk.len() as u64;
+            tail.extend_from_slice(chunk.get(chunk.len().saturating_sub(TAIL_BYTES)..).unwrap_or(chunk));
+            tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            if tail.ends_with(CHUNKED_BODY_END) {
+                let lines = parse_line_count(&tail).ok_or(RequestError::InvalidResponse)?;
+                return Ok(ListingStats { lines, bytes, elapsed: started_at.elapsed() });
+            }
+        }
+    }
+}
+
+/// How many lines the last one says there were; none unless it says that all came.
+fn parse_line_count(tail: &[u8]) -> Option<u64> {
+    let text = String::from_utf8_lossy(tail);
+    let (_, trailer) = text.rsplit_once("{\"complete\":true,\"count\":")?;
+    trailer.split(',').next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn parses_urls_with_and_without_scheme() {
+        let split = |url: &str| split_url(url);
+        let expected = |authority: &str, base_path: &str| Some((authority.to_owned(), base_path.to_owned()));
+        assert_eq!(split("http://n1:7710/"), expected("n1:7710", ""));
+        assert_eq!(split("127.0.0.1:1"), expected("127.0.0.1:1", ""));
+        assert_eq!(split("HTTP://n1"), expected("n1:80", ""));
+        assert_eq!(split("http://n1:7710/below/it"), expected("n1:7710", "/below/it"));
+        for bad in ["", "https://n1", "http://", "http://:80", "http://a b", "http://u@n1", "http://n1?x"] {
+            assert_eq!(split(bad), None, "{bad}");
+        }
+    }
+
+    /// Answers each request on one connection with the next of these bytes, then closes it.
+    async fn connect_to_mock(responses: Vec<&'static [u8]>) -> Connection {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let host = Host::from_address(listener.local_addr().unwrap());
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            for response in responses {
+                let mut request = [0; 4096];
+                assert!(stream.read(&mut request).await.unwrap() > 0);
+                for part in response.chunks(7) {
+                    stream.write_all(part).await.unwrap();
+                    stream.flush().await.unwrap();
+                    tokio::task::yield_now().await;
+                }
+            }
+        });
+        Connection::new(Arc::new(host))
+    }
+
+    #[tokio::test]
+    async fn reassembles_fragmented_responses_on_one_connection() {
+        let mut connection = connect_to_mock(vec![
+            b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nETag: \"x\"\r\n\r\nhello",
+            b"HTTP/1.1 204 No Content\r\n\r\n",
+            b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\nconnection: close\r\n\r\n",
+        ])
+        .await;
+        let response = connection.request("GET", "/v1/kv/a", b"").await.unwrap();
+        assert_eq!((response.status, response.body), (200, b"hello".as_slice()));
+        assert_eq!(connection.request("PUT", "/v1/kv/a", b"x").await.unwrap().status, 204);
+        assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap().status, 404);
+        // It said that it would close: the next request needs a connection of its own, and nobody listens.
+        assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap_err(), RequestError::Connect);
+    }
+
+    #[tokio::test]
+    async fn classifies_request_errors() {
+        let unused_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let mut connection = Connection::new(Arc::new(Host::from_address(unused_address)));
+        assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), RequestError::Connect);
+        for (bad, error) in [
+            (b"SSH-2.0-OpenSSH\r\n\r\n".as_slice(), RequestError::InvalidResponse),
+            (b"HTTP/1.1 200 OK\r\n\r\n", RequestError::InvalidResponse),
+            (b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", RequestError::InvalidResponse),
+            (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nabc", RequestError::Closed),
+        ] {
+            let mut connection = connect_to_mock(vec![bad]).await;
+            assert_eq!(connection.request("GET", "/", b"").await.unwrap_err(), error);
+        }
+    }
+
+    #[test]
+    fn parses_line_count_from_listing_trailer() {
+        let parse = |text: &str| parse_line_count(text.as_bytes());
+        assert_eq!(parse("x\"}\n{\"complete\":true,\"count\":12,\"next\":null}\n\r\n0\r\n\r\n"), Some(12));
+        assert_eq!(parse("{\"complete\":false,\"count\":12,\"next\":\"a\"}\n\r\n0\r\n\r\n"), None);
+    }
+}

@@ -1,0 +1,155 @@
+//! The keys and values of a benchmark: the same for the same seed, in any order, on any machine.
+
+/// What keys of a cluster that is not the benchmark's own begin with, so that they can be told from others.
+pub(crate) const KEY_PREFIX: &str = "bench/";
+
+/// The shortest key: eight hexadecimal digits tell four billion keys apart.
+pub(crate) const KEY_BYTES_MIN: usize = 8;
+
+/// How keys and values are made.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Dataset {
+    /// What every key begins with; ASCII that stands for itself in a URL.
+    pub(crate) prefix: &'static str,
+    /// Length of a key in bytes, the prefix included.
+    pub(crate) key_bytes: usize,
+    /// Length of a value in bytes.
+    pub(crate) value_bytes: usize,
+    pub(crate) seed: u64,
+}
+
+impl Dataset {
+    /// How many different keys there can be.
+    pub(crate) fn keys_max(&self) -> u64 {
+        match self.digit_count() {
+            16.. => u64::MAX,
+            digit_count => 1u64 << (4 * digit_count),
+        }
+    }
+
+    /// What stands in front of a key's number in hexadecimal.
+    pub(crate) fn padded_prefix(&self) -> String {
+        let padding = self.digit_count().saturating_sub(16);
+        format!("{}{:k<padding$}", self.prefix, "")
+    }
+
+    fn digit_count(&self) -> usize {
+        self.key_bytes.saturating_sub(self.prefix.len())
+    }
+
+    /// Key number `index`, below [`Dataset::keys_max`]: another one for every index.
+    pub(crate) fn key(&self, index: u64) -> String {
+        let digit_count = self.digit_count();
+        let bits = 4 * digit_count.min(16) as u32;
+        let number = permute(index ^ (mix64(self.seed) & low_mask(bits)), bits);
+        let width = digit_count.min(16);
+        format!("{}{number:0width$x}", self.padded_prefix())
+    }
+
+    /// Writes value `version` of key number `index` over `into`. Bytes that do not compress.
+    pub(crate) fn write_value(&self, index: u64, version: u64, buffer: &mut Vec<u8>) {
+        buffer.clear();
+        let mut state = mix64(self.seed ^ mix64(index) ^ mix64(version).rotate_left(17));
+        while buffer.len() < self.value_bytes {
+            state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+            buffer.extend_from_slice(&mix64(state).to_le_bytes());
+        }
+        buffer.truncate(self.value_bytes);
+    }
+}
+
+/// The finaliser of splitmix64: a bijection on 64 bits.
+pub(crate) fn mix64(mut x: u64) -> u64 {
+    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    x ^ (x >> 31)
+}
+
+fn low_mask(bits: u32) -> u64 {
+    if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
+}
+
+/// A bijection on `bits` bits: odd factors and shifts to the right can both be undone.
+fn permute(x: u64, bits: u32) -> u64 {
+    let mask = low_mask(bits);
+    let half = bits / 2;
+    let mut x = x & mask;
+    for factor in [0xbf58_476d_1ce4_e5b9_u64, 0x94d0_49bb_1331_11eb] {
+        x = x.wrapping_mul(factor) & mask;
+        x ^= x >> half;
+    }
+    x
+}
+
+/// A small generator of random numbers (splitmix64): the same numbers for the same seed.
+#[derive(Debug, Clone)]
+pub(crate) struct SplitMix64(u64);
+
+impl SplitMix64 {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(mix64(seed))
+    }
+
+    pub(crate) fn next_u64(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        mix64(self.0)
+    }
+
+    /// A number below `bound`; 0 where that is 0.
+    pub(crate) fn next_below(&mut self, bound: u64) -> u64 {
+        ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    const DATASET: Dataset = Dataset { prefix: "", key_bytes: 8, value_bytes: 20, seed: 7 };
+
+    #[test]
+    fn keys_are_unique_fixed_length_and_url_safe() {
+        for dataset in [
+            DATASET,
+            Dataset { key_bytes: 16, ..DATASET },
+            Dataset { prefix: KEY_PREFIX, key_bytes: 40, ..DATASET },
+        ] {
+            let keys: BTreeSet<String> = (0..20_000).map(|index| dataset.key(index)).collect();
+            assert_eq!(keys.len(), 20_000);
+            for key in keys {
+                assert_eq!(key.len(), dataset.key_bytes);
+                let parsed = model::Key::new(key.clone()).unwrap();
+                assert_eq!(parsed.to_percent(), key);
+            }
+        }
+        assert_eq!(DATASET.keys_max(), 1 << 32);
+        let permute_16_bits = |index| permute(index, 16);
+        assert_eq!((0..1 << 16).map(permute_16_bits).collect::<BTreeSet<_>>().len(), 1 << 16);
+    }
+
+    #[test]
+    fn same_seed_generates_same_data() {
+        let other = Dataset { seed: 8, ..DATASET };
+        assert_eq!(DATASET.key(3), DATASET.key(3));
+        assert_ne!(DATASET.key(3), other.key(3));
+        let (mut first, mut second) = (Vec::new(), vec![9; 99]);
+        DATASET.write_value(3, 1, &mut first);
+        DATASET.write_value(3, 1, &mut second);
+        assert_eq!((first.len(), &first), (20, &second));
+        DATASET.write_value(3, 2, &mut second);
+        assert_ne!(first, second);
+    }
+
+    #[test]
+    fn next_below_covers_range_below_bound() {
+        let mut rng = SplitMix64::new(1);
+        let mut seen = [false; 5];
+        for _ in 0..200 {
+            seen[rng.next_below(5) as usize] = true;
+        }
+        assert_eq!(seen, [true; 5]);
+        assert_eq!(rng.next_below(0), 0);
+    }
+}
