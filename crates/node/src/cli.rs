@@ -46,11 +46,11 @@ use tokio::runtime::{Builder, Runtime};
 
 use self::error::CliError;
 use crate::exit::EXIT_CODES;
-use crate::settings::values::with_paths;
+use crate::settings::values::with_path_expansion;
 
 /// Mangrove: a replicated key-value store whose replicas prove themselves identical.
 #[derive(Debug, Parser)]
-#[command(name = "mangrove", version, arg_required_else_help = true, after_help = exit_codes())]
+#[command(name = "mangrove", version, arg_required_else_help = true, after_help = exit_codes_help())]
 struct CommandLine {
     #[command(subcommand)]
     command: Command,
@@ -58,72 +58,72 @@ struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Serve(Box<serve::Serve>),
-    Init(init::Init),
-    Secret(secret::Secret),
-    Token(token::TokenCommand),
-    Dev(dev::Dev),
-    Put(put::Put),
-    Get(get::Get),
-    Edit(edit::Edit),
-    Delete(delete::Delete),
-    List(list::List),
-    Watch(watch::Watch),
-    Batch(batch::Batch),
-    Status(status::Status),
-    Members(members::Members),
-    Leave(leave::Leave),
-    Evict(evict::Evict),
-    Repairs(repairs::Repairs),
-    Repair(repair::Repair),
-    Drill(drill::Drill),
-    Quarantine(quarantine::Quarantine),
-    Diff(diff::Diff),
-    Verify(verify::Verify),
-    Export(export::Export),
-    Import(import::Import),
-    Convert(convert::Convert),
+    Serve(Box<serve::ServeArgs>),
+    Init(init::InitArgs),
+    Secret(secret::SecretArgs),
+    Token(token::TokenArgs),
+    Dev(dev::DevArgs),
+    Put(put::PutArgs),
+    Get(get::GetArgs),
+    Edit(edit::EditArgs),
+    Delete(delete::DeleteArgs),
+    List(list::ListArgs),
+    Watch(watch::WatchArgs),
+    Batch(batch::BatchArgs),
+    Status(status::StatusArgs),
+    Members(members::MembersArgs),
+    Leave(leave::LeaveArgs),
+    Evict(evict::EvictArgs),
+    Repairs(repairs::RepairsArgs),
+    Repair(repair::RepairArgs),
+    Drill(drill::DrillArgs),
+    Quarantine(quarantine::QuarantineArgs),
+    Diff(diff::DiffArgs),
+    Verify(verify::VerifyArgs),
+    Export(export::ExportArgs),
+    Import(import::ImportArgs),
+    Convert(convert::ConvertArgs),
     Bench(bench::BenchArgs),
     Simulate(simulate::SimulateArgs),
-    Health(health::Health),
-    UpgradeCheck(upgrade_check::UpgradeCheck),
-    Completions(manual::Completions),
-    Man(manual::Man),
+    Health(health::HealthArgs),
+    UpgradeCheck(upgrade_check::UpgradeCheckArgs),
+    Completions(manual::CompletionsArgs),
+    Man(manual::ManArgs),
 }
 
-fn exit_codes() -> String {
+fn exit_codes_help() -> String {
     let lines = EXIT_CODES.iter().map(|(code, meaning)| format!("\n  {code:<3}  {meaning}"));
     format!("Exit codes:{}", lines.collect::<String>())
 }
 
 /// The words that this process was started with.
-fn parsed() -> Result<CommandLine, clap::Error> {
-    let mut matches = with_paths(CommandLine::command()).try_get_matches()?;
+fn parse_command_line() -> Result<CommandLine, clap::Error> {
+    let mut matches = with_path_expansion(CommandLine::command()).try_get_matches()?;
     CommandLine::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut CommandLine::command()))
 }
 
 /// Runs the command that this process was started with and gives back its exit code, one of [`EXIT_CODES`]. Writes what went wrong to stderr, in one line.
 #[must_use]
 pub fn run() -> ExitCode {
-    let asked = std::env::args_os().nth(1);
-    let parsed = parsed().map_err(|error| keys::discreet(error, asked.as_deref()));
+    let subcommand = std::env::args_os().nth(1);
+    let parsed = parse_command_line().map_err(|error| keys::redact_parse_error(error, subcommand.as_deref()));
     let command = parsed.unwrap_or_else(|error| error.exit()).command;
-    let outcome = runtime(&command).and_then(|runtime| {
-        let outcome = runtime.block_on(execute(command));
+    let result = build_runtime(&command).and_then(|runtime| {
+        let result = runtime.block_on(execute(command));
         // A read of stdin that nobody will answer must not hold up the end.
         runtime.shutdown_background();
-        outcome
+        result
     });
-    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    let Err(error) = result else { return ExitCode::SUCCESS };
     if let Some(message) = error.message() {
-        crate::logging::say_last(&format!("mangrove: {message}"));
+        crate::logging::print_final_line(&format!("mangrove: {message}"));
     }
     ExitCode::from(error.exit_code())
 }
 
 /// A node takes all cores, and has a thread more than that: one may always be at the disk. Everything else waits for the network
 /// most of the time.
-fn runtime(command: &Command) -> Result<Runtime, CliError> {
+fn build_runtime(command: &Command) -> Result<Runtime, CliError> {
     let mut builder = match command {
         Command::Serve(_) => {
             let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -140,8 +140,8 @@ fn runtime(command: &Command) -> Result<Runtime, CliError> {
             builder
         }
     };
-    let failed = |error: std::io::Error| CliError::Failed(format!("the program cannot start: {error}"));
-    builder.enable_all().build().map_err(failed)
+    let start_error = |error: std::io::Error| CliError::Failed(format!("the program cannot start: {error}"));
+    builder.enable_all().build().map_err(start_error)
 }
 
 async fn execute(command: Command) -> Result<(), CliError> {
@@ -185,12 +185,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_holds_together() {
+    fn clap_definition_is_valid() {
         CommandLine::command().debug_assert();
     }
 
     #[test]
-    fn switches_stand_alone_or_with_a_word() {
+    fn parses_switches_with_and_without_value() {
         for arguments in [
             ["mangrove", "serve", "--found", "--insecure"].as_slice(),
             &["mangrove", "serve", "--found=off", "--rumors", "off", "--join", "a,b:1", "--join=c"],

@@ -12,7 +12,7 @@ pub use command::error::{EXIT_CODES, EXIT_FAILED, EXIT_INTERRUPTED, EXIT_REFUSED
 /// Why a node stopped or never came up. Its text is the one line that the program writes to stderr: what is
 /// wrong and what to do about it.
 #[derive(Debug, Error)]
-pub enum Fatal {
+pub enum FatalError {
     /// Another process holds the lock of the data directory. Nothing was changed.
     #[error(
         "the data directory {} is in use by another process: stop that one, or choose another with --data-dir",
@@ -26,46 +26,46 @@ pub enum Fatal {
     /// The data directory belongs to another cluster than the one that the seeds are members of. Nothing was
     /// changed.
     #[error(
-        "the data directory {} belongs to cluster {ours}, but the seeds are members of cluster {theirs}: \
+        "the data directory {} belongs to cluster {local_cluster}, but the seeds are members of cluster {seed_cluster}: \
          correct --join; to join theirs as a new node, with nothing of this data, choose an empty --data-dir",
         path.display()
     )]
-    OtherCluster {
+    ClusterMismatch {
         /// The data directory.
         path: PathBuf,
         /// The cluster that the data directory belongs to, as people are shown it.
-        ours: String,
+        local_cluster: String,
         /// The cluster that answered.
-        theirs: String,
+        seed_cluster: String,
     },
 
     /// Another engine made the data directory. Nothing was changed.
     #[error(
-        "the data directory {} was made by the engine {made}, and the setting `engine` says {asked}: leave it out, or have the \
-         data converted by mangrove convert {} {asked}",
+        "the data directory {} was made by the engine {actual}, and the setting `engine` says {requested}: leave it out, or have the \
+         data converted by mangrove convert {} {requested}",
         path.display(),
         path.display()
     )]
-    OtherEngine {
+    EngineMismatch {
         /// The data directory.
         path: PathBuf,
         /// The name of the engine that made it.
-        made: &'static str,
+        actual: &'static str,
         /// The name of the one that was asked for.
-        asked: &'static str,
+        requested: &'static str,
     },
 
     /// The members have another process as this node: the data directory is a copy of that one's, or the other way round.
     #[error(
-        "the data directory {} and that of another process are copies of each other: {why}. Stop that process first, or start \
+        "the data directory {} and that of another process are copies of each other: {reason}. Stop that process first, or start \
          this one as a new node, with an empty --data-dir and a --name of its own",
         path.display()
     )]
-    RunsAlready {
+    DuplicateNode {
         /// The data directory.
         path: PathBuf,
         /// What a member said.
-        why: String,
+        reason: String,
     },
 
     /// The data directory cannot be made, read or written.
@@ -76,7 +76,7 @@ pub enum Fatal {
         /// What the operating system said.
         reason: String,
         /// Whether that may be otherwise in a while, as where a disk is full.
-        may_pass: bool,
+        is_transient: bool,
     },
 
     /// A file in the data directory is not as the node wrote it. Nothing was changed.
@@ -85,7 +85,7 @@ pub enum Fatal {
          it, and start with an empty one and --join; the others fill that (in a cluster of one, put a backup back)",
         path.display()
     )]
-    DataDirDamaged {
+    DataDirCorrupt {
         /// The data directory.
         path: PathBuf,
         /// Which file, and what is wrong with it.
@@ -109,7 +109,7 @@ pub enum Fatal {
          user, or give the directory to root with chown -R",
         path.display()
     )]
-    OtherOwner {
+    OwnerMismatch {
         /// The data directory.
         path: PathBuf,
         /// The user who owns the data.
@@ -118,25 +118,25 @@ pub enum Fatal {
 
     /// The file `member` is missing, or belongs to another cluster than the store. No record was changed.
     #[error(
-        "the store in {} does not belong to this node's identity: {why}. No record was changed. Put back the file `member` that \
+        "the store in {} does not belong to this node's identity: {reason}. No record was changed. Put back the file `member` that \
          belongs to this store, or move the directory aside as a whole, and start with an \
          empty one and --join",
         path.display()
     )]
-    WrongIdentity {
+    IdentityMismatch {
         /// The data directory.
         path: PathBuf,
         /// What the node found.
-        why: String,
+        reason: String,
     },
 
     /// A port is taken. Nothing was changed.
     #[error(
-        "the {what} port {address} is in use by another process: stop that one, or choose another with {flag}"
+        "the {listener} port {address} is in use by another process: stop that one, or choose another with {flag}"
     )]
     PortInUse {
         /// What the port is for: "HTTP" or "gossip".
-        what: &'static str,
+        listener: &'static str,
         /// The address that could not be bound.
         address: SocketAddr,
         /// The setting that changes it.
@@ -144,10 +144,12 @@ pub enum Fatal {
     },
 
     /// The machine has no such address, or not yet. Nothing was changed.
-    #[error("the {what} address {address} is none of this machine's: correct {flag}, or look at its network")]
-    NoSuchAddress {
+    #[error(
+        "the {listener} address {address} is none of this machine's: correct {flag}, or look at its network"
+    )]
+    AddressUnavailable {
         /// What the address is for: "HTTP" or "gossip".
-        what: &'static str,
+        listener: &'static str,
         /// The address that could not be bound.
         address: SocketAddr,
         /// The setting that changes it.
@@ -155,10 +157,10 @@ pub enum Fatal {
     },
 
     /// An address cannot be bound for another reason, such as a port that is not for this user.
-    #[error("the {what} address {address} cannot be bound: {reason}; choose another with {flag}")]
-    CannotBind {
+    #[error("the {listener} address {address} cannot be bound: {reason}; choose another with {flag}")]
+    BindFailed {
         /// What the address is for: "HTTP" or "gossip".
-        what: &'static str,
+        listener: &'static str,
         /// The address that could not be bound.
         address: SocketAddr,
         /// What the operating system said.
@@ -169,38 +171,43 @@ pub enum Fatal {
 
     /// The settings or arguments cannot hold. The text says which and what to write instead.
     #[error("{0}")]
-    Settings(String),
+    InvalidSettings(String),
 
     /// Anything else that ends a running node: exit code 1.
     #[error("{0}")]
     Failed(String),
 }
 
-impl Fatal {
+impl FatalError {
     /// The error for an address that could not be bound; `flag` is the setting that changes it.
     #[must_use]
-    pub fn bind(what: &'static str, address: SocketAddr, flag: &'static str, error: &std::io::Error) -> Self {
+    pub fn from_bind_error(
+        listener: &'static str,
+        address: SocketAddr,
+        flag: &'static str,
+        error: &std::io::Error,
+    ) -> Self {
         match error.kind() {
-            ErrorKind::AddrInUse => Self::PortInUse { what, address, flag },
-            ErrorKind::AddrNotAvailable => Self::NoSuchAddress { what, address, flag },
-            _ => Self::CannotBind { what, address, reason: error.to_string(), flag },
+            ErrorKind::AddrInUse => Self::PortInUse { listener, address, flag },
+            ErrorKind::AddrNotAvailable => Self::AddressUnavailable { listener, address, flag },
+            _ => Self::BindFailed { listener, address, reason: error.to_string(), flag },
         }
     }
 
     /// Whether it may pass by itself, so that the same start would succeed a little later.
     #[must_use]
-    pub fn may_pass(&self) -> bool {
+    pub fn is_transient(&self) -> bool {
         match self {
             Self::DataDirInUse { .. }
             | Self::DataDirEmpty { .. }
             | Self::PortInUse { .. }
-            | Self::NoSuchAddress { .. } => true,
-            Self::DataDirUnusable { may_pass, .. } => *may_pass,
+            | Self::AddressUnavailable { .. } => true,
+            Self::DataDirUnusable { is_transient, .. } => *is_transient,
             _ => false,
         }
     }
 
-    /// The exit code of the process: [`EXIT_FAILED`] for [`Fatal::Failed`], [`EXIT_REFUSED`] for all others.
+    /// The exit code of the process: [`EXIT_FAILED`] for [`FatalError::Failed`], [`EXIT_REFUSED`] for all others.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -211,10 +218,10 @@ impl Fatal {
 }
 
 /// A node that could not start, or stopped.
-impl From<Fatal> for CliError {
-    fn from(fatal: Fatal) -> Self {
-        let text = fatal.to_string();
-        if fatal.exit_code() == EXIT_FAILED { Self::Failed(text) } else { Self::Refused(text) }
+impl From<FatalError> for CliError {
+    fn from(fatal: FatalError) -> Self {
+        let message = fatal.to_string();
+        if fatal.exit_code() == EXIT_FAILED { Self::Failed(message) } else { Self::Refused(message) }
     }
 }
 
@@ -223,9 +230,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_is_named_in_one_line_with_code_two() {
+    fn port_in_use_exits_with_code_two() {
         let address: SocketAddr = "127.0.0.1:7710".parse().unwrap();
-        let fatal = Fatal::bind("HTTP", address, "--http", &ErrorKind::AddrInUse.into());
+        let fatal = FatalError::from_bind_error("HTTP", address, "--http", &ErrorKind::AddrInUse.into());
         assert_eq!(fatal.exit_code(), 2);
         assert_eq!(
             fatal.to_string(),
@@ -236,25 +243,32 @@ mod tests {
     #[test]
     fn every_message_is_one_line() {
         let path = PathBuf::from("/var/lib/mangrove");
-        let all = [
-            Fatal::DataDirInUse { path: path.clone() },
-            Fatal::OtherCluster { path: path.clone(), ours: "aa".into(), theirs: "bb".into() },
-            Fatal::OtherEngine { path: path.clone(), made: "sled", asked: "fjall" },
-            Fatal::DataDirUnusable {
+        let errors = [
+            FatalError::DataDirInUse { path: path.clone() },
+            FatalError::ClusterMismatch {
+                path: path.clone(),
+                local_cluster: "aa".into(),
+                seed_cluster: "bb".into(),
+            },
+            FatalError::EngineMismatch { path: path.clone(), actual: "sled", requested: "fjall" },
+            FatalError::DataDirUnusable {
                 path: path.clone(),
                 reason: "permission denied".into(),
-                may_pass: false,
+                is_transient: false,
             },
-            Fatal::DataDirDamaged { path: path.clone(), reason: "member is damaged".into() },
-            Fatal::DataDirEmpty { path: path.clone() },
-            Fatal::OtherOwner { path: path.clone(), uid: 7710 },
-            Fatal::WrongIdentity { path: path.clone(), why: "the file `member` is missing".into() },
-            Fatal::RunsAlready { path, why: "n2 runs already".into() },
+            FatalError::DataDirCorrupt { path: path.clone(), reason: "member is damaged".into() },
+            FatalError::DataDirEmpty { path: path.clone() },
+            FatalError::OwnerMismatch { path: path.clone(), uid: 7710 },
+            FatalError::IdentityMismatch {
+                path: path.clone(),
+                reason: "the file `member` is missing".into(),
+            },
+            FatalError::DuplicateNode { path, reason: "n2 runs already".into() },
         ];
-        for fatal in all {
+        for fatal in errors {
             assert_eq!(fatal.exit_code(), EXIT_REFUSED);
             assert_eq!(fatal.to_string().lines().count(), 1);
         }
-        assert_eq!(Fatal::Failed("the disk failed".into()).exit_code(), EXIT_FAILED);
+        assert_eq!(FatalError::Failed("the disk failed".into()).exit_code(), EXIT_FAILED);
     }
 }

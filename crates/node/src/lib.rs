@@ -10,6 +10,8 @@
 //! | `pages` | pages that are made from the program |
 
 pub mod cli;
+#[cfg(test)]
+mod doc_pages;
 pub mod driver;
 pub mod exit;
 #[cfg(test)]
@@ -19,9 +21,7 @@ mod golden;
 #[path = "../../../tests/frozen/lines.rs"]
 mod lines;
 pub mod logging;
-mod named;
-#[cfg(test)]
-mod pages;
+mod node_lookup;
 pub mod settings;
 
 use transport::{access_token, certificate, secret};

@@ -12,55 +12,56 @@ use anstream::{AutoStream, ColorChoice};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::Directive;
 
-use crate::exit::Fatal;
+use crate::exit::FatalError;
 use crate::settings::{LogFormat, Settings};
 
 /// At its end the process waits no longer than this for somebody to read the last lines.
-const READ_WITHIN: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Where this process's lines go, once logging has started.
-static LINES: OnceLock<Lines> = OnceLock::new();
+static LOG_QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 /// Starts logging for this process as the settings say. `MANGROVE_LOG`, or else `RUST_LOG`, replaces the level
 /// by a filter such as `info,gossip=debug`.
 ///
 /// # Errors
-/// [`Fatal::Settings`] for a filter that cannot be read; [`Fatal::Failed`] when logging was started before.
-pub fn start(settings: &Settings) -> Result<(), Fatal> {
-    let filter = filter(settings.log_level.into())?;
-    let missed = |lines| tracing::warn!(lines, "log lines were dropped: nobody read them in time");
-    let failed = |error: &dyn std::fmt::Display| Fatal::Failed(format!("logging cannot be started: {error}"));
-    let lines = Lines::begin(std::io::stderr(), missed).map_err(|error| failed(&error))?;
-    let writer = lines.clone();
+/// [`FatalError::InvalidSettings`] for a filter that cannot be read; [`FatalError::Failed`] when logging was started before.
+pub fn init(settings: &Settings) -> Result<(), FatalError> {
+    let filter = build_filter(settings.log_level.into())?;
+    let on_dropped = |lines| tracing::warn!(lines, "log lines were dropped: nobody read them in time");
+    let init_error =
+        |error: &dyn std::fmt::Display| FatalError::Failed(format!("logging cannot be started: {error}"));
+    let queue = LogQueue::spawn(std::io::stderr(), on_dropped).map_err(|error| init_error(&error))?;
+    let writer = queue.clone();
     // A log line that cannot be written is dropped: the default would report that on stderr, and panic there
     // when stderr itself is gone.
     let builder = tracing_subscriber::fmt()
         .with_writer(move || writer.clone())
         .with_env_filter(filter)
         .log_internal_errors(false);
-    let started = match settings.log_format {
+    let result = match settings.log_format {
         LogFormat::Json => builder.json().flatten_event(true).try_init(),
-        LogFormat::Pretty => builder.compact().with_ansi(colour()).try_init(),
+        LogFormat::Pretty => builder.compact().with_ansi(use_colour()).try_init(),
     };
-    started.map_err(|error| failed(&error))?;
-    LINES.get_or_init(|| lines);
+    result.map_err(|error| init_error(&error))?;
+    LOG_QUEUE.get_or_init(|| queue);
     // The default writes to stderr itself, and would hold up whatever panics.
-    std::panic::set_hook(Box::new(panicked));
+    std::panic::set_hook(Box::new(log_panic));
     Ok(())
 }
 
 /// How many log lines were dropped since the start, since nobody read them in time.
 #[must_use]
-pub fn dropped() -> u64 {
-    LINES.get().map_or(0, Lines::dropped)
+pub fn dropped_lines() -> u64 {
+    LOG_QUEUE.get().map_or(0, LogQueue::dropped_lines)
 }
 
 /// Writes a line to stderr behind all log lines, as the last one of a process that ends. What nobody reads is given up.
-pub fn say_last(line: &str) {
-    match LINES.get() {
-        Some(lines) => {
-            lines.push(format!("{line}\n").as_bytes());
-            finish();
+pub fn print_final_line(line: &str) {
+    match LOG_QUEUE.get() {
+        Some(queue) => {
+            queue.push(format!("{line}\n").as_bytes());
+            flush();
         }
         None => {
             // Nowhere is left to say that it cannot be written.
@@ -70,129 +71,133 @@ pub fn say_last(line: &str) {
 }
 
 /// Waits until all log lines are written, for half a second at most: before the process ends.
-pub fn finish() {
-    if let Some(lines) = LINES.get() {
-        lines.finish(READ_WITHIN);
+pub fn flush() {
+    if let Some(queue) = LOG_QUEUE.get() {
+        queue.wait_until_drained(FLUSH_TIMEOUT);
     }
 }
 
-fn panicked(panic: &PanicHookInfo<'_>) {
+fn log_panic(panic: &PanicHookInfo<'_>) {
     let thread = std::thread::current();
-    let trace = Backtrace::capture();
-    let trace = (trace.status() == BacktraceStatus::Captured).then(|| trace.to_string());
-    tracing::error!(thread = thread.name(), trace, "{panic}");
+    let backtrace = Backtrace::capture();
+    let backtrace = (backtrace.status() == BacktraceStatus::Captured).then(|| backtrace.to_string());
+    tracing::error!(thread = thread.name(), trace = backtrace, "{panic}");
 }
 
-fn colour() -> bool {
+fn use_colour() -> bool {
     AutoStream::choice(&std::io::stderr()) != ColorChoice::Never
 }
 
-fn filter(level: Directive) -> Result<EnvFilter, Fatal> {
+fn build_filter(level: Directive) -> Result<EnvFilter, FatalError> {
     for variable in ["MANGROVE_LOG", "RUST_LOG"] {
         let Some(text) = std::env::var(variable).ok().filter(|text| !text.trim().is_empty()) else {
             continue;
         };
         return EnvFilter::builder().parse(&text).map_err(|error| {
-            Fatal::Settings(format!(
+            FatalError::InvalidSettings(format!(
                 "{variable} is {text:?}, which is no filter ({error}): write one like info,gossip=debug"
             ))
         });
     }
     // fjall tells of every file that it opens or merges, and calls that information.
-    let engines = if level == tracing::Level::INFO.into() { "fjall=warn,lsm_tree=warn" } else { "" };
-    Ok(EnvFilter::builder().parse_lossy(engines).add_directive(level))
+    let engine_directives =
+        if level == tracing::Level::INFO.into() { "fjall=warn,lsm_tree=warn" } else { "" };
+    Ok(EnvFilter::builder().parse_lossy(engine_directives).add_directive(level))
 }
 
 // Lines on their way to somebody who may not read them: a full pipe holds up the thread that writes here, and nobody else.
 
 /// So many bytes wait to be written; what comes beyond that is dropped. A line always fits where nothing waits.
-const BYTES_MAX: usize = 1 << 18;
+const QUEUE_BYTES_MAX: usize = 1 << 18;
 
 /// Lines that wait, and how many were dropped.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Lines(Arc<Shared>);
+pub(crate) struct LogQueue(Arc<SharedQueue>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct SharedQueue {
+    state: Mutex<QueueState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct State {
-    waiting: VecDeque<Vec<u8>>,
-    bytes: usize,
+pub(crate) struct QueueState {
+    pending: VecDeque<Vec<u8>>,
+    pending_bytes: usize,
     dropped: u64,
     /// Whether a line has left the queue that is not written yet.
-    writing: bool,
+    write_in_progress: bool,
 }
 
-impl Lines {
+impl LogQueue {
     /// Starts the thread that writes. `missed` is called there with a number of lines that were dropped, once all that came
     /// before is written.
-    fn begin(mut to: impl Write + Send + 'static, missed: impl Fn(u64) + Send + 'static) -> io::Result<Self> {
-        let lines = Self::default();
-        let own = lines.clone();
-        let write = move || {
-            let mut told = 0;
+    fn spawn(
+        mut output: impl Write + Send + 'static,
+        on_dropped: impl Fn(u64) + Send + 'static,
+    ) -> io::Result<Self> {
+        let queue = Self::default();
+        let worker_queue = queue.clone();
+        let write_loop = move || {
+            let mut reported = 0;
             loop {
-                let (line, dropped) = own.next();
-                let written = to.write_all(&line).and_then(|()| to.flush()).is_ok();
-                if written && dropped > told && own.state().waiting.is_empty() {
-                    missed(dropped - told);
-                    told = dropped;
+                let (line, dropped) = worker_queue.pop_blocking();
+                let written = output.write_all(&line).and_then(|()| output.flush()).is_ok();
+                if written && dropped > reported && worker_queue.lock_state().pending.is_empty() {
+                    on_dropped(dropped - reported);
+                    reported = dropped;
                 }
-                own.end_line(written);
+                worker_queue.finish_write(written);
             }
         };
-        thread::Builder::new().name("log".into()).spawn(write)?;
-        Ok(lines)
+        thread::Builder::new().name("log".into()).spawn(write_loop)?;
+        Ok(queue)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn lock_state(&self) -> MutexGuard<'_, QueueState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a line, or drops it and counts that. Never waits for whoever reads.
     fn push(&self, line: &[u8]) {
-        let mut state = self.state();
-        if state.bytes > 0 && state.bytes + line.len() > BYTES_MAX {
+        let mut state = self.lock_state();
+        if state.pending_bytes > 0 && state.pending_bytes + line.len() > QUEUE_BYTES_MAX {
             state.dropped += 1;
             return;
         }
-        state.bytes += line.len();
-        state.waiting.push_back(line.to_vec());
+        state.pending_bytes += line.len();
+        state.pending.push_back(line.to_vec());
         drop(state);
         self.0.changed.notify_all();
     }
 
     /// How many lines were dropped.
-    fn dropped(&self) -> u64 {
-        self.state().dropped
+    fn dropped_lines(&self) -> u64 {
+        self.lock_state().dropped
     }
 
     /// Waits until all is written, for no longer than this, however much is read meanwhile, and comes.
-    fn finish(&self, within: Duration) {
-        let unwritten = |state: &mut State| state.writing || !state.waiting.is_empty();
+    fn wait_until_drained(&self, timeout: Duration) {
+        let has_unwritten = |state: &mut QueueState| state.write_in_progress || !state.pending.is_empty();
         // What is left then is given up.
-        drop(self.0.changed.wait_timeout_while(self.state(), within, unwritten));
+        drop(self.0.changed.wait_timeout_while(self.lock_state(), timeout, has_unwritten));
     }
 
     /// The next line to write, and how many were dropped by then.
-    fn next(&self) -> (Vec<u8>, u64) {
-        let waits = |state: &mut State| state.waiting.is_empty();
+    fn pop_blocking(&self) -> (Vec<u8>, u64) {
+        let is_empty = |state: &mut QueueState| state.pending.is_empty();
         let mut state =
-            self.0.changed.wait_while(self.state(), waits).unwrap_or_else(PoisonError::into_inner);
-        let line = state.waiting.pop_front().unwrap_or_default();
-        state.bytes -= line.len();
-        state.writing = true;
+            self.0.changed.wait_while(self.lock_state(), is_empty).unwrap_or_else(PoisonError::into_inner);
+        let line = state.pending.pop_front().unwrap_or_default();
+        state.pending_bytes -= line.len();
+        state.write_in_progress = true;
         (line, state.dropped)
     }
 
     /// A line is written, or cannot be: whoever read is gone.
-    fn end_line(&self, written: bool) {
-        let mut state = self.state();
-        state.writing = false;
+    fn finish_write(&self, written: bool) {
+        let mut state = self.lock_state();
+        state.write_in_progress = false;
         state.dropped += u64::from(!written);
         drop(state);
         self.0.changed.notify_all();
@@ -200,7 +205,7 @@ impl Lines {
 }
 
 /// Each call writes a whole line.
-impl Write for Lines {
+impl Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.push(line);
         Ok(line.len())
@@ -217,12 +222,12 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(60);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// A pipe with room for nothing: each write waits until somebody reads.
-    struct Pipe(mpsc::SyncSender<Vec<u8>>);
+    struct BlockingPipe(mpsc::SyncSender<Vec<u8>>);
 
-    impl Write for Pipe {
+    impl Write for BlockingPipe {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.send(bytes.to_vec()).map_err(|_| io::ErrorKind::BrokenPipe)?;
             Ok(bytes.len())
@@ -234,48 +239,49 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_nobody_reads_are_dropped_and_counted_and_told_of_once_somebody_does() {
-        let ((pipe, read), (tell, told)) = (mpsc::sync_channel(0), mpsc::channel());
-        let lines = Lines::begin(Pipe(pipe), move |missed| tell.send(missed).unwrap()).unwrap();
-        let line = vec![b'x'; BYTES_MAX / 8];
+    fn drops_unread_lines_and_reports_their_count() {
+        let ((pipe, reader), (dropped_tx, dropped_rx)) = (mpsc::sync_channel(0), mpsc::channel());
+        let queue =
+            LogQueue::spawn(BlockingPipe(pipe), move |count| dropped_tx.send(count).unwrap()).unwrap();
+        let line = vec![b'x'; QUEUE_BYTES_MAX / 8];
         for _ in 0..100 {
-            lines.push(&line);
+            queue.push(&line);
         }
-        let dropped = lines.dropped();
+        let dropped = queue.dropped_lines();
         assert!((91..=92).contains(&dropped), "{dropped}");
-        lines.finish(Duration::from_millis(1));
+        queue.wait_until_drained(Duration::from_millis(1));
         for _ in dropped..100 {
-            assert_eq!(read.recv_timeout(LONG).unwrap(), line);
+            assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), line);
         }
-        assert_eq!(told.recv_timeout(LONG).unwrap(), dropped);
-        lines.push(b"more");
-        assert_eq!(read.recv_timeout(LONG).unwrap(), b"more");
+        assert_eq!(dropped_rx.recv_timeout(TEST_TIMEOUT).unwrap(), dropped);
+        queue.push(b"more");
+        assert_eq!(reader.recv_timeout(TEST_TIMEOUT).unwrap(), b"more");
     }
 
     /// With a level of `trace` lines come as fast as they are read.
     #[test]
-    fn a_log_that_goes_on_holds_up_no_end() {
-        let (pipe, read) = mpsc::sync_channel(0);
-        let lines = Lines::begin(Pipe(pipe), |_| {}).unwrap();
-        (0..10).for_each(|_| lines.push(b"line"));
-        let goes_on = lines.clone();
-        thread::spawn(move || read.iter().for_each(|line| goes_on.push(&line)));
-        let (tell, told) = mpsc::channel();
+    fn continuous_logging_does_not_delay_exit() {
+        let (pipe, reader) = mpsc::sync_channel(0);
+        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {}).unwrap();
+        (0..10).for_each(|_| queue.push(b"line"));
+        let producer = queue.clone();
+        thread::spawn(move || reader.iter().for_each(|line| producer.push(&line)));
+        let (done_tx, done_rx) = mpsc::channel();
         thread::spawn(move || {
-            lines.finish(Duration::from_millis(10));
-            tell.send(())
+            queue.wait_until_drained(Duration::from_millis(10));
+            done_tx.send(())
         });
-        told.recv_timeout(LONG).unwrap();
+        done_rx.recv_timeout(TEST_TIMEOUT).unwrap();
     }
 
     #[test]
-    fn the_last_lines_come_out() {
-        let (pipe, read) = mpsc::sync_channel(1_000);
-        let lines = Lines::begin(Pipe(pipe), |_| {}).unwrap();
+    fn flush_writes_all_queued_lines() {
+        let (pipe, reader) = mpsc::sync_channel(1_000);
+        let queue = LogQueue::spawn(BlockingPipe(pipe), |_| {}).unwrap();
         for _ in 0..1_000 {
-            lines.push(b"line");
+            queue.push(b"line");
         }
-        lines.finish(LONG);
-        assert_eq!(read.try_iter().count(), 1_000);
+        queue.wait_until_drained(TEST_TIMEOUT);
+        assert_eq!(reader.try_iter().count(), 1_000);
     }
 }

@@ -9,6 +9,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let code = node::cli::run();
-    node::logging::finish();
+    node::logging::flush();
     code
 }

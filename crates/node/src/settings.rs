@@ -22,27 +22,27 @@ use http_api::AllowedHosts;
 use storage::EngineKind;
 use thiserror::Error;
 
-pub use self::layers::{Flags, Loaded, load};
-pub(crate) use self::layers::{file_bytes, nearby};
+pub use self::layers::{LoadedSettings, SettingFlags, load};
+pub(crate) use self::layers::{load_http_settings, read_small_file};
 pub use self::values::NodeName;
 use crate::secret::{self, Secrets};
 
 /// The port of HTTP where none is given.
-pub const HTTP_PORT: u16 = 7710;
+pub const DEFAULT_HTTP_PORT: u16 = 7710;
 
 /// The port of gossip (UDP heartbeats and TCP frames on one number) where none is given.
-pub const GOSSIP_PORT: u16 = 7711;
+pub const DEFAULT_GOSSIP_PORT: u16 = 7711;
 
 /// The largest value that any setting may allow, in bytes.
 pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 
 /// Whether a node with seeds may found a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum FoundingPolicy {
     /// It waits until a member lets it in (the default).
-    No,
+    Off,
     /// Once no seed turns out to be a member, or may be one: also where none is there.
-    Yes,
+    On,
     /// Once all seeds are there and say that they have no cluster either.
     Together,
 }
@@ -85,7 +85,7 @@ pub struct Settings {
     /// Seeds as `host:port`, to be resolved again on every attempt. May name this node itself.
     pub join: Vec<String>,
     /// Whether it may found a cluster where it has seeds, and the data directory is empty.
-    pub found: Found,
+    pub found: FoundingPolicy,
     /// The node's name, unique in its cluster.
     pub name: NodeName,
     /// Allows addresses beyond loopback that nothing protects.
@@ -175,10 +175,10 @@ pub struct Settings {
 
 /// A pass of the scrub over 80 GB takes half a day, one over a million entries of 100 bytes two minutes, and as long as it
 /// lasts it costs a twenty-fifth of a core (measured: 52 MB/s with one).
-const SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
+const DEFAULT_SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
 
 /// A node that stops lets its clients' requests end for 10 s, and then syncs.
-const START_WAIT: Duration = Duration::from_secs(15);
+const DEFAULT_START_WAIT: Duration = Duration::from_secs(15);
 
 impl Default for Settings {
     /// What holds where nobody says otherwise.
@@ -187,13 +187,13 @@ impl Default for Settings {
         Self {
             data_dir: PathBuf::from("mangrove-data/node"),
             require_data: false,
-            http: loopback(HTTP_PORT),
+            http: loopback(DEFAULT_HTTP_PORT),
             http_names: Vec::new(),
-            gossip: loopback(GOSSIP_PORT),
+            gossip: loopback(DEFAULT_GOSSIP_PORT),
             advertise: None,
             join: Vec::new(),
-            found: Found::No,
-            name: NodeName::of_this_machine(),
+            found: FoundingPolicy::Off,
+            name: NodeName::from_local_hostname(),
             insecure: false,
             require_token: false,
             ready_isolated: true,
@@ -204,7 +204,7 @@ impl Default for Settings {
             tls_cert: None,
             tls_key: None,
             tls_ca: None,
-            start_wait: START_WAIT,
+            start_wait: DEFAULT_START_WAIT,
             log_format: LogFormat::Pretty,
             log_level: tracing::Level::INFO,
             otlp_endpoint: None,
@@ -218,9 +218,9 @@ impl Default for Settings {
             connections_idle_max: Duration::from_secs(180),
             requests_max: 1_024,
             watches_max: None,
-            body_memory_max: for_bodies(),
+            body_memory_max: default_body_memory(),
             engine: None,
-            cache_memory: for_cache(),
+            cache_memory: default_cache_memory(),
             fanout: usize::from(FANOUT),
             durability: Durability::Fsync,
             repair_max_bytes_per_second: None,
@@ -228,7 +228,7 @@ impl Default for Settings {
             forget_deletes: true,
             forget_grace: Duration::from_secs(600),
             repair_method: MethodPreference::Auto,
-            scrub_bytes_per_second: SCRUB_BYTES_PER_SECOND,
+            scrub_bytes_per_second: DEFAULT_SCRUB_BYTES_PER_SECOND,
             disk_kept_free: None,
             allow_drills: false,
             transport_delay: Duration::ZERO,
@@ -245,38 +245,38 @@ impl Settings {
 
     /// `host:port` under which other nodes reach gossip, once `bound` is known (port 0 asks for a free one).
     #[must_use]
-    pub fn gossip_advertised(&self, bound: SocketAddr) -> String {
+    pub fn advertised_gossip_address(&self, bound: SocketAddr) -> String {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
     }
 
     /// By which names clients may call the node. Where nobody says it and HTTP is served beyond loopback, by any: names are
     /// how other machines find it.
     #[must_use]
-    pub fn hosts(&self) -> AllowedHosts {
-        let any = if self.http_names.is_empty() {
+    pub fn allowed_hosts(&self) -> AllowedHosts {
+        let allows_any = if self.http_names.is_empty() {
             !self.http.ip().is_loopback()
         } else {
             self.http_names.iter().any(|name| name == "*")
         };
-        if any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
+        if allows_any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
     }
 
     /// Where others are told to find this node's HTTP: `host:port`, with `https://` before it where that is served. It is the
     /// first of its names where it has a certificate, which names it so; else the bound address, or the advertised host where
     /// HTTP listens on every address.
     #[must_use]
-    pub fn http_advertised(&self, bound_http: SocketAddr, bound_gossip: SocketAddr) -> String {
-        let reached = self.http_reached(bound_http, bound_gossip);
+    pub fn advertised_http_address(&self, bound_http: SocketAddr, bound_gossip: SocketAddr) -> String {
+        let address = self.reachable_http_address(bound_http, bound_gossip);
         if self.http_cert.is_none() {
-            return reached;
+            return address;
         }
         match self.http_names.first().filter(|name| *name != "*") {
             Some(name) => format!("https://{name}:{}", bound_http.port()),
-            None => format!("https://{reached}"),
+            None => format!("https://{address}"),
         }
     }
 
-    fn http_reached(&self, bound_http: SocketAddr, bound_gossip: SocketAddr) -> String {
+    fn reachable_http_address(&self, bound_http: SocketAddr, bound_gossip: SocketAddr) -> String {
         if !bound_http.ip().is_unspecified() {
             return bound_http.to_string();
         }
@@ -292,44 +292,59 @@ impl Settings {
 #[error("{0}")]
 pub struct SettingsError(pub String);
 
-impl From<SettingsError> for crate::exit::Fatal {
+impl From<SettingsError> for crate::exit::FatalError {
     fn from(error: SettingsError) -> Self {
-        Self::Settings(error.0)
+        Self::InvalidSettings(error.0)
     }
 }
 
 // Whether settings that hold alone fit together.
 
 /// Checks what single values cannot show. `said_by` names a setting in the words of whoever said it.
-fn fitting(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), SettingsError> {
-    let secret = "name the cluster's secret with --secret-file (mangrove secret new FILE makes one), ";
-    let tokens = "ask clients for tokens with --require-token, encrypt with --http-cert and --http-key, ";
-    let guarded = settings.require_token && settings.http_cert.is_some();
-    for (key, address, protected, why, instead) in [
-        ("http", settings.http, guarded, "nothing keeps strangers from reading and writing there", tokens),
-        ("gossip", settings.gossip, settings.has_secret(), "nothing keeps strangers from joining", secret),
+fn validate(settings: &Settings, describe_source: &dyn Fn(&str) -> String) -> Result<(), SettingsError> {
+    let gossip_hint = "name the cluster's secret with --secret-file (mangrove secret new FILE makes one), ";
+    let http_hint = "ask clients for tokens with --require-token, encrypt with --http-cert and --http-key, ";
+    let http_protected = settings.require_token && settings.http_cert.is_some();
+    for (key, address, protected, risk, hint) in [
+        (
+            "http",
+            settings.http,
+            http_protected,
+            "nothing keeps strangers from reading and writing there",
+            http_hint,
+        ),
+        (
+            "gossip",
+            settings.gossip,
+            settings.has_secret(),
+            "nothing keeps strangers from joining",
+            gossip_hint,
+        ),
     ] {
         if !protected && !settings.insecure && !address.ip().is_loopback() {
             return Err(SettingsError(format!(
-                "{} is {address}, which other machines can reach, and {why}: {instead}choose a loopback address like \
+                "{} is {address}, which other machines can reach, and {risk}: {hint}choose a loopback address like \
                  127.0.0.1:{}, or add --insecure if the network is private",
-                said_by(key),
+                describe_source(key),
                 address.port()
             )));
         }
     }
-    proofs(settings, said_by)?;
-    clients(settings, said_by)?;
+    validate_peer_security(settings, describe_source)?;
+    validate_client_security(settings, describe_source)?;
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
         return Err(SettingsError(format!(
             "{} is {}, which is no address that others could reach: add --advertise HOST:{} with the name or \
              address under which they do",
-            said_by("gossip"),
+            describe_source("gossip"),
             settings.gossip,
             settings.gossip.port()
         )));
     }
-    if settings.http.port() != 0 && settings.http.port() == settings.gossip.port() && overlap(settings) {
+    if settings.http.port() != 0
+        && settings.http.port() == settings.gossip.port()
+        && addresses_overlap(settings)
+    {
         return Err(SettingsError(format!(
             "HTTP and gossip cannot both listen on port {}: change --http or --gossip",
             settings.http.port()
@@ -339,40 +354,46 @@ fn fitting(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), 
 }
 
 /// Secrets from one place, certificates as a whole.
-fn proofs(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), SettingsError> {
+fn validate_peer_security(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
     if settings.secret.is_some() && settings.secret_file.is_some() {
         return Err(SettingsError(format!(
             "{} and {} both say the cluster's secret: take one of them away",
-            said_by("secret"),
-            said_by("secret_file")
+            describe_source("secret"),
+            describe_source("secret_file")
         )));
     }
     if settings.secret_file.as_deref().is_some_and(secret::file_name_contains_secret) {
         return Err(SettingsError(format!(
             "{} wants the path of a file, and this is a secret itself, or named like one: write it into a file of another \
              name (mangrove secret new FILE makes both)",
-            said_by("secret_file")
+            describe_source("secret_file")
         )));
     }
-    let files = [&settings.tls_cert, &settings.tls_key, &settings.tls_ca];
-    let said = files.iter().filter(|file| file.is_some()).count();
-    if said != 0 && said != files.len() {
+    let tls_files = [&settings.tls_cert, &settings.tls_key, &settings.tls_ca];
+    let tls_file_count = tls_files.iter().filter(|file| file.is_some()).count();
+    if tls_file_count != 0 && tls_file_count != tls_files.len() {
         return Err(SettingsError(
             "tls_cert, tls_key and tls_ca go together: say all three, or none to have certificates made from the secret"
                 .to_owned(),
         ));
     }
-    if said != 0 && !settings.has_secret() {
+    if tls_file_count != 0 && !settings.has_secret() {
         return Err(SettingsError(format!(
             "{} alone does not do: heartbeats are sealed by a cluster secret, so add --secret-file",
-            said_by("tls_cert")
+            describe_source("tls_cert")
         )));
     }
     Ok(())
 }
 
 /// What proves clients and nodes to each other.
-fn clients(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), SettingsError> {
+fn validate_client_security(
+    settings: &Settings,
+    describe_source: &dyn Fn(&str) -> String,
+) -> Result<(), SettingsError> {
     if settings.http_cert.is_some() != settings.http_key.is_some() {
         return Err(SettingsError(
             "http_cert and http_key go together: say both, or neither to serve plain HTTP".to_owned(),
@@ -382,13 +403,13 @@ fn clients(settings: &Settings, said_by: &dyn Fn(&str) -> String) -> Result<(), 
         return Err(SettingsError(format!(
             "{} needs a cluster secret, for who has that makes the first token: add --secret-file (mangrove secret new FILE \
              makes one)",
-            said_by("require_token")
+            describe_source("require_token")
         )));
     }
     Ok(())
 }
 
-fn overlap(settings: &Settings) -> bool {
+fn addresses_overlap(settings: &Settings) -> bool {
     let (http, gossip) = (settings.http.ip(), settings.gossip.ip());
     http == gossip || http.is_unspecified() || gossip.is_unspecified()
 }
@@ -416,60 +437,62 @@ const REPAIR_METHODS: &[(&str, MethodPreference)] = &[
 // How much memory this process may use, and what follows from that where nobody says it.
 
 /// On a machine with enough memory, in bytes.
-const CACHE_BYTES: u64 = 256 << 20;
-const BODY_BYTES: u64 = 256 << 20;
+const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
+const DEFAULT_BODY_BYTES: u64 = 256 << 20;
 /// The least that works.
 const CACHE_BYTES_MIN: u64 = 8 << 20;
 const BODY_BYTES_MIN: u64 = 72 << 20;
 
 /// For the store's cache: an eighth.
-fn for_cache() -> u64 {
-    part(allowed_here(), 8, CACHE_BYTES_MIN, CACHE_BYTES)
+fn default_cache_memory() -> u64 {
+    memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES)
 }
 
 /// For what clients are sending: a quarter.
-fn for_bodies() -> u64 {
-    part(allowed_here(), 4, BODY_BYTES_MIN, BODY_BYTES)
+fn default_body_memory() -> u64 {
+    memory_share(memory_limit(), 4, BODY_BYTES_MIN, DEFAULT_BODY_BYTES)
 }
 
 /// Looked up once: every command that reads settings begins with the defaults.
-fn allowed_here() -> Option<u64> {
-    static ALLOWED: OnceLock<Option<u64>> = OnceLock::new();
-    *ALLOWED.get_or_init(|| allowed(Path::new("/")))
+fn memory_limit() -> Option<u64> {
+    static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
+    *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
 }
 
-fn part(allowed: Option<u64>, of: u64, least: u64, most: u64) -> u64 {
-    allowed.map_or(most, |bytes| (bytes / of).clamp(least, most))
+fn memory_share(limit: Option<u64>, divisor: u64, min: u64, max: u64) -> u64 {
+    limit.map_or(max, |bytes| (bytes / divisor).clamp(min, max))
 }
 
 /// What the machine has, or the least that this process's control groups leave it, in bytes. None where the system says neither.
 /// `root` is where the system's files lie.
-fn allowed(root: &Path) -> Option<u64> {
+fn read_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
-    let memory = read("proc/meminfo");
-    let total = memory.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    let machine = total.and_then(|total| total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
-    let groups = read("proc/self/cgroup");
-    let limits = groups.lines().flat_map(|group| limits(root, group));
-    machine.map(|kib| kib.saturating_mul(1024)).into_iter().chain(limits).min()
+    let meminfo = read("proc/meminfo");
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"));
+    let total_kib = total.and_then(|total| total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok());
+    let cgroups = read("proc/self/cgroup");
+    let limits = cgroups.lines().flat_map(|cgroup| cgroup_limits(root, cgroup));
+    total_kib.map(|kib| kib.saturating_mul(1024)).into_iter().chain(limits).min()
 }
 
 /// The limits of a control group, `number:controllers:path`, and of all above it. Within a container its own one may be shown as the
 /// topmost.
-fn limits(root: &Path, group: &str) -> Vec<u64> {
-    let mut fields = group.splitn(3, ':').skip(1);
+fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
+    let mut fields = cgroup.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
-    let (top, files) = match controllers {
+    let (mount_point, files) = match controllers {
         "" => ("sys/fs/cgroup", ["memory.max", "memory.high"].as_slice()),
-        some if some.split(',').any(|one| one == "memory") => {
+        list if list.split(',').any(|controller| controller == "memory") => {
             ("sys/fs/cgroup/memory", ["memory.limit_in_bytes"].as_slice())
         }
         _ => return Vec::new(),
     };
-    let above = Path::new(path.trim_start_matches('/')).ancestors();
-    let files = above.flat_map(|above| files.iter().map(move |file| above.join(file)));
+    let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
+    let files = ancestors.flat_map(|ancestor| files.iter().map(move |file| ancestor.join(file)));
     // Where there is no limit stands a word, or a number beyond all memory.
-    files.filter_map(|file| fs::read_to_string(root.join(top).join(file)).ok()?.trim().parse().ok()).collect()
+    files
+        .filter_map(|file| fs::read_to_string(root.join(mount_point).join(file)).ok()?.trim().parse().ok())
+        .collect()
 }
 
 #[cfg(test)]
@@ -483,73 +506,73 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     /// A machine of 4 GiB with these files.
-    fn machine(files: &[(&str, &str)]) -> Option<u64> {
+    fn limit_mib(files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
-        let memory = ("proc/meminfo", "MemTotal:        4194304 kB\nMemFree:  1 kB\n");
-        for (path, text) in files.iter().chain([&memory]) {
+        let meminfo = ("proc/meminfo", "MemTotal:        4194304 kB\nMemFree:  1 kB\n");
+        for (path, text) in files.iter().chain([&meminfo]) {
             let path = root.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        allowed(root.path()).map(|bytes| bytes / MIB)
+        read_memory_limit(root.path()).map(|bytes| bytes / MIB)
     }
 
     #[test]
-    fn the_least_limit_counts_of_all_groups_that_the_process_is_in() {
-        assert_eq!(machine(&[]), Some(4096));
+    fn uses_lowest_memory_limit_of_all_cgroups() {
+        assert_eq!(limit_mib(&[]), Some(4096));
         let unified = ("proc/self/cgroup", "0::/system.slice/mangrove.service\n");
-        let own = "sys/fs/cgroup/system.slice/mangrove.service/memory.max";
-        assert_eq!(machine(&[unified, (own, "max\n")]), Some(4096));
-        assert_eq!(machine(&[unified, (own, "268435456\n")]), Some(256));
-        let slice = ("sys/fs/cgroup/system.slice/memory.high", "134217728\n");
-        assert_eq!(machine(&[unified, (own, "268435456\n"), slice]), Some(128));
+        let own_limit = "sys/fs/cgroup/system.slice/mangrove.service/memory.max";
+        assert_eq!(limit_mib(&[unified, (own_limit, "max\n")]), Some(4096));
+        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n")]), Some(256));
+        let slice_limit = ("sys/fs/cgroup/system.slice/memory.high", "134217728\n");
+        assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n"), slice_limit]), Some(128));
         // As containers see it, with one version and the other.
-        let contained = ("proc/self/cgroup", "0::/\n");
-        assert_eq!(machine(&[contained, ("sys/fs/cgroup/memory.max", "536870912")]), Some(512));
-        let first = ("proc/self/cgroup", "5:devices:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n");
+        let container = ("proc/self/cgroup", "0::/\n");
+        assert_eq!(limit_mib(&[container, ("sys/fs/cgroup/memory.max", "536870912")]), Some(512));
+        let cgroup_v1 = ("proc/self/cgroup", "5:devices:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n");
         let limit = |bytes| ("sys/fs/cgroup/memory/memory.limit_in_bytes", bytes);
-        assert_eq!(machine(&[first, limit("268435456\n")]), Some(256));
-        assert_eq!(machine(&[first, limit("9223372036854771712\n")]), Some(4096));
-        assert_eq!(allowed(Path::new("/nowhere")), None);
+        assert_eq!(limit_mib(&[cgroup_v1, limit("268435456\n")]), Some(256));
+        assert_eq!(limit_mib(&[cgroup_v1, limit("9223372036854771712\n")]), Some(4096));
+        assert_eq!(read_memory_limit(Path::new("/nowhere")), None);
     }
 
     #[test]
-    fn a_small_machine_has_a_small_cache_and_a_large_one_no_more_than_ever() {
-        let cache = |mib: u64| part(Some(mib * MIB), 8, CACHE_BYTES_MIN, CACHE_BYTES) / MIB;
+    fn default_cache_scales_with_memory_up_to_cap() {
+        let cache = |mib: u64| memory_share(Some(mib * MIB), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES) / MIB;
         assert_eq!([32, 256, 1024, 2048, 65536].map(cache), [8, 32, 128, 256, 256]);
-        assert_eq!(part(None, 8, CACHE_BYTES_MIN, CACHE_BYTES), CACHE_BYTES);
+        assert_eq!(memory_share(None, 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES), DEFAULT_CACHE_BYTES);
     }
 
     fn environment(pairs: &[(&str, &str)]) -> Vec<(OsString, OsString)> {
         pairs.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect()
     }
 
-    fn config(folder: &Path, text: &str) -> PathBuf {
-        let path = folder.join("mangrove.toml");
+    fn write_config(dir: &Path, text: &str) -> PathBuf {
+        let path = dir.join("mangrove.toml");
         std::fs::write(&path, text).unwrap();
         path
     }
 
-    fn refused(flags: &Flags, variables: &[(&str, &str)]) -> String {
+    fn load_error(flags: &SettingFlags, variables: &[(&str, &str)]) -> String {
         load(flags, environment(variables), None).unwrap_err().to_string()
     }
 
-    fn loaded_toml(text: &str) -> Result<Settings, String> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = config(folder.path(), text);
-        let loaded = load(&Flags::default(), [], Some(&path));
+    fn load_toml(text: &str) -> Result<Settings, String> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = write_config(dir.path(), text);
+        let loaded = load(&SettingFlags::default(), [], Some(&path));
         loaded
             .map(|loaded| loaded.settings)
             .map_err(|error| error.to_string().replace(&path.display().to_string(), "mangrove.toml"))
     }
 
-    fn refused_toml(text: &str) -> String {
-        loaded_toml(text).unwrap_err()
+    fn toml_error(text: &str) -> String {
+        load_toml(text).unwrap_err()
     }
 
     #[test]
-    fn the_defaults_hold_on_one_machine() {
-        let loaded = load(&Flags::default(), [], None).unwrap();
+    fn defaults_are_valid_and_use_loopback() {
+        let loaded = load(&SettingFlags::default(), [], None).unwrap();
         assert!(loaded.warnings.is_empty());
         let settings = loaded.settings;
         assert_eq!(settings, Settings::default());
@@ -559,25 +582,25 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_of_a_setting_can_be_said_again() {
+    fn formatted_settings_parse_back() {
         for setting in table::all().filter(|setting| !setting.is_secret()) {
-            let example = setting.unsaid.map(|unsaid| unsaid.example.to_owned());
+            let example = setting.implicit_default.map(|implicit| implicit.example.to_owned());
             let value = setting.default_value().or(example).unwrap();
             let mut settings = Settings::default();
-            assert!((setting.read)(&mut settings, &value).is_some(), "{} = {value}", setting.key);
-            assert_eq!((setting.show)(&settings), Some(value), "{}", setting.key);
-            assert_eq!(setting.words().is_empty(), !setting.wants.is_empty(), "{}", setting.key);
-            for word in setting.words() {
-                assert!((setting.read)(&mut settings, word).is_some(), "{} = {word}", setting.key);
-                assert_eq!((setting.show)(&settings).as_deref(), Some(word), "{}", setting.key);
+            assert!((setting.parse)(&mut settings, &value).is_some(), "{} = {value}", setting.key);
+            assert_eq!((setting.format)(&settings), Some(value), "{}", setting.key);
+            assert_eq!(setting.choices().is_empty(), !setting.expected.is_empty(), "{}", setting.key);
+            for choice in setting.choices() {
+                assert!((setting.parse)(&mut settings, choice).is_some(), "{} = {choice}", setting.key);
+                assert_eq!((setting.format)(&settings).as_deref(), Some(choice), "{}", setting.key);
             }
-            assert!((setting.read)(&mut settings, "a b/\u{e9}:").is_none() || setting.is_path());
+            assert!((setting.parse)(&mut settings, "a b/\u{e9}:").is_none() || setting.is_path());
         }
     }
 
     #[test]
-    fn ranges_end_where_the_table_says() {
-        for (key, allowed, refused) in [
+    fn enforces_documented_ranges() {
+        for (key, valid, invalid) in [
             ("value_bytes_max", ["1", "16MiB"], ["0", "16777217"]),
             ("connections_max", ["1", "1000000"], ["0", "1000001"]),
             ("connections_idle_max", ["20s", "1h"], ["19s", "61m"]),
@@ -593,22 +616,22 @@ mod tests {
             ("transport_delay", ["0s", "5s"], ["5001ms", "1"]),
         ] {
             let setting = setting::Setting::find(key).unwrap();
-            let takes = |text: &str| (setting.read)(&mut Settings::default(), text).is_some();
-            assert!(allowed.into_iter().all(takes), "{key}");
-            assert!(!refused.into_iter().any(takes), "{key}");
+            let accepts = |text: &str| (setting.parse)(&mut Settings::default(), text).is_some();
+            assert!(valid.into_iter().all(accepts), "{key}");
+            assert!(!invalid.into_iter().any(accepts), "{key}");
         }
     }
 
     #[test]
-    fn the_file_that_init_writes_holds_every_setting_at_its_default() {
-        let file = setting::commented_file();
-        assert_eq!(loaded_toml(&file).unwrap(), Settings::default(), "all of it is a comment");
+    fn sample_file_lists_every_setting_at_its_default() {
+        let file = setting::sample_file();
+        assert_eq!(load_toml(&file).unwrap(), Settings::default(), "all of it is a comment");
         let lines = file.lines().map(|line| match line.strip_prefix('#') {
             Some(setting) if !setting.starts_with(' ') && !setting.is_empty() => setting,
             _ => line,
         });
-        let all = lines.collect::<Vec<_>>().join("\n");
-        let mut settings = loaded_toml(&all).unwrap_or_else(|error| panic!("{error}\n{all}"));
+        let uncommented = lines.collect::<Vec<_>>().join("\n");
+        let mut settings = load_toml(&uncommented).unwrap_or_else(|error| panic!("{error}\n{uncommented}"));
         // These have no default to write down, and stand there with an example.
         assert_eq!((settings.name.as_str(), settings.join.len()), ("n1", 2));
         assert_eq!(settings.advertise.take().as_deref(), Some("10.0.0.1:7711"));
@@ -617,8 +640,8 @@ mod tests {
             assert!(file.take().is_some_and(|file| file.starts_with("/etc/mangrove")));
         }
         let Settings { connections_max, connections_each_max, watches_max, .. } = &mut settings;
-        for places in [connections_max, connections_each_max, watches_max] {
-            assert!(places.take().is_some());
+        for limit in [connections_max, connections_each_max, watches_max] {
+            assert!(limit.take().is_some());
         }
         assert_eq!(settings.engine.take(), Some(EngineKind::Sled));
         assert_eq!(settings.disk_kept_free.take(), Some(256 << 20));
@@ -626,20 +649,20 @@ mod tests {
         assert_eq!(std::mem::take(&mut settings.http_names), ["store.example"]);
         assert_eq!(settings.repair_max_bytes_per_second.take().map(NonZeroU64::get), Some(8 << 20));
         let default = Settings::default();
-        (settings.name, settings.join) = (NodeName::of_this_machine(), Vec::new());
+        (settings.name, settings.join) = (NodeName::from_local_hostname(), Vec::new());
         (settings.cache_memory, settings.body_memory_max) = (default.cache_memory, default.body_memory_max);
         assert_eq!(settings, default);
         assert!(file.lines().all(|line| line.chars().count() <= 110), "{file}");
     }
 
     #[test]
-    fn flags_are_over_the_environment_over_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = config(
-            folder.path(),
+    fn flags_override_environment_which_overrides_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = write_config(
+            dir.path(),
             "name = 'file'\nfanout = 0x5\nrepair_interval = '2s'\nrumors = false\nvalue_bytes_max = '64KiB'\njoin = ['a', 'b:1']\n",
         );
-        let flags = Flags::of(&[("name", "flag")]);
+        let flags = SettingFlags::from_pairs(&[("name", "flag")]);
         let variables =
             environment(&[("MANGROVE_NAME", "variable"), ("MANGROVE_DURABILITY", "interval"), ("HOME", "/")]);
         let loaded = load(&flags, variables, Some(&path)).unwrap();
@@ -651,26 +674,29 @@ mod tests {
         );
         assert_eq!((settings.value_bytes_max, settings.rumors), (65_536, false));
         assert_eq!(settings.join, ["a:7711", "b:1"]);
-        let by = |key| loaded.said_by(setting::Setting::find(key).unwrap()).map(ToString::to_string);
-        assert_eq!(by("name").as_deref(), Some("--name"));
-        assert_eq!(by("durability").as_deref(), Some("MANGROVE_DURABILITY"));
-        assert_eq!(by("fanout"), Some(format!("{}:2:1", path.display())));
-        assert_eq!(by("http"), None);
+        let source = |key| loaded.source_of(setting::Setting::find(key).unwrap()).map(ToString::to_string);
+        assert_eq!(source("name").as_deref(), Some("--name"));
+        assert_eq!(source("durability").as_deref(), Some("MANGROVE_DURABILITY"));
+        assert_eq!(source("fanout"), Some(format!("{}:2:1", path.display())));
+        assert_eq!(source("http"), None);
     }
 
     #[test]
-    fn seeds_from_the_environment_are_separated_by_commas() {
+    fn parses_comma_separated_seeds_from_environment() {
         let variables = environment(&[("MANGROVE_JOIN", "a:7711, b:7711,"), ("MANGROVE_FOUND", "true")]);
-        let settings = load(&Flags::default(), variables, None).unwrap().settings;
+        let settings = load(&SettingFlags::default(), variables, None).unwrap().settings;
         assert_eq!(settings.join, ["a:7711", "b:7711"]);
-        assert_eq!(settings.found, Found::Yes);
+        assert_eq!(settings.found, FoundingPolicy::On);
         let variables = environment(&[("MANGROVE_FOUND", "together")]);
-        assert_eq!(load(&Flags::default(), variables, None).unwrap().settings.found, Found::Together);
+        assert_eq!(
+            load(&SettingFlags::default(), variables, None).unwrap().settings.found,
+            FoundingPolicy::Together
+        );
     }
 
     #[test]
-    fn what_is_wrong_in_the_file_is_told_with_its_place() {
-        for (text, told) in [
+    fn file_errors_include_line_and_column() {
+        for (text, expected) in [
             (
                 "\nrepair-interval = '1s'",
                 r#""repair-interval" in mangrove.toml:2:1 is not a setting; did you mean "repair_interval"?"#,
@@ -692,41 +718,43 @@ mod tests {
                 r#"durability in mangrove.toml:1:1 is "never", but it wants fsync or interval"#,
             ),
         ] {
-            assert_eq!(refused_toml(text), told);
+            assert_eq!(toml_error(text), expected);
         }
-        assert!(refused_toml("colour = 'green'").contains("the settings are data_dir, http, "));
-        for (text, place) in
+        assert!(toml_error("colour = 'green'").contains("the settings are data_dir, http, "));
+        for (text, location) in
             [("fanout = 3\nname = ", "mangrove.toml:2:"), ("name = 'a'\nname = 'b'", "mangrove.toml:2:1 ")]
         {
-            let told = refused_toml(text);
+            let message = toml_error(text);
             assert!(
-                told.starts_with(place) && told.contains("is not valid TOML") && !told.contains('\n'),
-                "{told}"
+                message.starts_with(location)
+                    && message.contains("is not valid TOML")
+                    && !message.contains('\n'),
+                "{message}"
             );
         }
-        assert!(refused_toml(&"#".repeat((1 << 20) + 1)).contains("longer than 1 MiB"));
+        assert!(toml_error(&"#".repeat((1 << 20) + 1)).contains("longer than 1 MiB"));
     }
 
     #[test]
-    fn settings_are_read_however_they_were_saved() {
-        let folder = tempfile::tempdir().unwrap();
+    fn accepts_bom_crlf_and_utf16() {
+        let dir = tempfile::tempdir().unwrap();
         let text = "\u{feff}# of the web cluster\r\nname = 'a'\r\nfanout = 5\r\n\r\n";
-        let path = folder.path().join("mangrove.toml");
-        let load_as = |bytes: Vec<u8>| {
+        let path = dir.path().join("mangrove.toml");
+        let load_bytes = |bytes: Vec<u8>| {
             std::fs::write(&path, bytes).unwrap();
-            load(&Flags::default(), [], Some(&path))
+            load(&SettingFlags::default(), [], Some(&path))
                 .map(|loaded| loaded.settings)
                 .map_err(|error| error.to_string())
         };
         for bytes in [text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
-            let settings = load_as(bytes).unwrap();
+            let settings = load_bytes(bytes).unwrap();
             assert_eq!((settings.name.as_str(), settings.fanout), ("a", 5));
         }
-        let told = load_as(b"name = 'a'\n# caf\xe9\n".to_vec()).unwrap_err();
-        assert!(told.contains("its line 2 is not in UTF-8"), "{told}");
+        let message = load_bytes(b"name = 'a'\n# caf\xe9\n".to_vec()).unwrap_err();
+        assert!(message.contains("its line 2 is not in UTF-8"), "{message}");
         // The first line of such a file of variables, and the end of each.
         let variables = environment(&[("\u{feff}MANGROVE_NAME", "b\r"), ("MANGROVE_FANOUT", "\u{feff}6")]);
-        let loaded = load(&Flags::default(), variables, None).unwrap();
+        let loaded = load(&SettingFlags::default(), variables, None).unwrap();
         assert_eq!(
             (loaded.settings.name.as_str(), loaded.settings.fanout, loaded.warnings.len()),
             ("b", 6, 0)
@@ -734,40 +762,43 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_value_says_who_said_it_and_what_is_wanted() {
+    fn invalid_value_error_names_source_and_expected_format() {
         assert_eq!(
-            refused(&Flags::of(&[("repair_interval", "10")]), &[]),
+            load_error(&SettingFlags::from_pairs(&[("repair_interval", "10")]), &[]),
             "--repair-interval is \"10\", but it wants a duration from 10ms to 1h, with its unit"
         );
         assert_eq!(
-            refused(&Flags::default(), &[("MANGROVE_VALUE_BYTES_MAX", "17MiB")]),
+            load_error(&SettingFlags::default(), &[("MANGROVE_VALUE_BYTES_MAX", "17MiB")]),
             "MANGROVE_VALUE_BYTES_MAX is \"17MiB\", but it wants a size from 1 byte to 16MiB, like 65536, 64KiB or 1MiB"
         );
         assert_eq!(
-            refused(&Flags::default(), &[("MANGROVE_REPAIR_METHOD", "guess")]),
+            load_error(&SettingFlags::default(), &[("MANGROVE_REPAIR_METHOD", "guess")]),
             "MANGROVE_REPAIR_METHOD is \"guess\", but it wants auto, tree or sketch"
         );
-        let no_text = [("MANGROVE_DATA_DIR".into(), OsStr::from_bytes(b"/d\xff").to_owned())];
-        let told = load(&Flags::default(), no_text, None).unwrap_err().to_string();
-        assert!(told.contains("MANGROVE_DATA_DIR") && told.contains("no text in UTF-8"), "{told}");
+        let non_utf8 = [("MANGROVE_DATA_DIR".into(), OsStr::from_bytes(b"/d\xff").to_owned())];
+        let message = load(&SettingFlags::default(), non_utf8, None).unwrap_err().to_string();
+        assert!(message.contains("MANGROVE_DATA_DIR") && message.contains("no text in UTF-8"), "{message}");
     }
 
     #[test]
-    fn a_path_in_quotes_or_below_home_is_taken_as_a_shell_does_or_refused_with_the_reason() {
+    fn expands_quotes_and_tilde_in_paths_but_rejects_variables() {
         let home = std::env::home_dir().unwrap();
-        let (quoted, below) = (("MANGROVE_DATA_DIR", "\"/srv/x\""), ("MANGROVE_SECRET_FILE", "~/secret"));
-        let settings = load(&Flags::default(), environment(&[quoted, below]), None).unwrap().settings;
+        let (quoted, home_relative) =
+            (("MANGROVE_DATA_DIR", "\"/srv/x\""), ("MANGROVE_SECRET_FILE", "~/secret"));
+        let settings =
+            load(&SettingFlags::default(), environment(&[quoted, home_relative]), None).unwrap().settings;
         assert_eq!((settings.data_dir, settings.secret_file), ("/srv/x".into(), Some(home.join("secret"))));
-        assert_eq!(loaded_toml("data_dir = '~/x'").unwrap().data_dir, home.join("x"));
+        assert_eq!(load_toml("data_dir = '~/x'").unwrap().data_dir, home.join("x"));
         for setting in table::all().filter(|setting| setting.is_path()) {
-            let told = refused(&Flags::default(), &[(setting.variable().as_str(), "$HOME/x")]);
+            let message = load_error(&SettingFlags::default(), &[(setting.env_var().as_str(), "$HOME/x")]);
             assert!(
-                told.starts_with(&setting.variable()) && told.contains("'$NAME' and a single quote are not"),
-                "{told}"
+                message.starts_with(&setting.env_var())
+                    && message.contains("'$NAME' and a single quote are not"),
+                "{message}"
             );
         }
         // A shell has read what a flag says.
-        let flags = Flags::of(&[("data_dir", "/srv/Foo$Bar")]);
+        let flags = SettingFlags::from_pairs(&[("data_dir", "/srv/Foo$Bar")]);
         assert_eq!(
             load(&flags, environment(&[]), None).unwrap().settings.data_dir,
             Path::new("/srv/Foo$Bar")
@@ -775,64 +806,68 @@ mod tests {
     }
 
     #[test]
-    fn where_the_node_of_an_environment_serves_http_is_known_without_its_flags() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = config(folder.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");
+    fn finds_local_http_address_without_flags() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = write_config(dir.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");
         // It would not start so: its flags may say the rest.
-        let found =
-            nearby(environment(&[("MANGROVE_HTTP", "10.0.0.1:2"), ("MANGROVE_FANOUT", "x")]), Some(&path));
-        let settings = found.unwrap();
+        let result = load_http_settings(
+            environment(&[("MANGROVE_HTTP", "10.0.0.1:2"), ("MANGROVE_FANOUT", "x")]),
+            Some(&path),
+        );
+        let settings = result.unwrap();
         assert_eq!(
             (settings.http.to_string().as_str(), settings.http_cert),
             ("10.0.0.1:2", Some("/c".into()))
         );
-        assert!(nearby(environment(&[("MANGROVE_HTTP", "x")]), None).is_err());
+        assert!(load_http_settings(environment(&[("MANGROVE_HTTP", "x")]), None).is_err());
     }
 
     #[test]
-    fn a_missing_file_is_named() {
-        let error = load(&Flags::default(), [], Some(Path::new("/no/such.toml"))).unwrap_err().to_string();
+    fn missing_file_error_names_path() {
+        let error =
+            load(&SettingFlags::default(), [], Some(Path::new("/no/such.toml"))).unwrap_err().to_string();
         assert!(error.starts_with("the settings file /no/such.toml cannot be read"), "{error}");
     }
 
     #[test]
-    fn beyond_loopback_only_insecure_and_reachable() {
-        let everywhere = ("gossip", "0.0.0.0:7711");
+    fn non_loopback_address_needs_protection_and_advertised_host() {
+        let unspecified = ("gossip", "0.0.0.0:7711");
         assert_eq!(
-            refused(&Flags::of(&[everywhere]), &[]),
+            load_error(&SettingFlags::from_pairs(&[unspecified]), &[]),
             "--gossip is 0.0.0.0:7711, which other machines can reach, and nothing keeps strangers from joining: name the \
              cluster's secret with --secret-file (mangrove secret new FILE makes one), choose a loopback address like \
              127.0.0.1:7711, or add --insecure if the network is private"
         );
-        let (secret, reached) = (("secret_file", "/s"), ("advertise", "n1"));
-        load(&Flags::of(&[everywhere, secret, reached]), [], None).unwrap();
-        let told = refused(&Flags::of(&[("http", "0.0.0.0:7710"), secret]), &[]);
+        let (secret, advertise) = (("secret_file", "/s"), ("advertise", "n1"));
+        load(&SettingFlags::from_pairs(&[unspecified, secret, advertise]), [], None).unwrap();
+        let message = load_error(&SettingFlags::from_pairs(&[("http", "0.0.0.0:7710"), secret]), &[]);
         assert!(
-            told.starts_with("--http")
-                && told.contains("nothing keeps strangers")
-                && told.contains("--require-token"),
-            "{told}"
+            message.starts_with("--http")
+                && message.contains("nothing keeps strangers")
+                && message.contains("--require-token"),
+            "{message}"
         );
         let insecure = ("insecure", "on");
         assert_eq!(
-            refused(&Flags::of(&[everywhere, insecure]), &[]),
+            load_error(&SettingFlags::from_pairs(&[unspecified, insecure]), &[]),
             "--gossip is 0.0.0.0:7711, which is no address that others could reach: add --advertise HOST:7711 with the \
              name or address under which they do"
         );
-        let whole = Flags::of(&[everywhere, insecure, ("http", "0.0.0.0:7710"), ("advertise", "n1")]);
-        let settings = load(&whole, [], None).unwrap().settings;
-        assert_eq!(settings.gossip_advertised(settings.gossip), "n1:7711");
-        assert_eq!(settings.http_advertised(settings.http, settings.gossip), "n1:7710");
+        let complete =
+            SettingFlags::from_pairs(&[unspecified, insecure, ("http", "0.0.0.0:7710"), ("advertise", "n1")]);
+        let settings = load(&complete, [], None).unwrap().settings;
+        assert_eq!(settings.advertised_gossip_address(settings.gossip), "n1:7711");
+        assert_eq!(settings.advertised_http_address(settings.http, settings.gossip), "n1:7710");
     }
 
     #[test]
-    fn one_port_serves_one_thing() {
-        let flags = Flags::of(&[("http", "127.0.0.1:7711")]);
-        assert!(refused(&flags, &[]).starts_with("HTTP and gossip cannot both listen on port 7711"));
+    fn rejects_same_port_for_http_and_gossip() {
+        let flags = SettingFlags::from_pairs(&[("http", "127.0.0.1:7711")]);
+        assert!(load_error(&flags, &[]).starts_with("HTTP and gossip cannot both listen on port 7711"));
     }
 
     #[test]
-    fn variables_that_are_no_settings_are_warnings() {
+    fn warns_about_unknown_variables() {
         let variables = environment(&[
             ("MANGROVE_FANOUTT", "3"),
             ("MANGROVE_SERVICE_HOST", "x"),
@@ -842,7 +877,7 @@ mod tests {
             ("MANGROVE_fanout", "x"),
         ]);
         assert_eq!(
-            load(&Flags::default(), variables, None).unwrap().warnings,
+            load(&SettingFlags::default(), variables, None).unwrap().warnings,
             [
                 "MANGROVE_FANOUTT is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
                 "MANGROVE_fanout is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
@@ -853,39 +888,45 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_is_said_by_its_variable_alone_and_never_shown() {
+    fn secret_comes_only_from_environment_and_is_never_printed() {
         let text = Secret::random().encode();
-        let loaded = load(&Flags::default(), environment(&[("MANGROVE_SECRET", &text)]), None).unwrap();
+        let loaded =
+            load(&SettingFlags::default(), environment(&[("MANGROVE_SECRET", &text)]), None).unwrap();
         let setting = setting::Setting::find("secret").unwrap();
-        assert_eq!((setting.show)(&loaded.settings).as_deref(), Some("(hidden)"));
+        assert_eq!((setting.format)(&loaded.settings).as_deref(), Some("(hidden)"));
         assert!(loaded.settings.has_secret() && !format!("{:?}", loaded.settings).contains(&text));
-        let cut = &text[..60];
-        let told = refused(&Flags::default(), &[("MANGROVE_SECRET", cut)]);
-        assert!(told.starts_with("MANGROVE_SECRET is something else") && !told.contains(cut), "{told}");
+        let truncated = &text[..60];
+        let message = load_error(&SettingFlags::default(), &[("MANGROVE_SECRET", truncated)]);
+        assert!(
+            message.starts_with("MANGROVE_SECRET is something else") && !message.contains(truncated),
+            "{message}"
+        );
         let bytes = [text.as_bytes(), b"\xff"].concat();
-        let no_text = [("MANGROVE_SECRET".into(), OsStr::from_bytes(&bytes).to_owned())];
-        let told = load(&Flags::default(), no_text, None).unwrap_err().to_string();
-        assert!(told.contains("no text in UTF-8") && !told.contains(&text), "{told}");
+        let non_utf8 = [("MANGROVE_SECRET".into(), OsStr::from_bytes(&bytes).to_owned())];
+        let message = load(&SettingFlags::default(), non_utf8, None).unwrap_err().to_string();
+        assert!(message.contains("no text in UTF-8") && !message.contains(&text), "{message}");
         for path in [text.clone(), format!("/etc/{text}"), format!("# of web\n{text}\n")] {
-            let told = refused(&Flags::of(&[("secret_file", &path)]), &[]);
+            let message = load_error(&SettingFlags::from_pairs(&[("secret_file", &path)]), &[]);
             assert!(
-                told.starts_with("--secret-file wants the path of a file") && !told.contains(&text),
-                "{told}"
+                message.starts_with("--secret-file wants the path of a file") && !message.contains(&text),
+                "{message}"
             );
         }
-        let told = refused_toml(&format!("secret = '{text}'"));
-        assert!(told.contains("secret_file") && !told.contains(&text), "{told}");
-        let told = refused(&Flags::of(&[("secret_file", "/s")]), &[("MANGROVE_SECRET", &text)]);
-        assert!(told.contains("MANGROVE_SECRET and --secret-file both"), "{told}");
+        let message = toml_error(&format!("secret = '{text}'"));
+        assert!(message.contains("secret_file") && !message.contains(&text), "{message}");
+        let message =
+            load_error(&SettingFlags::from_pairs(&[("secret_file", "/s")]), &[("MANGROVE_SECRET", &text)]);
+        assert!(message.contains("MANGROVE_SECRET and --secret-file both"), "{message}");
     }
 
     #[test]
-    fn own_certificates_are_said_as_a_whole_and_beside_a_secret() {
-        let told = refused(&Flags::of(&[("tls_cert", "/c"), ("secret_file", "/s")]), &[]);
-        assert!(told.contains("go together"), "{told}");
-        let all = [("tls_cert", "/c"), ("tls_key", "/k"), ("tls_ca", "/a")];
-        assert!(refused(&Flags::of(&all), &[]).contains("--secret-file"));
-        let whole: Vec<_> = all.into_iter().chain([("secret_file", "/s")]).collect();
-        load(&Flags::of(&whole), [], None).unwrap();
+    fn custom_certificates_require_all_files_and_secret() {
+        let message =
+            load_error(&SettingFlags::from_pairs(&[("tls_cert", "/c"), ("secret_file", "/s")]), &[]);
+        assert!(message.contains("go together"), "{message}");
+        let tls_flags = [("tls_cert", "/c"), ("tls_key", "/k"), ("tls_ca", "/a")];
+        assert!(load_error(&SettingFlags::from_pairs(&tls_flags), &[]).contains("--secret-file"));
+        let complete: Vec<_> = tls_flags.into_iter().chain([("secret_file", "/s")]).collect();
+        load(&SettingFlags::from_pairs(&complete), [], None).unwrap();
     }
 }

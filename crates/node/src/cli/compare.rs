@@ -15,44 +15,44 @@ use model::hex::hex;
 use model::{Key, ShownHash};
 use serde::Serialize;
 
-use super::endpoint::Remote;
+use super::endpoint::RemoteClient;
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, sanitize};
 
 /// Between two looks at the same.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Keys that are looked at at the same time.
-const KEYS_AT_ONCE: usize = 16;
+const KEY_CONCURRENCY: usize = 16;
 
 /// A node to be compared.
 #[derive(Debug, Clone)]
-pub(crate) struct Node {
+pub(crate) struct ComparedNode {
     pub(crate) name: String,
-    pub(crate) remote: Remote,
+    pub(crate) remote: RemoteClient,
 }
 
 /// A key that is not the same everywhere: the tags of what each node shows of it, in the order of the nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Difference {
+pub(crate) struct KeyDifference {
     pub(crate) key: Key,
-    pub(crate) shown: Vec<Vec<String>>,
+    pub(crate) etags: Vec<Vec<String>>,
 }
 
 /// What comparing came to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Compared {
+pub(crate) struct Comparison {
     /// The common root and how many entries it covers, where all roots were equal at one look.
     pub(crate) root: Option<(String, u64)>,
     /// What differs and stays so.
-    pub(crate) differences: Vec<Difference>,
+    pub(crate) differences: Vec<KeyDifference>,
     /// Keys that were written again and again meanwhile, so that nobody can tell.
-    moving: Vec<Key>,
+    unstable_keys: Vec<Key>,
 }
 
 /// A key that differed at the last look, and since when it looks like that.
-struct Pending {
-    difference: Difference,
-    since: Instant,
+struct PendingDifference {
+    difference: KeyDifference,
+    unchanged_since: Instant,
 }
 
 /// Compares nodes of one cluster. What differs must have stayed as it is for `patience`.
@@ -60,140 +60,157 @@ struct Pending {
 /// # Errors
 /// A node does not answer any more.
 pub(crate) async fn compare(
-    nodes: &[Node],
-    patience: Duration,
+    nodes: &[ComparedNode],
+    settle_time: Duration,
     progress: &mut StatusLine,
-) -> Result<Compared, CliError> {
-    let began = Instant::now();
-    let mut found = walk(nodes, progress).await?;
+) -> Result<Comparison, CliError> {
+    let started = Instant::now();
+    let mut tree_diff = diff_trees(nodes, progress).await?;
     // What is on its way arrives within this pause: most often there is nothing left to look at.
-    while !found.keys.is_empty() && began.elapsed() < patience.min(2 * PAUSE) {
-        tokio::time::sleep(PAUSE).await;
-        found = walk(nodes, progress).await?;
+    while !tree_diff.keys.is_empty() && started.elapsed() < settle_time.min(2 * RECHECK_INTERVAL) {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        tree_diff = diff_trees(nodes, progress).await?;
     }
-    if found.keys.is_empty() {
-        return Ok(Compared { root: found.root, ..Compared::default() });
+    if tree_diff.keys.is_empty() {
+        return Ok(Comparison { root: tree_diff.root, ..Comparison::default() });
     }
-    let mut pending = look(nodes, found.keys).await?;
-    let looked = Instant::now();
-    while !pending.is_empty() && looked.elapsed() < patience {
-        tokio::time::sleep(PAUSE).await;
+    let mut pending = check_keys(nodes, tree_diff.keys).await?;
+    let first_check = Instant::now();
+    while !pending.is_empty() && first_check.elapsed() < settle_time {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
         let count = pending.len();
-        progress.update(WHOLE, || format!("{count} keys differ; looking again whether they stay so"));
-        let keys = pending.iter().map(|one| one.difference.key.clone()).collect();
-        let now = look(nodes, keys).await?;
-        pending = since_then(pending, now);
+        progress
+            .update(PROGRESS_TOTAL, || format!("{count} keys differ; looking again whether they stay so"));
+        let keys = pending.iter().map(|item| item.difference.key.clone()).collect();
+        let latest = check_keys(nodes, keys).await?;
+        pending = carry_over_timestamps(pending, latest);
     }
-    let (mut differences, mut moving) = (Vec::new(), Vec::new());
-    for one in pending {
+    let (mut differences, mut unstable_keys) = (Vec::new(), Vec::new());
+    for item in pending {
         // Written again within the second half: it is not known whether that has arrived.
-        if one.since.duration_since(looked) > patience / 2 {
-            moving.push(one.difference.key);
+        if item.unchanged_since.duration_since(first_check) > settle_time / 2 {
+            unstable_keys.push(item.difference.key);
         } else {
-            differences.push(one.difference);
+            differences.push(item.difference);
         }
     }
-    Ok(Compared { root: None, differences, moving })
+    Ok(Comparison { root: None, differences, unstable_keys })
 }
 
 /// The keys of which the nodes do not show the same now.
-async fn look(nodes: &[Node], keys: Vec<Key>) -> Result<Vec<Pending>, CliError> {
-    let one = |key: Key| async move {
-        let mut shown = Vec::with_capacity(nodes.len());
+async fn check_keys(nodes: &[ComparedNode], keys: Vec<Key>) -> Result<Vec<PendingDifference>, CliError> {
+    let fetch_key = |key: Key| async move {
+        let mut etags = Vec::with_capacity(nodes.len());
         for node in nodes {
-            shown.push(tags(&node.remote.client, &key).await.map_err(|error| of(node, error))?);
+            etags
+                .push(fetch_etags(&node.remote.client, &key).await.map_err(|error| node_error(node, error))?);
         }
-        Ok::<_, CliError>(Difference { key, shown })
+        Ok::<_, CliError>(KeyDifference { key, etags })
     };
-    let all: Vec<Difference> = stream::iter(keys).map(one).buffered(KEYS_AT_ONCE).try_collect().await?;
-    let since = Instant::now();
-    let differs = |one: &Difference| one.shown.windows(2).any(|pair| pair.first() != pair.last());
-    Ok(all.into_iter().filter(differs).map(|difference| Pending { difference, since }).collect())
+    let fetched: Vec<KeyDifference> =
+        stream::iter(keys).map(fetch_key).buffered(KEY_CONCURRENCY).try_collect().await?;
+    let unchanged_since = Instant::now();
+    let differs =
+        |difference: &KeyDifference| difference.etags.windows(2).any(|pair| pair.first() != pair.last());
+    Ok(fetched
+        .into_iter()
+        .filter(differs)
+        .map(|difference| PendingDifference { difference, unchanged_since })
+        .collect())
 }
 
 /// The later look, where what has not changed keeps the time of the earlier one. Both are in the same order.
-fn since_then(earlier: Vec<Pending>, mut later: Vec<Pending>) -> Vec<Pending> {
+fn carry_over_timestamps(
+    earlier: Vec<PendingDifference>,
+    mut later: Vec<PendingDifference>,
+) -> Vec<PendingDifference> {
     let mut earlier = earlier.into_iter();
-    for one in &mut later {
-        let before = earlier.find(|before| before.difference.key == one.difference.key);
-        if let Some(before) = before.filter(|before| before.difference == one.difference) {
-            one.since = before.since;
+    for item in &mut later {
+        let previous = earlier.find(|previous| previous.difference.key == item.difference.key);
+        if let Some(previous) = previous.filter(|previous| previous.difference == item.difference) {
+            item.unchanged_since = previous.unchanged_since;
         }
     }
     later
 }
 
 /// An error of one of several nodes, with its name.
-pub(crate) fn of(node: &Node, error: CliError) -> CliError {
-    let why = error.message().unwrap_or_default();
-    CliError::Refused(format!("{} cannot be compared: {why}", super::output::sanitize(&node.name)))
+pub(crate) fn node_error(node: &ComparedNode, error: CliError) -> CliError {
+    let reason = error.message().unwrap_or_default();
+    CliError::Refused(format!("{} cannot be compared: {reason}", super::output::sanitize(&node.name)))
 }
 
 // What was found by comparing, for people and for programs, and the exit code that follows.
 
 /// The whole of `--json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct Report {
+pub(crate) struct ComparisonReport {
     /// Whether every node was compared and all hold the same.
     equal: bool,
     /// The names of those that were compared.
     nodes: Vec<String>,
     /// The common root; null where they differ or something is being written.
     root: Option<String>,
-    differences: Vec<Row>,
+    differences: Vec<DifferenceRow>,
     /// Keys that were written all the time, and could not be compared.
     moving: Vec<String>,
-    not_compared: Vec<Absent>,
+    not_compared: Vec<SkippedNode>,
 }
 
 /// A key that differs.
 #[derive(Debug, Serialize)]
-pub(crate) struct Row {
+pub(crate) struct DifferenceRow {
     key: String,
     /// What each node shows: the tags of the values, none where there is no value.
     etags: BTreeMap<String, Vec<String>>,
     #[serde(skip)]
-    how: String,
+    description: String,
 }
 
 /// A node that could not be compared.
 #[derive(Debug, Serialize)]
-pub(crate) struct Absent {
+pub(crate) struct SkippedNode {
     pub(crate) name: String,
     pub(crate) why: String,
 }
 
-impl Report {
-    pub(crate) fn new(nodes: &[Node], compared: Compared, not_compared: Vec<Absent>) -> Self {
-        let Compared { root, differences, moving } = compared;
+impl ComparisonReport {
+    pub(crate) fn new(
+        nodes: &[ComparedNode],
+        comparison: Comparison,
+        not_compared: Vec<SkippedNode>,
+    ) -> Self {
+        let Comparison { root, differences, unstable_keys } = comparison;
         let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
         Self {
-            equal: differences.is_empty() && moving.is_empty() && not_compared.is_empty(),
+            equal: differences.is_empty() && unstable_keys.is_empty() && not_compared.is_empty(),
             root: root.map(|(root, _)| root),
-            differences: differences.into_iter().map(|difference| row(&names, difference)).collect(),
-            moving: moving.iter().map(model::Key::to_percent).collect(),
+            differences: differences.into_iter().map(|difference| build_row(&names, difference)).collect(),
+            moving: unstable_keys.iter().map(model::Key::to_percent).collect(),
             not_compared,
             nodes: names,
         }
     }
 
     /// Prints it. The error is the exit code: 1 where something differs, 2 where that cannot be told.
-    pub(crate) fn end(&self, json: bool) -> Result<(), CliError> {
+    pub(crate) fn finish(&self, json: bool) -> Result<(), CliError> {
         if json {
             output::print_json(self)?;
         } else {
-            output::print(self.text(Screen::stdout()))?;
+            output::print(self.render(Screen::stdout()))?;
         }
         if !self.differences.is_empty() {
             return Err(CliError::Differs);
         }
         if !self.not_compared.is_empty() {
-            let absent =
-                self.not_compared.iter().map(|absent| format!("{}: {}", sanitize(&absent.name), absent.why));
-            let absent: Vec<String> = absent.collect();
+            let skipped = self
+                .not_compared
+                .iter()
+                .map(|skipped| format!("{}: {}", sanitize(&skipped.name), skipped.why));
+            let skipped: Vec<String> = skipped.collect();
             return Err(CliError::Refused(format!(
                 "not every member could be compared: {}",
-                absent.join("; ")
+                skipped.join("; ")
             )));
         }
         if !self.moving.is_empty() {
@@ -205,7 +222,7 @@ impl Report {
         Ok(())
     }
 
-    fn text(&self, screen: Screen) -> String {
+    fn render(&self, screen: Screen) -> String {
         let names: Vec<String> = self.nodes.iter().map(|name| sanitize(name)).collect();
         let names = names.join(", ");
         if self.differences.is_empty() {
@@ -221,8 +238,9 @@ impl Report {
                 screen.paint(if self.equal { Colour::Green } else { Colour::Yellow }, &line)
             );
         }
-        let cells =
-            |row: &Row| vec![TableCell::plain(sanitize(&row.key)), TableCell::plain(sanitize(&row.how))];
+        let cells = |row: &DifferenceRow| {
+            vec![TableCell::plain(sanitize(&row.key)), TableCell::plain(sanitize(&row.description))]
+        };
         let table = screen.table(&["key", "value"], self.differences.iter().map(cells).collect());
         let count = self.differences.len();
         let line = match count {
@@ -233,32 +251,35 @@ impl Report {
     }
 }
 
-fn row(names: &[String], difference: Difference) -> Row {
-    let Difference { key, shown } = difference;
-    let has = |(_, tags): &(&String, &Vec<String>)| !tags.is_empty();
-    let (with, without): (Vec<_>, Vec<_>) = names.iter().zip(&shown).partition(has);
-    let list = |some: &[(&String, &Vec<String>)]| {
-        some.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+fn build_row(names: &[String], difference: KeyDifference) -> DifferenceRow {
+    let KeyDifference { key, etags } = difference;
+    let has_value = |(_, node_etags): &(&String, &Vec<String>)| !node_etags.is_empty();
+    let (present, missing): (Vec<_>, Vec<_>) = names.iter().zip(&etags).partition(has_value);
+    let join_names = |subset: &[(&String, &Vec<String>)]| {
+        subset.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
     };
-    let alike = with.iter().all(|(_, tags)| with.first().is_some_and(|(_, first)| first == tags));
-    let how = match (without.is_empty(), alike) {
-        (false, true) => format!("only at {}", list(&with)),
-        (false, false) => format!("none at {}, not the same at {}", list(&without), list(&with)),
+    let values_match =
+        present.iter().all(|(_, node_etags)| present.first().is_some_and(|(_, first)| first == node_etags));
+    let description = match (missing.is_empty(), values_match) {
+        (false, true) => format!("only at {}", join_names(&present)),
+        (false, false) => {
+            format!("none at {}, not the same at {}", join_names(&missing), join_names(&present))
+        }
         _ => "not the same".to_owned(),
     };
-    Row { key: key.to_percent(), etags: names.iter().cloned().zip(shown).collect(), how }
+    DifferenceRow { key: key.to_percent(), etags: names.iter().cloned().zip(etags).collect(), description }
 }
 
 // From the roots down to the keys that differ, range by range.
 
 /// Ranges that are asked for at the same time, of each node.
-const RANGES_AT_ONCE: usize = 8;
+const RANGE_CONCURRENCY: usize = 8;
 /// All of the data, for a progress bar: a range of eight digits is 1.
-pub(crate) const WHOLE: u64 = 1 << 32;
+pub(crate) const PROGRESS_TOTAL: u64 = 1 << 32;
 
 /// What a walk came to.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct TreeDiff {
     /// Root and number of entries, where they are the same everywhere.
     root: Option<(String, u64)>,
     /// Keys whose entries differ in anything, in token order of their ranges.
@@ -266,108 +287,119 @@ pub(crate) struct Found {
 }
 
 /// What becomes of one range.
-enum Range {
-    Same,
+enum RangeDiff {
+    Equal,
     /// Look at these parts of it.
-    Parts(Vec<String>),
+    Subranges(Vec<String>),
     Keys(Vec<Key>),
 }
 
 /// Looks where the nodes differ.
-async fn walk(nodes: &[Node], progress: &mut StatusLine) -> Result<Found, CliError> {
-    let mut found = Found::default();
-    let root = ask(nodes, "").await?;
+async fn diff_trees(nodes: &[ComparedNode], progress: &mut StatusLine) -> Result<TreeDiff, CliError> {
+    let mut tree_diff = TreeDiff::default();
+    let root = fetch_ranges(nodes, "").await?;
     if let [first, rest @ ..] = root.as_slice()
         && rest.iter().all(|other| (other.hash, other.count) == (first.hash, first.count))
     {
-        found.root = Some((hex(&first.hash), first.count));
-        return Ok(found);
+        tree_diff.root = Some((hex(&first.hash), first.count));
+        return Ok(tree_diff);
     }
-    let mut open = match judge("", &root) {
-        Range::Parts(parts) => parts,
-        Range::Keys(keys) => {
-            found.keys = keys;
-            return Ok(found);
+    let mut frontier = match diff_range("", &root) {
+        RangeDiff::Subranges(subranges) => subranges,
+        RangeDiff::Keys(keys) => {
+            tree_diff.keys = keys;
+            return Ok(tree_diff);
         }
-        Range::Same => return Ok(found),
+        RangeDiff::Equal => return Ok(tree_diff),
     };
-    let mut done = WHOLE - open.iter().map(|path| size(path)).sum::<u64>();
-    while !open.is_empty() {
-        let mut next = Vec::new();
-        let mut ranges = stream::iter(open)
-            .map(|path| async move { ask(nodes, &path).await.map(|ranges| (judge(&path, &ranges), path)) })
-            .buffered(RANGES_AT_ONCE);
+    let mut done = PROGRESS_TOTAL - frontier.iter().map(|path| range_size(path)).sum::<u64>();
+    while !frontier.is_empty() {
+        let mut next_level = Vec::new();
+        let mut ranges = stream::iter(frontier)
+            .map(|path| async move {
+                fetch_ranges(nodes, &path).await.map(|ranges| (diff_range(&path, &ranges), path))
+            })
+            .buffered(RANGE_CONCURRENCY);
         while let Some(range) = ranges.next().await {
             let (range, path) = range?;
-            done += size(&path);
+            done += range_size(&path);
             match range {
-                Range::Same => {}
-                Range::Keys(keys) => found.keys.extend(keys),
-                Range::Parts(parts) => {
-                    done -= parts.iter().map(|path| size(path)).sum::<u64>().min(done);
-                    next.extend(parts);
+                RangeDiff::Equal => {}
+                RangeDiff::Keys(keys) => tree_diff.keys.extend(keys),
+                RangeDiff::Subranges(subranges) => {
+                    done -= subranges.iter().map(|path| range_size(path)).sum::<u64>().min(done);
+                    next_level.extend(subranges);
                 }
             }
-            let count = found.keys.len();
-            progress.update(done, || format!("compared {}%, {count} keys differ", done * 100 / WHOLE));
+            let count = tree_diff.keys.len();
+            progress
+                .update(done, || format!("compared {}%, {count} keys differ", done * 100 / PROGRESS_TOTAL));
         }
         drop(ranges);
-        open = next;
+        frontier = next_level;
     }
-    Ok(found)
+    Ok(tree_diff)
 }
 
 /// How much of all there is a range is.
-fn size(path: &str) -> u64 {
-    WHOLE.checked_shr(4 * path.len() as u32).unwrap_or(0)
+fn range_size(path: &str) -> u64 {
+    PROGRESS_TOTAL.checked_shr(4 * path.len() as u32).unwrap_or(0)
 }
 
 /// The tags of all values that the node shows under a key, in order; none where it shows none.
-async fn tags(client: &Client, key: &Key) -> Result<Vec<String>, CliError> {
-    let headed = client.head(key).await?;
-    match headed.head {
+async fn fetch_etags(client: &Client, key: &Key) -> Result<Vec<String>, CliError> {
+    let response = client.head(key).await?;
+    match response.head {
         None => Ok(Vec::new()),
-        Some(head) if headed.siblings < 2 => Ok(vec![head.etag]),
+        Some(head) if response.siblings < 2 => Ok(vec![head.etag]),
         Some(_) => {
-            let all = client.get_siblings(key).await?;
-            Ok(all.siblings.into_iter().map(|sibling| sibling.etag).collect())
+            let response = client.get_siblings(key).await?;
+            Ok(response.siblings.into_iter().map(|sibling| sibling.etag).collect())
         }
     }
 }
 
-async fn ask(nodes: &[Node], path: &str) -> Result<Vec<TreeRange>, CliError> {
-    let one = |node| async move { Node::tree(node, path).await };
-    try_join_all(nodes.iter().map(one)).await
+async fn fetch_ranges(nodes: &[ComparedNode], path: &str) -> Result<Vec<TreeRange>, CliError> {
+    let fetch = |node| async move { ComparedNode::fetch_range(node, path).await };
+    try_join_all(nodes.iter().map(fetch)).await
 }
 
-impl Node {
-    async fn tree(&self, path: &str) -> Result<TreeRange, CliError> {
-        self.remote.client.tree(path).await.map_err(|error| of(self, error.into()))
+impl ComparedNode {
+    async fn fetch_range(&self, path: &str) -> Result<TreeRange, CliError> {
+        self.remote.client.tree(path).await.map_err(|error| node_error(self, error.into()))
     }
 }
 
 /// What the nodes' answers about one range come to. They are of nearly, not of exactly the same instant.
-fn judge(path: &str, ranges: &[TreeRange]) -> Range {
-    let Some((first, rest)) = ranges.split_first() else { return Range::Same };
+fn diff_range(path: &str, ranges: &[TreeRange]) -> RangeDiff {
+    let Some((first, rest)) = ranges.split_first() else { return RangeDiff::Equal };
     if rest.iter().all(|other| other.hash == first.hash) {
-        return Range::Same;
+        return RangeDiff::Equal;
     }
     // Where one has too many to name, all can tell of smaller ranges, down to single tokens.
-    let all: Option<Vec<_>> = ranges.iter().map(|range| range.entries.as_ref()).collect();
-    if let Some(all) = all {
-        let mut seen: BTreeMap<&Key, Vec<ShownHash>> = BTreeMap::new();
-        all.iter().copied().flatten().for_each(|entry| seen.entry(&entry.key).or_default().push(entry.hash));
+    let entry_lists: Option<Vec<_>> = ranges.iter().map(|range| range.entries.as_ref()).collect();
+    if let Some(entry_lists) = entry_lists {
+        let mut hashes_by_key: BTreeMap<&Key, Vec<ShownHash>> = BTreeMap::new();
+        entry_lists
+            .iter()
+            .copied()
+            .flatten()
+            .for_each(|entry| hashes_by_key.entry(&entry.key).or_default().push(entry.hash));
         let differs = |hashes: &Vec<ShownHash>| {
             hashes.len() < ranges.len() || hashes.iter().any(|hash| Some(hash) != hashes.first())
         };
-        return Range::Keys(
-            seen.into_iter().filter(|(_, hashes)| differs(hashes)).map(|(key, _)| key.clone()).collect(),
+        return RangeDiff::Keys(
+            hashes_by_key
+                .into_iter()
+                .filter(|(_, hashes)| differs(hashes))
+                .map(|(key, _)| key.clone())
+                .collect(),
         );
     }
-    let parts = first.parts.iter().enumerate().filter(|(digit, part)| {
+    let differing = first.parts.iter().enumerate().filter(|(digit, part)| {
         rest.iter().any(|other| other.parts.get(*digit).is_none_or(|other| other.hash != part.hash))
     });
-    Range::Parts(parts.map(|(digit, _)| format!("{path}{digit:x}")).collect())
+    RangeDiff::Subranges(differing.map(|(digit, _)| format!("{path}{digit:x}")).collect())
 }
 
 #[cfg(test)]
@@ -378,18 +410,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_what() {
+    fn describes_which_nodes_have_value() {
         let names = ["n1", "n2", "n3"].map(str::to_owned);
-        let how = |shown: [&[&str]; 3]| {
-            let shown = shown.iter().map(|tags| tags.iter().map(|tag| (*tag).to_owned()).collect()).collect();
-            row(&names, Difference { key: Key::new("k").unwrap(), shown }).how
+        let describe = |etags: [&[&str]; 3]| {
+            let etags = etags.iter().map(|tags| tags.iter().map(|tag| (*tag).to_owned()).collect()).collect();
+            build_row(&names, KeyDifference { key: Key::new("k").unwrap(), etags }).description
         };
-        assert_eq!(how([&["a"], &["a"], &[]]), "only at n1, n2");
-        assert_eq!(how([&["a"], &["b"], &[]]), "none at n3, not the same at n1, n2");
-        assert_eq!(how([&["a"], &["a"], &["a", "b"]]), "not the same");
+        assert_eq!(describe([&["a"], &["a"], &[]]), "only at n1, n2");
+        assert_eq!(describe([&["a"], &["b"], &[]]), "none at n3, not the same at n1, n2");
+        assert_eq!(describe([&["a"], &["a"], &["a", "b"]]), "not the same");
     }
 
-    fn range(parts: [u8; 16], entries: Option<&[(&'static str, u8)]>) -> TreeRange {
+    fn tree_range(parts: [u8; 16], entries: Option<&[(&'static str, u8)]>) -> TreeRange {
         let entry =
             |(key, hash): &(&'static str, u8)| TreeEntry { key: Key::new(*key).unwrap(), hash: [*hash; 16] };
         TreeRange {
@@ -405,18 +437,26 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_looked_at_until_all_can_name_their_entries() {
-        let (mut one, mut other) = ([0; 16], [0; 16]);
-        (one[3], other[15]) = (1, 2);
-        let few: &[_] = &[("same", 1), ("here", 2), ("other", 3)];
-        match judge("a", &[range(one, Some(few)), range(other, None)]) {
-            Range::Parts(parts) => assert_eq!(parts, ["a3", "af"]),
+    fn descends_until_all_nodes_list_entries() {
+        let (mut left, mut right) = ([0; 16], [0; 16]);
+        (left[3], right[15]) = (1, 2);
+        let entries: &[_] = &[("same", 1), ("here", 2), ("other", 3)];
+        match diff_range("a", &[tree_range(left, Some(entries)), tree_range(right, None)]) {
+            RangeDiff::Subranges(subranges) => assert_eq!(subranges, ["a3", "af"]),
             _ => panic!("one has too many"),
         }
-        match judge("a", &[range(one, Some(few)), range(other, Some(&[("same", 1), ("other", 4)]))]) {
-            Range::Keys(keys) => assert_eq!(keys, [Key::new("here").unwrap(), Key::new("other").unwrap()]),
+        match diff_range(
+            "a",
+            &[tree_range(left, Some(entries)), tree_range(right, Some(&[("same", 1), ("other", 4)]))],
+        ) {
+            RangeDiff::Keys(keys) => {
+                assert_eq!(keys, [Key::new("here").unwrap(), Key::new("other").unwrap()])
+            }
             _ => panic!("both name them"),
         }
-        assert!(matches!(judge("a", &[range(one, None), range(one, None)]), Range::Same));
+        assert!(matches!(
+            diff_range("a", &[tree_range(left, None), tree_range(left, None)]),
+            RangeDiff::Equal
+        ));
     }
 }

@@ -15,14 +15,14 @@ use super::error::CliError;
 use super::output::{self, Colour, Screen, pluralize};
 use crate::settings::Settings;
 
-const NO_SPACE: &str = "No space left on device";
+const NO_SPACE_MESSAGE: &str = "No space left on device";
 
 /// Convert the data of a stopped node to another storage engine, or compact it
 ///
 /// The data is copied beside the old store, which needs free space for the live data, and compared. Only then does the copy replace
 /// the old store. If you stop the command, nothing is lost: run it again. Run by root, it continues as the owner of the data.
 #[derive(Debug, Args)]
-pub(crate) struct Convert {
+pub(crate) struct ConvertArgs {
     /// The data directory
     #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
     data_dir: PathBuf,
@@ -40,11 +40,11 @@ pub(crate) struct Convert {
     as_owner: bool,
 }
 
-pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
-    let shown = arguments.data_dir.display();
-    let none = || {
+pub(crate) fn run(arguments: &ConvertArgs) -> Result<(), CliError> {
+    let display_path = arguments.data_dir.display();
+    let not_a_data_dir = || {
         CliError::Refused(format!(
-            "{shown} is no data directory with data in it: name the node's folder that has engine/ in it"
+            "{display_path} is no data directory with data in it: name the node's folder that has engine/ in it"
         ))
     };
     let path = if arguments.as_owner { Path::new(".") } else { &arguments.data_dir };
@@ -52,60 +52,61 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
         Ok(node) if node.is_file() => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return Err(CliError::Refused(format!(
-                "{shown}: {error}; run the command as its owner or as root"
+                "{display_path}: {error}; run the command as its owner or as root"
             )));
         }
-        _ => return Err(none()),
+        _ => return Err(not_a_data_dir()),
     }
     let dir = DataDir::lock_as_owner(path).map_err(|error| match error {
         DataDirError::OtherOwner { uid, gid, .. } if !arguments.as_owner => {
-            let failed = restart_as(arguments, uid, gid);
-            CliError::Refused(format!("{error}, and the command cannot continue as that user: {failed}"))
+            let exec_error = restart_as(arguments, uid, gid);
+            CliError::Refused(format!("{error}, and the command cannot continue as that user: {exec_error}"))
         }
         DataDirError::InUse { pid, .. } => {
             CliError::Refused(DataDirError::InUse { path: arguments.data_dir.clone(), pid }.to_string())
         }
         error => CliError::Refused(error.to_string()),
     })?;
-    let from = EngineKind::detect(&dir.engine_path()).ok_or_else(none)?;
-    let to = EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or(from);
-    if from == to && !arguments.compact {
+    let source_engine = EngineKind::detect(&dir.engine_path()).ok_or_else(not_a_data_dir)?;
+    let target_engine =
+        EngineKind::ALL.into_iter().find(|kind| kind.name() == arguments.engine).unwrap_or(source_engine);
+    if source_engine == target_engine && !arguments.compact {
         return output::print(format!(
-            "{shown} is kept by {} already; --compact rewrites it anyway\n",
-            to.name()
+            "{display_path} is kept by {} already; --compact rewrites it anyway\n",
+            target_engine.name()
         ));
     }
     let options = EngineOptions { cache_bytes: Settings::default().cache_memory, ..EngineOptions::default() };
-    let (began, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
-    let mut show = |done: ConversionProgress| {
-        progress.update(done.token_fraction, || pluralize(done.rows, "row", "rows"))
+    let (started, mut progress) = (Instant::now(), StatusLine::new(1 << 32, false));
+    let mut report_progress = |status: ConversionProgress| {
+        progress.update(status.token_fraction, || pluralize(status.rows, "row", "rows"))
     };
-    let converted = storage::convert(&dir.engine_path(), to, &options, &mut show);
+    let result = storage::convert(&dir.engine_path(), target_engine, &options, &mut report_progress);
     drop(progress);
-    let ConversionProgress { rows, .. } = converted.map_err(|error| match error {
-        EngineError::Io { kind: ErrorKind::Unsupported, reason: why, .. } => CliError::Refused(format!(
-            "{why}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
+    let ConversionProgress { rows, .. } = result.map_err(|error| match error {
+        EngineError::Io { kind: ErrorKind::Unsupported, reason, .. } => CliError::Refused(format!(
+            "{reason}, which the command would not preserve, so nothing was changed: link or mount the whole data directory instead"
         )),
         error => {
-            let keeps = EngineKind::detect(&dir.engine_path()).unwrap_or(from).name();
+            let current_engine = EngineKind::detect(&dir.engine_path()).unwrap_or(source_engine).name();
             // sled passes some errors of the operating system on as text.
-            let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE);
-            let why = if is_full {
-                format!("{NO_SPACE} for a copy of the live data. Free space, delete keys, or move the directory to a larger disk")
+            let is_full = matches!(error, EngineError::Io { kind: ErrorKind::StorageFull, .. }) || error.to_string().contains(NO_SPACE_MESSAGE);
+            let reason = if is_full {
+                format!("{NO_SPACE_MESSAGE} for a copy of the live data. Free space, delete keys, or move the directory to a larger disk")
             } else {
                 error.to_string()
             };
-            CliError::Failed(format!("{shown} has all its data, kept by {keeps}: {why}"))
+            CliError::Failed(format!("{display_path} has all its data, kept by {current_engine}: {reason}"))
         }
     })?;
-    let state = match to.name() {
-        name if from == to => format!("compacted, and still kept by {name}"),
+    let state = match target_engine.name() {
+        name if source_engine == target_engine => format!("compacted, and still kept by {name}"),
         name => format!("kept by {name} now"),
     };
     let line = format!(
-        "{shown} is {state}: {} copied and compared in {:.1} s",
+        "{display_path} is {state}: {} copied and compared in {:.1} s",
         pluralize(rows, "row", "rows"),
-        began.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
     output::print(format!("{}\n", Screen::stdout().paint(Colour::Green, &line)))
 }
@@ -113,17 +114,18 @@ pub(crate) fn run(arguments: &Convert) -> Result<(), CliError> {
 /// Replaces this process with the same command, run by another user. Returns only if that fails.
 ///
 /// Changing the owner of the files afterwards would not be enough: an interrupted run would leave files that the node cannot remove.
-fn restart_as(arguments: &Convert, uid: u32, gid: u32) -> std::io::Error {
+fn restart_as(arguments: &ConvertArgs, uid: u32, gid: u32) -> std::io::Error {
     // The owner may be unable to search the parents of the data directory (systemd's /var/lib/private) or of the program.
     if let Err(error) = std::env::set_current_dir(&arguments.data_dir) {
         return error;
     }
-    let running = Path::new("/proc/self/exe");
-    let program = match if running.exists() { Ok(running.into()) } else { std::env::current_exe() } {
-        Ok(program) => program,
-        Err(error) => return error,
-    };
-    let mut command = Command::new(program);
+    let own_executable = Path::new("/proc/self/exe");
+    let executable =
+        match if own_executable.exists() { Ok(own_executable.into()) } else { std::env::current_exe() } {
+            Ok(executable) => executable,
+            Err(error) => return error,
+        };
+    let mut command = Command::new(executable);
     command.arg0("mangrove").args(["convert", "--as-owner"]).args(arguments.compact.then_some("--compact"));
     command.arg("--").arg(&arguments.data_dir).arg(&arguments.engine).uid(uid).gid(gid).exec()
 }

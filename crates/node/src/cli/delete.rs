@@ -8,17 +8,17 @@ use command::explain::explain_write;
 use command::progress::Progress;
 use serde::Serialize;
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, Text};
-use super::options::{Copies, WriteFlags};
+use super::keys::{self, TextParser};
+use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 
 /// Delete a key, or with --prefix many. A missing key is not an error
 #[derive(Debug, Args)]
-pub(crate) struct Delete {
+pub(crate) struct DeleteArgs {
     /// The key, percent-encoded as list prints it
-    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = Text,
+    #[arg(value_name = "KEY", required_unless_present = "prefix", conflicts_with = "prefix", value_parser = TextParser,
           allow_hyphen_values = true)]
     key: Option<OsString>,
 
@@ -47,10 +47,10 @@ pub(crate) struct Delete {
     json: bool,
 
     #[command(flatten)]
-    options: WriteFlags,
+    options: WriteArgs,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 #[derive(Debug, Serialize)]
@@ -60,57 +60,65 @@ struct DeletedView {
     dry_run: bool,
 }
 
-pub(crate) async fn run(arguments: Delete) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: DeleteArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     if let Some(prefix) = &arguments.prefix {
-        return many(&remote, prefix, &arguments).await;
+        return delete_by_prefix(&remote, prefix, &arguments).await;
     }
-    let key = keys::key(arguments.key.as_deref().unwrap_or_default())?;
-    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
+    let key = keys::parse_key(arguments.key.as_deref().unwrap_or_default())?;
+    let WriteArgs { copies: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = DeleteOptions { context: arguments.context, w, timeout, if_match, if_none_match };
-    let remain = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
-    if remain > 0 {
+    let remaining = remote.client.delete_with(&key, &options).await.map_err(explain_write)?.siblings;
+    if remaining > 0 {
         output::print_stderr(&format!(
-            "{key} still has {remain} values that the context token does not cover; see them with: \
+            "{key} still has {remaining} values that the context token does not cover; see them with: \
              mangrove get --siblings {key}"
         ));
     }
     Ok(())
 }
 
-async fn many(remote: &Remote, prefix: &OsStr, arguments: &Delete) -> Result<(), CliError> {
-    let mut range = KeyRange::prefix(keys::prefix(prefix)?);
+async fn delete_by_prefix(
+    remote: &RemoteClient,
+    prefix: &OsStr,
+    arguments: &DeleteArgs,
+) -> Result<(), CliError> {
+    let mut range = KeyRange::prefix(keys::parse_prefix(prefix)?);
     if range.prefix.is_empty() && !arguments.all {
-        let text = "an empty --prefix stands for every key there is: say --all if that is meant";
-        return Err(CliError::Refused(text.to_owned()));
+        let message = "an empty --prefix stands for every key there is: say --all if that is meant";
+        return Err(CliError::Refused(message.to_owned()));
     }
     let total = remote.client.count(&range).await?;
     if arguments.dry_run || total == 0 {
-        return told(total, arguments);
+        return print_result(total, arguments);
     }
-    let shown = keys::shown(&range.prefix);
-    output::confirm(arguments.yes, true, &format!("This deletes {total} keys that start with '{shown}'"))?;
+    let encoded_prefix = keys::percent_encode(&range.prefix);
+    output::confirm(
+        arguments.yes,
+        true,
+        &format!("This deletes {total} keys that start with '{encoded_prefix}'"),
+    )?;
     let progress = Progress::new("deleting keys", total);
     let mut deleted = 0;
     loop {
-        let some = remote.client.delete_range(&range, arguments.all).await;
-        let some = some.map_err(|error| match explain_write(error) {
-            CliError::Failed(why) => CliError::Failed(format!(
+        let batch = remote.client.delete_range(&range, arguments.all).await;
+        let batch = batch.map_err(|error| match explain_write(error) {
+            CliError::Failed(reason) => CliError::Failed(format!(
                 "{deleted} of {total} keys are deleted, then: {}. Run the command again to continue",
-                why.trim_end_matches('.')
+                reason.trim_end_matches('.')
             )),
             other => other,
         })?;
-        deleted += some.keys;
-        progress.add(some.keys);
-        let Some(next) = some.next else { break };
+        deleted += batch.keys;
+        progress.add(batch.keys);
+        let Some(next) = batch.next else { break };
         range.start = Some(next.as_bytes().to_vec());
     }
     drop(progress);
-    told(deleted, arguments)
+    print_result(deleted, arguments)
 }
 
-fn told(keys: u64, arguments: &Delete) -> Result<(), CliError> {
+fn print_result(keys: u64, arguments: &DeleteArgs) -> Result<(), CliError> {
     let dry_run = arguments.dry_run;
     if arguments.json {
         return output::print_json(&DeletedView { keys, dry_run });

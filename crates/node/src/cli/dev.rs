@@ -17,16 +17,16 @@ use super::error::CliError;
 use super::output::{self, Colour, Screen};
 use super::signals::StopSignals;
 use super::{endpoint, secret};
-use crate::exit::{EXIT_REFUSED, Fatal};
+use crate::exit::{EXIT_REFUSED, FatalError};
 
 /// How often logs are read and readiness is asked for.
-const TICK: Duration = Duration::from_millis(150);
+const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
 /// How long nodes may take to stop before they are killed.
-const STOP_WITHIN: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What `dev` says of its own to every node; these variables must not say otherwise to all of them at once.
-const SAID_BY_FLAGS: [&str; 11] = [
+const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_CONFIG",
     "MANGROVE_DATA_DIR",
     "MANGROVE_HTTP",
@@ -44,7 +44,7 @@ const SAID_BY_FLAGS: [&str; 11] = [
 ///
 /// Each node is a process of its own, and takes drills (mangrove drill).
 #[derive(Debug, Args)]
-pub(crate) struct Dev {
+pub(crate) struct DevArgs {
     /// How many nodes
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     nodes: u16,
@@ -70,77 +70,83 @@ pub(crate) struct Dev {
     settings: Vec<OsString>,
 }
 
-pub(crate) async fn run(arguments: Dev) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
     // Before the first child: a signal in between must not leave nodes behind.
     let signals = StopSignals::listen()
         .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
-    let program = std::env::current_exe()
+    let executable = std::env::current_exe()
         .map_err(|error| CliError::Failed(format!("the program's own file cannot be found: {error}")))?;
     // Planned twice: the arguments are checked before a folder is made, and its full path is known after.
-    nodes(arguments.nodes, arguments.http_base, &arguments.dir, &arguments.settings)
-        .and_then(|nodes| check(&nodes))?;
-    let folder = Folder::open(&arguments.dir)?;
+    plan_nodes(arguments.nodes, arguments.http_base, &arguments.dir, &arguments.settings)
+        .and_then(|nodes| check_ports(&nodes))?;
+    let dev_dir = DevDirectory::open(&arguments.dir)?;
     if arguments.fresh {
-        folder.empty()?;
+        dev_dir.clear()?;
     }
     let mut settings = arguments.settings;
     if arguments.secret {
-        settings.splice(..0, ["--secret-file".into(), folder.secret()?.into_os_string()]);
+        settings.splice(..0, ["--secret-file".into(), dev_dir.ensure_secret()?.into_os_string()]);
     }
-    let plans = nodes(arguments.nodes, arguments.http_base, &folder.path, &settings)?;
-    let mut cluster = Cluster::start(program, plans, signals)?;
-    show(&started_message(Screen::stdout(), &cluster.program, &folder.path, &cluster.shown()));
-    let outcome = cluster.watch().await;
-    let stopped = cluster.stop().await;
-    outcome.and(stopped)
+    let plans = plan_nodes(arguments.nodes, arguments.http_base, &dev_dir.path, &settings)?;
+    let mut cluster = DevCluster::start(executable, plans, signals)?;
+    print_ignoring_errors(&started_message(
+        Screen::stdout(),
+        &cluster.executable,
+        &dev_dir.path,
+        &cluster.plans_and_pids(),
+    ));
+    let result = cluster.supervise().await;
+    let stop_result = cluster.stop().await;
+    result.and(stop_result)
 }
 
 /// The running nodes and what they report.
-struct Cluster {
-    program: PathBuf,
+struct DevCluster {
+    executable: PathBuf,
     nodes: Vec<ChildNode>,
-    ends: UnboundedReceiver<NodeExit>,
+    exits: UnboundedReceiver<NodeExit>,
     signals: StopSignals,
 }
 
-impl Cluster {
-    fn start(program: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
-        let (sender, ends) = mpsc::unbounded_channel();
-        let start = |(index, plan)| ChildNode::start(&program, plan, index, sender.clone(), &SAID_BY_FLAGS);
+impl DevCluster {
+    fn start(executable: PathBuf, plans: Vec<NodePlan>, signals: StopSignals) -> Result<Self, CliError> {
+        let (sender, exits) = mpsc::unbounded_channel();
+        let start_node =
+            |(index, plan)| ChildNode::start(&executable, plan, index, sender.clone(), &OVERRIDDEN_VARIABLES);
         // On an error the nodes already started are dropped, which ends them.
-        let nodes = plans.into_iter().enumerate().map(start).collect::<Result<Vec<_>, _>>()?;
-        Ok(Self { program, nodes, ends, signals })
+        let nodes = plans.into_iter().enumerate().map(start_node).collect::<Result<Vec<_>, _>>()?;
+        Ok(Self { executable, nodes, exits, signals })
     }
 
-    fn shown(&self) -> Vec<(&NodePlan, u32)> {
+    fn plans_and_pids(&self) -> Vec<(&NodePlan, u32)> {
         self.nodes.iter().map(|node| (&node.plan, node.pid)).collect()
     }
 
     /// Shows what happens until a signal comes. A node that ends before all were ready ends the whole.
-    async fn watch(&mut self) -> Result<(), CliError> {
-        let mut tick = interval(TICK);
+    async fn supervise(&mut self) -> Result<(), CliError> {
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut all_ready, mut readiness) = (false, Box::pin(ready_within_tick(self.addresses())));
+        let (mut all_ready, mut readiness) = (false, Box::pin(poll_readiness(self.addresses())));
         loop {
             tokio::select! {
                 () = self.signals.next() => return Ok(()),
-                Some(ended) = self.ends.recv() => {
-                    self.note_end(&ended);
-                    self.show_logs();
+                Some(exit) = self.exits.recv() => {
+                    self.record_exit(&exit);
+                    self.print_logs();
                     if !all_ready {
-                        return Err(self.never_ready(&ended));
+                        return Err(self.startup_error(&exit));
                     }
-                    self.tell_end(&ended);
+                    self.report_exit(&exit);
                 }
                 ready = &mut readiness, if !all_ready => {
                     all_ready = ready;
                     if ready {
-                        show(&ready_message(Screen::stdout(), &self.program, &self.shown()));
+                        print_ignoring_errors(&ready_message(Screen::stdout(), &self.executable, &self.plans_and_pids()));
                     } else {
-                        readiness = Box::pin(ready_within_tick(self.addresses()));
+                        readiness = Box::pin(poll_readiness(self.addresses()));
                     }
                 }
-                _ = tick.tick() => self.show_logs(),
+                _ = tick.tick() => self.print_logs(),
             }
         }
     }
@@ -149,35 +155,35 @@ impl Cluster {
         self.nodes.iter().map(|node| node.plan.http.to_string()).collect()
     }
 
-    fn show_logs(&mut self) {
+    fn print_logs(&mut self) {
         for node in &mut self.nodes {
             for line in node.log.read_new_lines() {
-                show(&format!("{} | {line}\n", node.plan.name));
+                print_ignoring_errors(&format!("{} | {line}\n", node.plan.name));
             }
         }
     }
 
-    fn tell_end(&self, ended: &NodeExit) {
-        if let Some(node) = self.nodes.get(ended.index) {
-            show(&ended_message(&self.program, &node.plan, &ended.status));
+    fn report_exit(&self, exit: &NodeExit) {
+        if let Some(node) = self.nodes.get(exit.index) {
+            print_ignoring_errors(&exit_message(&self.executable, &node.plan, &exit.status));
         }
     }
 
     /// The error for a node that ended before the cluster was up; its own last line says why.
-    fn never_ready(&self, ended: &NodeExit) -> CliError {
-        let Some(node) = self.nodes.get(ended.index) else {
+    fn startup_error(&self, exit: &NodeExit) -> CliError {
+        let Some(node) = self.nodes.get(exit.index) else {
             return CliError::Failed("a node ended before it was ready".to_owned());
         };
-        let why = node.log.exit_reason().unwrap_or("it said nothing");
-        let why = match why.strip_prefix("error: ") {
-            Some(wrong) => format!("{wrong}; see mangrove serve --help"),
-            None => why.strip_prefix("mangrove: ").unwrap_or(why).to_owned(),
+        let reason = node.log.exit_reason().unwrap_or("it said nothing");
+        let reason = match reason.strip_prefix("error: ") {
+            Some(usage_error) => format!("{usage_error}; see mangrove serve --help"),
+            None => reason.strip_prefix("mangrove: ").unwrap_or(reason).to_owned(),
         };
         let text =
-            format!("{} has {} before it was ready: {why}", node.plan.name, describe_exit(&ended.status));
-        let code = ended.status.as_ref().ok().and_then(std::process::ExitStatus::code);
+            format!("{} has {} before it was ready: {reason}", node.plan.name, describe_exit(&exit.status));
+        let code = exit.status.as_ref().ok().and_then(std::process::ExitStatus::code);
         if code == Some(i32::from(EXIT_REFUSED)) {
-            return Fatal::Settings(text).into();
+            return FatalError::InvalidSettings(text).into();
         }
         CliError::Failed(text)
     }
@@ -187,40 +193,40 @@ impl Cluster {
         if self.nodes.iter().all(|node| node.has_exited) {
             return Ok(());
         }
-        show("stopping all nodes\n");
+        print_ignoring_errors("stopping all nodes\n");
         self.nodes.iter_mut().for_each(ChildNode::stop);
-        let deadline = Instant::now() + STOP_WITHIN;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         let mut killed = Vec::new();
         while self.nodes.iter().any(|node| !node.has_exited) {
             tokio::select! {
-                Some(ended) = self.ends.recv() => self.note_end(&ended),
-                () = sleep_until(deadline), if killed.is_empty() => killed = self.kill_rest(),
-                () = self.signals.next(), if killed.is_empty() => killed = self.kill_rest(),
+                Some(exit) = self.exits.recv() => self.record_exit(&exit),
+                () = sleep_until(deadline), if killed.is_empty() => killed = self.kill_remaining(),
+                () = self.signals.next(), if killed.is_empty() => killed = self.kill_remaining(),
             }
         }
-        self.show_logs();
+        self.print_logs();
         if killed.is_empty() {
-            show("all nodes that dev started have stopped\n");
+            print_ignoring_errors("all nodes that dev started have stopped\n");
             return Ok(());
         }
         Err(CliError::Failed(format!("{} did not stop in time and had to be killed", killed.join(", "))))
     }
 
-    fn note_end(&mut self, ended: &NodeExit) {
-        if let Some(node) = self.nodes.get_mut(ended.index) {
+    fn record_exit(&mut self, exit: &NodeExit) {
+        if let Some(node) = self.nodes.get_mut(exit.index) {
             node.has_exited = true;
         }
     }
 
-    fn kill_rest(&self) -> Vec<String> {
-        let rest = self.nodes.iter().filter(|node| !node.has_exited);
-        rest.inspect(|node| node.kill()).map(|node| node.plan.name.clone()).collect()
+    fn kill_remaining(&self) -> Vec<String> {
+        let running = self.nodes.iter().filter(|node| !node.has_exited);
+        running.inspect(|node| node.kill()).map(|node| node.plan.name.clone()).collect()
     }
 }
 
 /// Whether every node says that it is ready; asked after a short wait, so that it can be asked again and again.
-async fn ready_within_tick(addresses: Vec<String>) -> bool {
-    tokio::time::sleep(TICK).await;
+async fn poll_readiness(addresses: Vec<String>) -> bool {
+    tokio::time::sleep(POLL_INTERVAL).await;
     for address in &addresses {
         if !endpoint::is_ready(address).await {
             return false;
@@ -230,7 +236,7 @@ async fn ready_within_tick(addresses: Vec<String>) -> bool {
 }
 
 /// Writes to the terminal; when nobody reads any more the nodes go on.
-fn show(text: &str) {
+fn print_ignoring_errors(text: &str) {
     let _ = output::print(text);
 }
 
@@ -242,48 +248,48 @@ const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` emptie
 
 /// The folder, held: as long as this lives, no second `dev` uses it.
 #[derive(Debug)]
-struct Folder {
+struct DevDirectory {
     /// Absolute, so that the commands printed work from everywhere.
     path: PathBuf,
     marker: File,
 }
 
-impl Drop for Folder {
+impl Drop for DevDirectory {
     /// Closing is not enough: a child that another thread is just starting shares the lock until it runs its program.
     fn drop(&mut self) {
         let _ = self.marker.unlock();
     }
 }
 
-impl Folder {
+impl DevDirectory {
     /// Makes or takes the folder. Refuses one that `dev` did not make and that is not empty.
     fn open(path: &Path) -> Result<Self, CliError> {
-        fs::create_dir_all(path).map_err(|error| unusable(path, &error))?;
-        let path = path.canonicalize().map_err(|error| unusable(path, &error))?;
+        fs::create_dir_all(path).map_err(|error| directory_error(path, &error))?;
+        let path = path.canonicalize().map_err(|error| directory_error(path, &error))?;
         let marker = path.join(MARKER);
-        if !is_marked(&marker) {
-            if !is_empty(&path).map_err(|error| unusable(&path, &error))? {
+        if !is_valid_marker(&marker) {
+            if !is_empty(&path).map_err(|error| directory_error(&path, &error))? {
                 return Err(CliError::Refused(format!(
                     "{} was not made by mangrove dev and is not empty: choose another folder with --dir",
                     path.display()
                 )));
             }
-            fs::write(&marker, MARKER_TEXT).map_err(|error| unusable(&path, &error))?;
+            fs::write(&marker, MARKER_TEXT).map_err(|error| directory_error(&path, &error))?;
         }
-        let file = File::open(&marker).map_err(|error| unusable(&path, &error))?;
+        let file = File::open(&marker).map_err(|error| directory_error(&path, &error))?;
         match file.try_lock() {
             Ok(()) => Ok(Self { path, marker: file }),
             Err(TryLockError::WouldBlock) => Err(CliError::Refused(format!(
                 "the folder {} is in use by another mangrove dev: stop that one, or choose another with --dir",
                 path.display()
             ))),
-            Err(TryLockError::Error(error)) => Err(unusable(&path, &error)),
+            Err(TryLockError::Error(error)) => Err(directory_error(&path, &error)),
         }
     }
 
     /// Removes all in the folder but the marker.
-    fn empty(&self) -> Result<(), CliError> {
-        let removed = || -> io::Result<()> {
+    fn clear(&self) -> Result<(), CliError> {
+        let remove_entries = || -> io::Result<()> {
             for entry in fs::read_dir(&self.path)? {
                 let entry = entry?;
                 if entry.file_name() == MARKER {
@@ -298,27 +304,29 @@ impl Folder {
             }
             Ok(())
         };
-        self.refuse_if_in_use()?;
-        removed().map_err(|error| unusable(&self.path, &error))
+        self.ensure_not_in_use()?;
+        remove_entries().map_err(|error| directory_error(&self.path, &error))
     }
 
     /// The file with the cluster's secret, made if it is not there.
-    fn secret(&self) -> Result<PathBuf, CliError> {
+    fn ensure_secret(&self) -> Result<PathBuf, CliError> {
         let path = self.path.join("secret");
-        match secret::write(&path) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(unusable(&self.path, &error)),
+        match secret::write_new_secret(&path) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(directory_error(&self.path, &error))
+            }
             _ => Ok(path),
         }
     }
 
     /// A node that was started again by hand outlives its `dev`: its data must not be taken from under it.
-    fn refuse_if_in_use(&self) -> Result<(), CliError> {
-        let folders = fs::read_dir(&self.path).map_err(|error| unusable(&self.path, &error))?;
-        for folder in folders.filter_map(Result::ok).map(|folder| folder.path()) {
-            if !folder.join("lock").is_file() {
+    fn ensure_not_in_use(&self) -> Result<(), CliError> {
+        let entries = fs::read_dir(&self.path).map_err(|error| directory_error(&self.path, &error))?;
+        for node_dir in entries.filter_map(Result::ok).map(|node_dir| node_dir.path()) {
+            if !node_dir.join("lock").is_file() {
                 continue;
             }
-            if let Err(error @ storage::DataDirError::InUse { .. }) = storage::DataDir::lock(&folder) {
+            if let Err(error @ storage::DataDirError::InUse { .. }) = storage::DataDir::lock(&node_dir) {
                 return Err(CliError::Refused(format!("nothing was emptied: {error}; stop that node first")));
             }
         }
@@ -326,16 +334,16 @@ impl Folder {
     }
 }
 
-fn is_marked(marker: &Path) -> bool {
-    let regular = fs::symlink_metadata(marker).is_ok_and(|metadata| metadata.is_file());
-    regular && fs::read(marker).is_ok_and(|text| text == MARKER_TEXT.as_bytes())
+fn is_valid_marker(marker: &Path) -> bool {
+    let is_regular_file = fs::symlink_metadata(marker).is_ok_and(|metadata| metadata.is_file());
+    is_regular_file && fs::read(marker).is_ok_and(|text| text == MARKER_TEXT.as_bytes())
 }
 
 fn is_empty(path: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(path)?.next().is_none())
 }
 
-fn unusable(path: &Path, error: &io::Error) -> CliError {
+fn directory_error(path: &Path, error: &io::Error) -> CliError {
     CliError::Refused(format!(
         "the folder {} cannot be used: {error}; correct its owner and mode, or choose another with --dir",
         path.display()
@@ -348,29 +356,37 @@ fn unusable(path: &Path, error: &io::Error) -> CliError {
 const PORT_STEP: u16 = 10;
 
 /// Lets clients cut a node off for a while.
-const DRILLS: &str = "--allow-drills";
+const ALLOW_DRILLS_FLAG: &str = "--allow-drills";
 
 /// Plans `count` nodes from port `base` on. Every node has all others as seeds, so that each one's command
 /// works unchanged whichever of the others run; the first founds the cluster where none answers.
-fn nodes(count: u16, base: u16, dir: &Path, extra: &[OsString]) -> Result<Vec<NodePlan>, CliError> {
-    let too_high = || {
+fn plan_nodes(
+    count: u16,
+    base_port: u16,
+    dir: &Path,
+    extra_args: &[OsString],
+) -> Result<Vec<NodePlan>, CliError> {
+    let port_overflow = || {
         CliError::Refused(format!(
-            "{count} nodes from port {base} on need ports past 65535: choose a lower --http-base"
+            "{count} nodes from port {base_port} on need ports past 65535: choose a lower --http-base"
         ))
     };
     let ports: Vec<(u16, u16)> = (0..count)
         .map(|index| {
-            let http = index.checked_mul(PORT_STEP).and_then(|step| base.checked_add(step))?;
+            let http = index.checked_mul(PORT_STEP).and_then(|step| base_port.checked_add(step))?;
             Some((http, http.checked_add(1)?))
         })
         .collect::<Option<_>>()
-        .ok_or_else(too_high)?;
-    let gossips: Vec<SocketAddr> = ports.iter().map(|(_, port)| loopback(*port)).collect();
+        .ok_or_else(port_overflow)?;
+    let gossip_addresses: Vec<SocketAddr> = ports.iter().map(|(_, port)| loopback(*port)).collect();
     let plan = |(index, (http, gossip)): (usize, &(u16, u16))| {
         let name = format!("n{}", index + 1);
         let gossip = loopback(*gossip);
-        let seeds =
-            gossips.iter().filter(|seed| **seed != gossip).map(SocketAddr::to_string).collect::<Vec<_>>();
+        let seeds = gossip_addresses
+            .iter()
+            .filter(|seed| **seed != gossip)
+            .map(SocketAddr::to_string)
+            .collect::<Vec<_>>();
         let mut node = NodePlan {
             http: loopback(*http),
             gossip,
@@ -379,7 +395,7 @@ fn nodes(count: u16, base: u16, dir: &Path, extra: &[OsString]) -> Result<Vec<No
             name,
             arguments: Vec::new(),
         };
-        node.arguments = arguments(&node, &seeds, index == 0, extra);
+        node.arguments = serve_arguments(&node, &seeds, index == 0, extra_args);
         node
     };
     Ok(ports.iter().enumerate().map(plan).collect())
@@ -389,7 +405,12 @@ fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
 
-fn arguments(node: &NodePlan, seeds: &[String], founds: bool, extra: &[OsString]) -> Vec<OsString> {
+fn serve_arguments(
+    node: &NodePlan,
+    seeds: &[String],
+    is_founder: bool,
+    extra_args: &[OsString],
+) -> Vec<OsString> {
     let mut arguments: Vec<OsString> = vec!["serve".into(), "--name".into(), node.name.clone().into()];
     arguments.extend(["--data-dir".into(), node.data_dir.clone().into_os_string()]);
     arguments.extend(["--http".into(), node.http.to_string().into()]);
@@ -397,51 +418,51 @@ fn arguments(node: &NodePlan, seeds: &[String], founds: bool, extra: &[OsString]
     if !seeds.is_empty() {
         arguments.extend(["--join".into(), seeds.join(",").into()]);
     }
-    if founds {
+    if is_founder {
         arguments.push("--found".into());
     }
     // Whoever tries a cluster out may try a partition, too: nobody else reaches it.
-    if !extra.iter().any(|said| said.to_string_lossy().starts_with(DRILLS)) {
-        arguments.push(DRILLS.into());
+    if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with(ALLOW_DRILLS_FLAG)) {
+        arguments.push(ALLOW_DRILLS_FLAG.into());
     }
-    arguments.extend(extra.iter().cloned());
+    arguments.extend(extra_args.iter().cloned());
     arguments
 }
 
 // Whether the ports are free, asked before any node starts: a cluster that comes up in part helps nobody.
 
 /// Tries every address of every node, and lets go of it again.
-fn check(nodes: &[NodePlan]) -> Result<(), CliError> {
+fn check_ports(nodes: &[NodePlan]) -> Result<(), CliError> {
     for node in nodes {
-        try_tcp("HTTP", node.http)?;
-        try_tcp("gossip", node.gossip)?;
-        UdpSocket::bind(node.gossip).map_err(|error| taken("gossip", node.gossip, &error))?;
+        check_tcp_port("HTTP", node.http)?;
+        check_tcp_port("gossip", node.gossip)?;
+        UdpSocket::bind(node.gossip).map_err(|error| bind_error("gossip", node.gossip, &error))?;
     }
     Ok(())
 }
 
-fn try_tcp(what: &'static str, address: SocketAddr) -> Result<(), CliError> {
-    TcpListener::bind(address).map(drop).map_err(|error| taken(what, address, &error))
+fn check_tcp_port(listener: &'static str, address: SocketAddr) -> Result<(), CliError> {
+    TcpListener::bind(address).map(drop).map_err(|error| bind_error(listener, address, &error))
 }
 
-fn taken(what: &'static str, address: SocketAddr, error: &std::io::Error) -> CliError {
-    Fatal::bind(what, address, "--http-base", error).into()
+fn bind_error(listener: &'static str, address: SocketAddr, error: &std::io::Error) -> CliError {
+    FatalError::from_bind_error(listener, address, "--http-base", error).into()
 }
 
 // What `dev` tells the person who started it.
 
 /// Where everything is, once the nodes are started.
-fn started_message(screen: Screen, program: &Path, folder: &Path, nodes: &[(&NodePlan, u32)]) -> String {
+fn started_message(screen: Screen, executable: &Path, dev_dir: &Path, nodes: &[(&NodePlan, u32)]) -> String {
     let count =
         if nodes.len() == 1 { "1 node, its".to_owned() } else { format!("{} nodes, their", nodes.len()) };
-    let mut text = format!("{count} data and logs in {}\n", folder.display());
+    let mut text = format!("{count} data and logs in {}\n", dev_dir.display());
     for (plan, pid) in nodes {
         text.push_str(&format!(
             "\n{}  http://{}  gossip {}  pid {pid}\n    start it again after a kill:\n    {}\n",
             screen.paint(Colour::Bold, &plan.name),
             plan.http,
             plan.gossip,
-            screen.paint(Colour::Dim, &plan.shell_command(program)),
+            screen.paint(Colour::Dim, &plan.shell_command(executable)),
         ));
     }
     text.push('\n');
@@ -449,14 +470,17 @@ fn started_message(screen: Screen, program: &Path, folder: &Path, nodes: &[(&Nod
 }
 
 /// How to try it, once all nodes are ready.
-fn ready_message(screen: Screen, program: &Path, nodes: &[(&NodePlan, u32)]) -> String {
-    let alone = nodes.len() == 1;
-    let title =
-        if alone { "The node is ready.".to_owned() } else { format!("All {} nodes are ready.", nodes.len()) };
+fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePlan, u32)]) -> String {
+    let is_single_node = nodes.len() == 1;
+    let title = if is_single_node {
+        "The node is ready.".to_owned()
+    } else {
+        format!("All {} nodes are ready.", nodes.len())
+    };
     let mut text = format!("\n{}", screen.paint(Colour::Green, &title));
     let (Some((first, _)), Some((last, pid))) = (nodes.first(), nodes.last()) else { return text };
-    let program = program.display();
-    let (how, take_away) = if alone {
+    let executable = executable.display();
+    let (usage_hint, failure_hint) = if is_single_node {
         ("Write and read:", String::new())
     } else {
         let name = &last.name;
@@ -466,11 +490,11 @@ fn ready_message(screen: Screen, program: &Path, nodes: &[(&NodePlan, u32)]) -> 
         ("Write to one, read from another:", text)
     };
     text.push_str(&format!(
-        " {how}\n\n  \
+        " {usage_hint}\n\n  \
          curl -T /etc/hosts http://{first}/v1/kv/etc/hosts\n  \
          curl http://{last}/v1/kv/etc/hosts\n  \
-         {program} status --endpoint http://{first}\n\n\
-         {take_away}\
+         {executable} status --endpoint http://{first}\n\n\
+         {failure_hint}\
          Ctrl-C stops all nodes; their data stays.\n\n",
         first = first.http,
         last = last.http,
@@ -479,12 +503,12 @@ fn ready_message(screen: Screen, program: &Path, nodes: &[(&NodePlan, u32)]) -> 
 }
 
 /// One node ended by itself or was killed.
-fn ended_message(program: &Path, plan: &NodePlan, status: &std::io::Result<ExitStatus>) -> String {
+fn exit_message(executable: &Path, plan: &NodePlan, status: &std::io::Result<ExitStatus>) -> String {
     format!(
         "{} has {}; start it again with:\n    {}\n",
         plan.name,
         describe_exit(status),
-        plan.shell_command(program)
+        plan.shell_command(executable)
     )
 }
 
@@ -493,75 +517,81 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_folder_is_marked_and_emptied_but_for_the_marker() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("deep/dev");
-        let folder = Folder::open(&path).unwrap();
+    fn clear_keeps_only_marker() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("deep/dev");
+        let dev_dir = DevDirectory::open(&path).unwrap();
         fs::create_dir_all(path.join("n1/db")).unwrap();
         fs::write(path.join("n1.log"), "x").unwrap();
-        folder.empty().unwrap();
-        let left: Vec<_> = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(left, [MARKER]);
-        drop(folder);
-        Folder::open(&path).unwrap();
+        dev_dir.clear().unwrap();
+        let remaining: Vec<_> =
+            fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(remaining, [MARKER]);
+        drop(dev_dir);
+        DevDirectory::open(&path).unwrap();
     }
 
     #[test]
-    fn someone_elses_folder_is_never_touched() {
-        let home = tempfile::tempdir().unwrap();
-        fs::write(home.path().join("thesis.txt"), "years").unwrap();
-        let error = Folder::open(home.path()).unwrap_err();
+    fn refuses_directory_without_marker() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::write(temp_dir.path().join("thesis.txt"), "years").unwrap();
+        let error = DevDirectory::open(temp_dir.path()).unwrap_err();
         assert_eq!(error.exit_code(), 2);
         assert!(error.message().unwrap().contains("was not made by mangrove dev"));
-        fs::write(home.path().join(MARKER), "someone's own words").unwrap();
-        assert!(Folder::open(home.path()).is_err());
-        assert!(home.path().join("thesis.txt").exists());
+        fs::write(temp_dir.path().join(MARKER), "someone's own words").unwrap();
+        assert!(DevDirectory::open(temp_dir.path()).is_err());
+        assert!(temp_dir.path().join("thesis.txt").exists());
     }
 
     #[test]
-    fn a_link_in_the_folder_is_removed_and_not_followed() {
-        let home = tempfile::tempdir().unwrap();
-        let outside = home.path().join("outside");
+    fn clear_removes_symlink_without_following_it() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let outside = temp_dir.path().join("outside");
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("kept"), "x").unwrap();
-        let folder = Folder::open(&home.path().join("dev")).unwrap();
-        std::os::unix::fs::symlink(&outside, folder.path.join("link")).unwrap();
-        folder.empty().unwrap();
+        let dev_dir = DevDirectory::open(&temp_dir.path().join("dev")).unwrap();
+        std::os::unix::fs::symlink(&outside, dev_dir.path.join("link")).unwrap();
+        dev_dir.clear().unwrap();
         assert!(outside.join("kept").exists());
-        assert!(!folder.path.join("link").exists());
+        assert!(!dev_dir.path.join("link").exists());
     }
 
     #[test]
-    fn the_data_of_a_running_node_is_not_emptied() {
-        let home = tempfile::tempdir().unwrap();
-        let folder = Folder::open(&home.path().join("dev")).unwrap();
-        fs::create_dir_all(folder.path.join("n1")).unwrap();
-        let running = storage::DataDir::lock(&folder.path.join("n3")).unwrap();
-        let refused = folder.empty().unwrap_err();
-        assert_eq!(refused.exit_code(), 2);
-        assert!(refused.message().unwrap().contains("nothing was emptied"));
-        assert!(folder.path.join("n1").exists());
+    fn refuses_to_clear_data_of_running_node() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let dev_dir = DevDirectory::open(&temp_dir.path().join("dev")).unwrap();
+        fs::create_dir_all(dev_dir.path.join("n1")).unwrap();
+        let running = storage::DataDir::lock(&dev_dir.path.join("n3")).unwrap();
+        let error = dev_dir.clear().unwrap_err();
+        assert_eq!(error.exit_code(), 2);
+        assert!(error.message().unwrap().contains("nothing was emptied"));
+        assert!(dev_dir.path.join("n1").exists());
         drop(running);
         // A child that another test has just begun holds the lock, too, until it runs its own program.
-        let empties =
-            |_| folder.empty().inspect_err(|_| std::thread::sleep(Duration::from_millis(10))).is_ok();
-        assert!((0..1_000).any(empties));
-        assert!(!folder.path.join("n1").exists());
+        let try_clear =
+            |_| dev_dir.clear().inspect_err(|_| std::thread::sleep(Duration::from_millis(10))).is_ok();
+        assert!((0..1_000).any(try_clear));
+        assert!(!dev_dir.path.join("n1").exists());
     }
 
     #[test]
-    fn one_dev_at_a_time() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("dev");
-        let _held = Folder::open(&path).unwrap();
+    fn second_dev_cannot_open_same_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("dev");
+        let _locked = DevDirectory::open(&path).unwrap();
         assert!(
-            Folder::open(&path).unwrap_err().message().unwrap().contains("in use by another mangrove dev")
+            DevDirectory::open(&path)
+                .unwrap_err()
+                .message()
+                .unwrap()
+                .contains("in use by another mangrove dev")
         );
     }
 
     #[test]
-    fn three_nodes_step_by_ten_and_know_each_other() {
-        let nodes = nodes(3, 7710, Path::new("/data/my dev"), &["--rumors".into(), "off".into()]).unwrap();
+    fn plans_ports_and_seeds_for_three_nodes() {
+        let nodes =
+            plan_nodes(3, 7710, Path::new("/data/my dev"), &["--rumors".into(), "off".into()]).unwrap();
         let commands: Vec<String> =
             nodes.iter().map(|node| node.shell_command(Path::new("/bin/mangrove"))).collect();
         insta::assert_snapshot!(commands.join("\n"), @r"
@@ -572,55 +602,56 @@ mod tests {
     }
 
     #[test]
-    fn settings_after_the_dashes_reach_every_node_as_serve_reads_them() {
+    fn passes_trailing_settings_to_every_node() {
         use clap::Parser;
 
         #[derive(Parser)]
-        struct Serve {
+        struct ServeArgs {
             #[command(flatten)]
-            flags: crate::settings::Flags,
+            flags: crate::settings::SettingFlags,
             #[arg(long, default_value_t = false)]
             stop_with_stdin: bool,
         }
-        let extra = ["--allow-drills=on", "--transport-delay", "25ms", "--repair-governor", "off"];
-        let extra = extra.map(OsString::from);
-        for node in nodes(3, 7710, Path::new("d"), &extra).unwrap() {
-            let said =
-                Serve::try_parse_from(node.arguments.iter().chain([&"--stop-with-stdin".into()])).unwrap();
-            assert!(said.stop_with_stdin);
-            let settings = crate::settings::load(&said.flags, [], None).unwrap().settings;
+        let extra_args = ["--allow-drills=on", "--transport-delay", "25ms", "--repair-governor", "off"];
+        let extra_args = extra_args.map(OsString::from);
+        for node in plan_nodes(3, 7710, Path::new("d"), &extra_args).unwrap() {
+            let parsed =
+                ServeArgs::try_parse_from(node.arguments.iter().chain([&"--stop-with-stdin".into()]))
+                    .unwrap();
+            assert!(parsed.stop_with_stdin);
+            let settings = crate::settings::load(&parsed.flags, [], None).unwrap().settings;
             assert!(settings.allow_drills && !settings.repair_governor, "{}", node.name);
             assert_eq!(settings.transport_delay.as_millis(), 25);
         }
     }
 
     #[test]
-    fn ports_past_the_last_are_refused() {
-        assert!(nodes(2, 65_530, Path::new("d"), &[]).is_err());
-        assert!(nodes(1, 65_534, Path::new("d"), &[]).is_ok());
-        assert!(nodes(1, 65_535, Path::new("d"), &[]).is_err());
+    fn rejects_ports_above_65535() {
+        assert!(plan_nodes(2, 65_530, Path::new("d"), &[]).is_err());
+        assert!(plan_nodes(1, 65_534, Path::new("d"), &[]).is_ok());
+        assert!(plan_nodes(1, 65_535, Path::new("d"), &[]).is_err());
     }
 
     #[test]
-    fn a_taken_port_is_named() {
+    fn reports_port_in_use() {
         // The kernel chooses the port, so that tests beside this one do not meet it.
-        let held = TcpListener::bind("127.0.0.1:0").unwrap();
-        let port = held.local_addr().unwrap().port();
-        let nodes = nodes(1, port, Path::new("d"), &[]);
+        let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = occupied.local_addr().unwrap().port();
+        let nodes = plan_nodes(1, port, Path::new("d"), &[]);
         let Ok(nodes) = nodes else { return };
-        let error = check(&nodes).unwrap_err();
+        let error = check_ports(&nodes).unwrap_err();
         assert_eq!(error.exit_code(), 2);
         let line = error.message().unwrap();
         assert!(line.starts_with(&format!("the HTTP port 127.0.0.1:{port} is in use")), "{line}");
     }
 
     #[test]
-    fn the_first_look() {
-        let nodes = nodes(2, 7710, Path::new("/d"), &[]).unwrap();
+    fn renders_startup_messages() {
+        let nodes = plan_nodes(2, 7710, Path::new("/d"), &[]).unwrap();
         let nodes: Vec<(&NodePlan, u32)> = nodes.iter().zip([71, 72]).collect();
-        let program = Path::new("/bin/mangrove");
-        let text = started_message(Screen::PLAIN, program, Path::new("/d"), &nodes);
-        insta::assert_snapshot!(text + &ready_message(Screen::PLAIN, program, &nodes), @r"
+        let executable = Path::new("/bin/mangrove");
+        let text = started_message(Screen::PLAIN, executable, Path::new("/d"), &nodes);
+        insta::assert_snapshot!(text + &ready_message(Screen::PLAIN, executable, &nodes), @r"
         2 nodes, their data and logs in /d
 
         n1  http://127.0.0.1:7710  gossip 127.0.0.1:7711  pid 71

@@ -5,16 +5,16 @@ use std::time::Duration;
 use clap::Args;
 use command::progress::StatusLine;
 
-use super::compare::{self, Node, Report};
-use super::endpoint::{Endpoints, Remote};
+use super::compare::{self, ComparedNode, ComparisonReport};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 
 /// How long a node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Show which keys differ between two nodes. Exit code 1: some do; 2: that is not known
 #[derive(Debug, Args)]
-pub(crate) struct Diff {
+pub(crate) struct DiffArgs {
     /// A node: its name, its id, or its HTTP address
     #[arg(value_name = "NODE")]
     one: String,
@@ -32,41 +32,42 @@ pub(crate) struct Diff {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Diff) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: DiffArgs) -> Result<(), CliError> {
     let mut nodes = Vec::new();
-    let mut clusters = Vec::new();
-    for wanted in [&arguments.one, &arguments.other] {
-        let remote = find(&arguments.endpoints, wanted).await.map_err(CliError::into_comparison_error)?;
+    let mut identities = Vec::new();
+    for target in [&arguments.one, &arguments.other] {
+        let remote =
+            connect_to_node(&arguments.endpoints, target).await.map_err(CliError::into_comparison_error)?;
         let root =
             remote.client.tree("").await.map_err(|error| CliError::from(error).into_comparison_error())?;
-        clusters.push((root.cluster, root.node_id));
-        nodes.push(Node { name: root.node, remote });
+        identities.push((root.cluster, root.node_id));
+        nodes.push(ComparedNode { name: root.node, remote });
     }
-    if let [(cluster, one), (others, other)] = clusters.as_slice() {
-        if cluster != others {
+    if let [(first_cluster, first_id), (second_cluster, second_id)] = identities.as_slice() {
+        if first_cluster != second_cluster {
             return Err(CliError::Refused(format!(
-                "{} is of cluster {cluster} and {} of cluster {others}: only members of one cluster can be compared",
+                "{} is of cluster {first_cluster} and {} of cluster {second_cluster}: only members of one cluster can be compared",
                 arguments.one, arguments.other
             )));
         }
-        if one == other {
+        if first_id == second_id {
             return Err(CliError::Refused("both are the same node: name another one".to_owned()));
         }
     }
-    let mut progress = StatusLine::new(compare::WHOLE, arguments.json);
-    let compared = compare::compare(&nodes, arguments.patience, &mut progress).await?;
+    let mut progress = StatusLine::new(compare::PROGRESS_TOTAL, arguments.json);
+    let comparison = compare::compare(&nodes, arguments.patience, &mut progress).await?;
     drop(progress);
-    Report::new(&nodes, compared, Vec::new()).end(arguments.json)
+    ComparisonReport::new(&nodes, comparison, Vec::new()).finish(arguments.json)
 }
 
 /// A name may hold no colon, an address has one.
-async fn find(endpoints: &Endpoints, wanted: &str) -> Result<Remote, CliError> {
-    if wanted.contains(':') {
-        endpoints.connect()?.beside(wanted, ANSWER_WITHIN)
+async fn connect_to_node(endpoints: &EndpointArgs, target: &str) -> Result<RemoteClient, CliError> {
+    if target.contains(':') {
+        endpoints.connect()?.connect_to_peer(target, REQUEST_TIMEOUT)
     } else {
-        endpoints.find(wanted).await
+        endpoints.find_by_name(target).await
     }
 }

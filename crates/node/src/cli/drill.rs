@@ -8,25 +8,25 @@ use command::explain::explain_write;
 use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN};
 use jiff::Timestamp;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, sanitize};
 
 /// Practise a fault on a node that was started with --allow-drills
 #[derive(Debug, Args)]
-pub(crate) struct Drill {
+pub(crate) struct DrillArgs {
     #[command(subcommand)]
-    fault: Fault,
+    fault: DrillCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Fault {
-    Isolate(Isolate),
+enum DrillCommand {
+    Isolate(IsolateArgs),
 }
 
 /// Cut a node off from the other members for a while. It still serves clients, and the drill ends automatically
 #[derive(Debug, Args)]
-struct Isolate {
+struct IsolateArgs {
     /// The node to cut off: its name, or its id
     #[arg(long, value_name = "NAME")]
     node: String,
@@ -40,30 +40,30 @@ struct Isolate {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Drill) -> Result<(), CliError> {
-    let Fault::Isolate(arguments) = arguments.fault;
+pub(crate) async fn run(arguments: DrillArgs) -> Result<(), CliError> {
+    let DrillCommand::Isolate(arguments) = arguments.fault;
     if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&arguments.time) {
-        let given = humantime::format_duration(arguments.time);
-        return Err(CliError::Refused(format!("--for is 1s to 10m, not {given}")));
+        let duration = humantime::format_duration(arguments.time);
+        return Err(CliError::Refused(format!("--for is 1s to 10m, not {duration}")));
     }
-    let node = arguments.endpoints.find(&arguments.node).await?;
+    let node = arguments.endpoints.find_by_name(&arguments.node).await?;
     let drills = node.client.drill_isolate(arguments.time).await.map_err(explain_write)?;
     if arguments.json {
         return output::print_json(&drills);
     }
-    output::print(said(&drills, arguments.time) + "\n")
+    output::print(isolation_message(&drills, arguments.time) + "\n")
 }
 
-fn said(drills: &Drills, time: Duration) -> String {
+fn isolation_message(drills: &Drills, duration: Duration) -> String {
     let until = drills.isolated_until_ms.and_then(|millis| i64::try_from(millis).ok());
     let until = until.and_then(|millis| Timestamp::from_millisecond(millis).ok());
     let until = until.map_or_else(String::new, |until| format!(", until {until:.0}"));
-    let time = humantime::format_duration(time);
+    let duration = humantime::format_duration(duration);
     format!(
-        "{} is cut off from the other members for {time}{until}; it goes on serving clients, and the drill ends by itself",
+        "{} is cut off from the other members for {duration}{until}; it goes on serving clients, and the drill ends by itself",
         sanitize(&drills.node)
     )
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_cut_off_and_until_when() {
+    fn message_names_node_and_end_time() {
         let drills = Drills {
             node: "n3".into(),
             allowed: true,
@@ -81,7 +81,7 @@ mod tests {
             remaining_ms: Some(30_000),
         };
         assert_eq!(
-            said(&drills, Duration::from_secs(30)),
+            isolation_message(&drills, Duration::from_secs(30)),
             "n3 is cut off from the other members for 30s, until 2023-11-14T22:13:50Z; it goes on serving clients, and \
              the drill ends by itself"
         );

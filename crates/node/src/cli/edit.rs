@@ -16,9 +16,9 @@ use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, Text};
+use super::keys::{self, TextParser};
 use super::output::{self, sanitize};
 use crate::settings::VALUE_BYTES_LIMIT;
 
@@ -28,9 +28,9 @@ use crate::settings::VALUE_BYTES_LIMIT;
 /// shown together, so that you can merge them. The value is written if the editor succeeds and the text has changed. It keeps
 /// its content type and expiry.
 #[derive(Debug, Args)]
-pub(crate) struct Edit {
+pub(crate) struct EditArgs {
     /// The key, percent-encoded as list prints it; a new one is created
-    #[arg(value_name = "KEY", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// Edit the value even if it is not text
@@ -42,7 +42,7 @@ pub(crate) struct Edit {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 #[derive(Serialize)]
@@ -54,20 +54,20 @@ struct EditView {
     siblings: Option<usize>,
 }
 
-pub(crate) async fn run(arguments: Edit) -> Result<(), CliError> {
-    let key = keys::key(&arguments.key)?;
+pub(crate) async fn run(arguments: EditArgs) -> Result<(), CliError> {
+    let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
-    let offer = Offer::new(remote.client.get_siblings_with(&key, &ReadOptions::default()).await?);
-    if !arguments.force && !offer.is_text() {
+    let original = EditableValue::new(remote.client.get_siblings_with(&key, &ReadOptions::default()).await?);
+    if !arguments.force && !original.is_text() {
         return Err(CliError::Refused(format!(
             "{key} is no text, and an editor may damage it: use mangrove get --output FILE and mangrove put --file FILE, or \
              add --force"
         )));
     }
-    let mut draft = Draft::new(&key, &offer.text)?;
-    let written = match change(&remote, &key, &offer, &mut draft).await {
+    let mut draft = DraftFile::new(&key, &original.text)?;
+    let written = match edit_and_write(&remote, &key, &original, &mut draft).await {
         Ok(written) => written,
-        Err(error) => return Err(draft.kept(&key, &offer, error)),
+        Err(error) => return Err(draft.preserve_on_error(&key, &original, error)),
     };
     if arguments.json {
         let siblings = written.as_ref().map(|written| written.siblings);
@@ -89,15 +89,15 @@ pub(crate) async fn run(arguments: Edit) -> Result<(), CliError> {
 }
 
 /// Has the text changed and writes it; `None` where it was left as it is.
-async fn change(
-    remote: &Remote,
+async fn edit_and_write(
+    remote: &RemoteClient,
     key: &Key,
-    offer: &Offer,
-    draft: &mut Draft,
+    original: &EditableValue,
+    draft: &mut DraftFile,
 ) -> Result<Option<Written>, CliError> {
-    let text = draft.edited().await?;
-    let Some(value) = offer.value(text)? else { return Ok(None) };
-    let options = offer.options(Timestamp::now())?;
+    let text = draft.run_editor().await?;
+    let Some(value) = original.value_to_write(text)? else { return Ok(None) };
+    let options = original.put_options(Timestamp::now())?;
     // A Ctrl-C that came while the editor ran was the editor's; from now on it is ours.
     tokio::select! {
         written = remote.client.put_with(key, value, &options) => written.map(Some).map_err(explain_write),
@@ -110,45 +110,45 @@ async fn change(
 // The text while it is in the editor: a file that only its owner may read, gone afterwards unless something failed.
 
 /// The longest name of the file, in bytes.
-const NAME_BYTES_MAX: usize = 64;
+const FILE_NAME_BYTES_MAX: usize = 64;
 
 #[derive(Debug)]
-struct Draft {
+struct DraftFile {
     /// Of its own, because editors write copies beside the file, as readable as they like.
-    folder: TempDir,
+    directory: TempDir,
     path: PathBuf,
     interrupts: Signal,
 }
 
-impl Draft {
+impl DraftFile {
     fn new(key: &Key, text: &[u8]) -> Result<Self, CliError> {
-        let failed =
+        let file_error =
             |error| CliError::Refused(format!("the text cannot be put into a file: {error}; see to TMPDIR"));
-        let only_mine = Permissions::from_mode(0o700);
-        let folder = tempfile::Builder::new()
+        let owner_only = Permissions::from_mode(0o700);
+        let directory = tempfile::Builder::new()
             .prefix("mangrove-edit-")
-            .permissions(only_mine)
+            .permissions(owner_only)
             .tempdir()
-            .map_err(failed)?;
-        let path = folder.path().join(name(key));
+            .map_err(file_error)?;
+        let path = directory.path().join(draft_file_name(key));
         let mut file =
-            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(failed)?;
-        file.write_all(text).map_err(failed)?;
+            OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(file_error)?;
+        file.write_all(text).map_err(file_error)?;
         let interrupts = signal(SignalKind::interrupt())
             .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
-        Ok(Self { folder, path, interrupts })
+        Ok(Self { directory, path, interrupts })
     }
 
     /// Runs the editor and gives back the text that it leaves.
-    async fn edited(&mut self) -> Result<Vec<u8>, CliError> {
-        let editor = editor();
-        let shown = editor.to_string_lossy().into_owned();
+    async fn run_editor(&mut self) -> Result<Vec<u8>, CliError> {
+        let editor = editor_command();
+        let editor_name = editor.to_string_lossy().into_owned();
         // By a shell, since people put arguments into these variables.
-        let mut line = editor;
-        line.push(" \"$@\"");
+        let mut shell_command = editor;
+        shell_command.push(" \"$@\"");
         let mut child = Command::new("sh")
             .arg("-c")
-            .arg(line)
+            .arg(shell_command)
             .arg("sh")
             .arg(&self.path)
             .spawn()
@@ -161,21 +161,21 @@ impl Draft {
             }
         };
         match status {
-            Ok(status) if status.success() => self.text(),
+            Ok(status) if status.success() => self.read_text(),
             Ok(status) => Err(CliError::Failed(format!(
-                "nothing was written: the editor ({shown}) ended with {status}; $VISUAL or $EDITOR names another"
+                "nothing was written: the editor ({editor_name}) ended with {status}; $VISUAL or $EDITOR names another"
             ))),
             Err(error) => {
-                Err(CliError::Failed(format!("nothing was written: the editor ({shown}): {error}")))
+                Err(CliError::Failed(format!("nothing was written: the editor ({editor_name}): {error}")))
             }
         }
     }
 
-    fn text(&self) -> Result<Vec<u8>, CliError> {
+    fn read_text(&self) -> Result<Vec<u8>, CliError> {
         let mut text = Vec::new();
-        let read =
+        let result =
             File::open(&self.path).and_then(|file| file.take(VALUE_BYTES_LIMIT + 1).read_to_end(&mut text));
-        read.map_err(|error| {
+        result.map_err(|error| {
             CliError::Failed(format!("nothing was written: what the editor left cannot be read: {error}"))
         })?;
         if text.len() as u64 > VALUE_BYTES_LIMIT {
@@ -193,28 +193,33 @@ impl Draft {
     }
 
     /// The error, and where the text is now: it stays where it was changed.
-    fn kept(self, key: &Key, offer: &Offer, error: CliError) -> CliError {
-        let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != offer.text);
-        let (true, Some(why)) = (was_changed, error.message()) else { return error };
-        let _folder = self.folder.keep();
-        let context = offer.context.as_ref().map(|token| format!(" --context {token}")).unwrap_or_default();
+    fn preserve_on_error(self, key: &Key, original: &EditableValue, error: CliError) -> CliError {
+        let was_changed = std::fs::read(&self.path).is_ok_and(|text| text != original.text);
+        let (true, Some(reason)) = (was_changed, error.message()) else { return error };
+        let _directory = self.directory.keep();
+        let context = original
+            .context
+            .as_ref()
+            .map(|context_token| format!(" --context {context_token}"))
+            .unwrap_or_default();
         CliError::Failed(format!(
-            "{why}; your text is kept, to write it: mangrove put {key} --file {}{context}",
+            "{reason}; your text is kept, to write it: mangrove put {key} --file {}{context}",
             self.path.display()
         ))
     }
 }
 
-fn editor() -> OsString {
-    let mut said = ["VISUAL", "EDITOR"].into_iter().filter_map(std::env::var_os);
-    said.find(|editor| !editor.is_empty()).unwrap_or_else(|| "vi".into())
+fn editor_command() -> OsString {
+    let mut candidates = ["VISUAL", "EDITOR"].into_iter().filter_map(std::env::var_os);
+    candidates.find(|editor| !editor.is_empty()).unwrap_or_else(|| "vi".into())
 }
 
 /// The end of the key, as far as any file may be called so: editors choose colours by it.
-fn name(key: &Key) -> String {
-    let last = key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-    let plain = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
-    let name: Vec<u8> = last.iter().rev().filter(plain).take(NAME_BYTES_MAX).copied().collect();
+fn draft_file_name(key: &Key) -> String {
+    let last_segment = key.as_bytes().rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+    let is_safe = |byte: &&u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
+    let name: Vec<u8> =
+        last_segment.iter().rev().filter(is_safe).take(FILE_NAME_BYTES_MAX).copied().collect();
     let name: String = name.iter().rev().map(|byte| char::from(*byte)).collect();
     // Neither hidden, nor an option, nor a folder.
     match name.trim_start_matches(['.', '-']) {
@@ -227,27 +232,27 @@ fn name(key: &Key) -> String {
 
 /// What a key held when it was asked.
 #[derive(Debug)]
-struct Offer {
+struct EditableValue {
     /// What the editor is given.
     text: Vec<u8>,
     /// The lines that part several siblings in it.
-    marks: Vec<String>,
+    conflict_markers: Vec<String>,
     /// Whether what was there ended with a line's end.
-    ends_a_line: bool,
+    has_trailing_newline: bool,
     siblings: Vec<Sibling>,
     context: Option<String>,
 }
 
-impl Offer {
-    fn new(all: Siblings) -> Self {
-        let Siblings { siblings, context } = all;
-        let ends_a_line = siblings.iter().any(|sibling| sibling.value.ends_with(b"\n"));
-        let (text, marks) = match siblings.as_slice() {
+impl EditableValue {
+    fn new(response: Siblings) -> Self {
+        let Siblings { siblings, context } = response;
+        let has_trailing_newline = siblings.iter().any(|sibling| sibling.value.ends_with(b"\n"));
+        let (text, conflict_markers) = match siblings.as_slice() {
             [] => (Vec::new(), Vec::new()),
             [only] => (only.value.to_vec(), Vec::new()),
-            several => parted(several),
+            several => join_with_markers(several),
         };
-        Self { text, marks, ends_a_line, siblings, context }
+        Self { text, conflict_markers, has_trailing_newline, siblings, context }
     }
 
     /// Whether an editor gives back what it does not touch.
@@ -256,16 +261,18 @@ impl Offer {
     }
 
     /// The value to write; `None` where the text is as it was offered.
-    fn value(&self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, CliError> {
+    fn value_to_write(&self, mut text: Vec<u8>) -> Result<Option<Vec<u8>>, CliError> {
         // Editors end the last line. Where the value did not, a program may not expect it.
-        if !self.ends_a_line && text.ends_with(b"\n") && text != self.text {
+        if !self.has_trailing_newline && text.ends_with(b"\n") && text != self.text {
             text.pop();
         }
         if text == self.text {
             return Ok(None);
         }
-        let is_mark = |line: &[u8]| self.marks.iter().any(|mark| mark.as_bytes() == line.trim_ascii_end());
-        if text.split(|byte| *byte == b'\n').any(is_mark) {
+        let is_marker = |line: &[u8]| {
+            self.conflict_markers.iter().any(|marker| marker.as_bytes() == line.trim_ascii_end())
+        };
+        if text.split(|byte| *byte == b'\n').any(is_marker) {
             return Err(CliError::Failed(
                 "nothing was written: the lines between the siblings (<<<<<<<, =======, >>>>>>>) are still in the text"
                     .to_owned(),
@@ -275,54 +282,60 @@ impl Offer {
     }
 
     /// How to write it: in place of all that was shown, and of nothing else.
-    fn options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
+    fn put_options(&self, now: Timestamp) -> Result<PutOptions, CliError> {
         let latest = self.siblings.first();
         let content_type = match latest {
             Some(latest) => latest.content_type.clone(),
             None => Some("text/plain; charset=utf-8".to_owned()),
         };
         let expires = latest.and_then(|latest| latest.expires.as_deref());
-        let ttl = expires.map(|at| remaining(at, now)).transpose()?;
+        let ttl = expires.map(|expires_at| remaining_ttl(expires_at, now)).transpose()?;
         // Without a token nobody can say what was shown. Then nothing is replaced.
         let (add, context) = (self.context.is_none(), self.context.clone());
         Ok(PutOptions { content_type, context, ttl, add, ..PutOptions::default() })
     }
 }
 
-fn remaining(expires: &str, now: Timestamp) -> Result<std::time::Duration, CliError> {
-    let at: Timestamp = expires.parse().map_err(|_| {
+fn remaining_ttl(expires: &str, now: Timestamp) -> Result<std::time::Duration, CliError> {
+    let expires_at: Timestamp = expires.parse().map_err(|_| {
         CliError::Failed(format!(
             "the node says that the value expires at {}, which is no time",
             sanitize(expires)
         ))
     })?;
-    let left = at.duration_since(now);
-    if left < SignedDuration::from_millis(1) {
-        return Err(CliError::Failed(format!("nothing was written: the value expired meanwhile, at {at}")));
+    let remaining = expires_at.duration_since(now);
+    if remaining < SignedDuration::from_millis(1) {
+        return Err(CliError::Failed(format!(
+            "nothing was written: the value expired meanwhile, at {expires_at}"
+        )));
     }
-    Ok(left.unsigned_abs())
+    Ok(remaining.unsigned_abs())
 }
 
 /// All siblings in one text, the latest first, with lines between them that no value holds: each names a write.
-fn parted(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
-    let (count, mut text, mut marks) = (siblings.len(), Vec::new(), Vec::new());
-    let mut part = |text: &mut Vec<u8>, mark: String| {
+fn join_with_markers(siblings: &[Sibling]) -> (Vec<u8>, Vec<String>) {
+    let (count, mut text, mut conflict_markers) = (siblings.len(), Vec::new(), Vec::new());
+    let mut push_marker = |text: &mut Vec<u8>, marker: String| {
         if !text.is_empty() && !text.ends_with(b"\n") {
             text.push(b'\n');
         }
-        text.extend_from_slice(mark.as_bytes());
+        text.extend_from_slice(marker.as_bytes());
         text.push(b'\n');
-        marks.push(mark);
+        conflict_markers.push(marker);
     };
     for (index, sibling) in siblings.iter().enumerate() {
-        let sign = if index == 0 { "<<<<<<<" } else { "=======" };
+        let delimiter = if index == 0 { "<<<<<<<" } else { "=======" };
         let time = sibling.time.as_deref().unwrap_or("at an unknown time");
-        let mark = format!("{sign} sibling {} of {count}, written {time} ({})", index + 1, sibling.dot);
-        part(&mut text, sanitize(&mark));
+        let marker =
+            format!("{delimiter} sibling {} of {count}, written {time} ({})", index + 1, sibling.dot);
+        push_marker(&mut text, sanitize(&marker));
         text.extend_from_slice(&sibling.value);
     }
-    part(&mut text, format!(">>>>>>> merge the {count} siblings into one value, and take out these lines"));
-    (text, marks)
+    push_marker(
+        &mut text,
+        format!(">>>>>>> merge the {count} siblings into one value, and take out these lines"),
+    );
+    (text, conflict_markers)
 }
 
 #[cfg(test)]
@@ -330,8 +343,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_called_as_the_key_where_that_does_no_harm() {
-        for (key, named) in [
+    fn derives_safe_file_name_from_key() {
+        for (key, expected) in [
             ("etc/app.toml", "app.toml"),
             ("a", "a"),
             ("..", "value"),
@@ -339,9 +352,9 @@ mod tests {
             ("x/-rf *;.sh", "rf.sh"),
             ("ü/.env", "env"),
         ] {
-            assert_eq!(name(&Key::new(key.as_bytes().to_vec()).unwrap()), named, "{key}");
+            assert_eq!(draft_file_name(&Key::new(key.as_bytes().to_vec()).unwrap()), expected, "{key}");
         }
-        assert_eq!(name(&Key::new(vec![b'k'; 1000]).unwrap()).len(), NAME_BYTES_MAX);
+        assert_eq!(draft_file_name(&Key::new(vec![b'k'; 1000]).unwrap()).len(), FILE_NAME_BYTES_MAX);
     }
 
     fn sibling(value: &str, expires: Option<&str>) -> Sibling {
@@ -355,31 +368,31 @@ mod tests {
         }
     }
 
-    fn offer(siblings: &[Sibling]) -> Offer {
-        Offer::new(Siblings { siblings: siblings.to_vec(), context: Some("token".into()) })
+    fn editable(siblings: &[Sibling]) -> EditableValue {
+        EditableValue::new(Siblings { siblings: siblings.to_vec(), context: Some("token".into()) })
     }
 
-    fn edited(offer: &Offer, text: &str) -> Option<String> {
-        offer.value(text.into()).unwrap().map(|value| String::from_utf8(value).unwrap())
-    }
-
-    #[test]
-    fn the_end_of_the_last_line_is_the_editors_unless_the_value_had_one() {
-        let without = offer(&[sibling("10", None)]);
-        assert_eq!(edited(&without, "10\n"), None);
-        assert_eq!(edited(&without, "11\n").as_deref(), Some("11"));
-        assert_eq!(edited(&without, "").as_deref(), Some(""));
-        let with = offer(&[sibling("a\n", None)]);
-        assert_eq!(edited(&with, "a\n"), None);
-        assert_eq!(edited(&with, "b\n").as_deref(), Some("b\n"));
-        assert_eq!(edited(&with, "a").as_deref(), Some("a"));
-        assert_eq!(edited(&offer(&[]), "\n"), None);
+    fn value_after_edit(original: &EditableValue, text: &str) -> Option<String> {
+        original.value_to_write(text.into()).unwrap().map(|value| String::from_utf8(value).unwrap())
     }
 
     #[test]
-    fn siblings_are_parted_and_the_parting_lines_are_not_written() {
-        let both = offer(&[sibling("two", None), sibling("one\n", None)]);
-        let text = String::from_utf8(both.text.clone()).unwrap();
+    fn strips_trailing_newline_unless_original_had_one() {
+        let no_newline = editable(&[sibling("10", None)]);
+        assert_eq!(value_after_edit(&no_newline, "10\n"), None);
+        assert_eq!(value_after_edit(&no_newline, "11\n").as_deref(), Some("11"));
+        assert_eq!(value_after_edit(&no_newline, "").as_deref(), Some(""));
+        let with_newline = editable(&[sibling("a\n", None)]);
+        assert_eq!(value_after_edit(&with_newline, "a\n"), None);
+        assert_eq!(value_after_edit(&with_newline, "b\n").as_deref(), Some("b\n"));
+        assert_eq!(value_after_edit(&with_newline, "a").as_deref(), Some("a"));
+        assert_eq!(value_after_edit(&editable(&[]), "\n"), None);
+    }
+
+    #[test]
+    fn separates_siblings_and_rejects_leftover_markers() {
+        let conflict = editable(&[sibling("two", None), sibling("one\n", None)]);
+        let text = String::from_utf8(conflict.text.clone()).unwrap();
         insta::assert_snapshot!(text, @r"
         <<<<<<< sibling 1 of 2, written 2026-01-02T03:04:05.678Z (dot-two)
         two
@@ -387,31 +400,32 @@ mod tests {
         one
         >>>>>>> merge the 2 siblings into one value, and take out these lines
         ");
-        assert_eq!(edited(&both, &text), None);
-        assert!(both.value(text.replace("two", "2").into()).is_err());
-        assert!(both.value(text.lines().next().unwrap().into()).is_err());
-        assert_eq!(edited(&both, "one and two\n").as_deref(), Some("one and two\n"));
+        assert_eq!(value_after_edit(&conflict, &text), None);
+        assert!(conflict.value_to_write(text.replace("two", "2").into()).is_err());
+        assert!(conflict.value_to_write(text.lines().next().unwrap().into()).is_err());
+        assert_eq!(value_after_edit(&conflict, "one and two\n").as_deref(), Some("one and two\n"));
         // What only looks like such a line may be a value.
-        assert_eq!(edited(&both, "<<<<<<< HEAD\n").as_deref(), Some("<<<<<<< HEAD\n"));
+        assert_eq!(value_after_edit(&conflict, "<<<<<<< HEAD\n").as_deref(), Some("<<<<<<< HEAD\n"));
     }
 
     #[test]
-    fn a_value_keeps_its_type_and_when_it_expires() {
+    fn preserves_content_type_and_expiry() {
         let now = "2026-01-02T03:04:00Z".parse().unwrap();
-        let options = offer(&[sibling("a", Some("2026-01-02T03:05:30.500Z"))]).options(now).unwrap();
+        let options = editable(&[sibling("a", Some("2026-01-02T03:05:30.500Z"))]).put_options(now).unwrap();
         assert_eq!(options.ttl.unwrap().as_millis(), 90_500);
         assert_eq!((options.content_type.as_deref(), options.add), (Some("a/b"), false));
-        assert!(offer(&[sibling("a", Some("2026-01-02T03:04:00Z"))]).options(now).is_err());
-        let new = Offer::new(Siblings { siblings: Vec::new(), context: None }).options(now).unwrap();
-        assert!(new.add && new.context.is_none() && new.ttl.is_none());
+        assert!(editable(&[sibling("a", Some("2026-01-02T03:04:00Z"))]).put_options(now).is_err());
+        let new_key =
+            EditableValue::new(Siblings { siblings: Vec::new(), context: None }).put_options(now).unwrap();
+        assert!(new_key.add && new_key.context.is_none() && new_key.ttl.is_none());
     }
 
     #[test]
-    fn what_is_no_text_is_known() {
-        assert!(offer(&[sibling("ä", None)]).is_text() && offer(&[]).is_text());
-        assert!(!offer(&[sibling("a\0", None)]).is_text());
+    fn detects_binary_values() {
+        assert!(editable(&[sibling("ä", None)]).is_text() && editable(&[]).is_text());
+        assert!(!editable(&[sibling("a\0", None)]).is_text());
         assert!(
-            !offer(&[sibling("a", None), Sibling { value: vec![0xff].into(), ..sibling("", None) }])
+            !editable(&[sibling("a", None), Sibling { value: vec![0xff].into(), ..sibling("", None) }])
                 .is_text()
         );
     }

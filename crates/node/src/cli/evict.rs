@@ -5,16 +5,16 @@ use client::{ClusterView, Evicted};
 use command::explain::explain_write;
 use jiff::Timestamp;
 
-use super::endpoint::{self, Endpoints};
+use super::endpoint::{self, EndpointArgs};
 use super::error::CliError;
 use super::output::{self, sanitize};
-use super::status::{liveness, since};
+use super::status::{format_time_and_age, liveness_name};
 
 /// Remove a member that is down for good
 ///
 /// Deletes stop waiting for it.
 #[derive(Debug, Args)]
-pub(crate) struct Evict {
+pub(crate) struct EvictArgs {
     /// The member: its name, or its id
     #[arg(value_name = "NAME")]
     member: String,
@@ -32,52 +32,58 @@ pub(crate) struct Evict {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Evict) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: EvictArgs) -> Result<(), CliError> {
     // What was asked of one node must not be done by another, which may see the member otherwise.
-    let (remote, view) = arguments.endpoints.member().await?;
+    let (remote, view) = arguments.endpoints.first_member().await?;
     // A node that knows no members says why itself.
     if !view.members.is_empty() {
-        let what = question(&view, &arguments, Timestamp::now())?;
+        let prompt = confirmation_prompt(&view, &arguments, Timestamp::now())?;
         if arguments.force && arguments.yes {
-            output::print_stderr(&what);
+            output::print_stderr(&prompt);
         }
-        output::confirm(arguments.yes, arguments.force, &what)?;
+        output::confirm(arguments.yes, arguments.force, &prompt)?;
     }
     let evicted = remote.client.evict(&arguments.member, arguments.force).await.map_err(explain_write)?;
     if arguments.json {
         return output::print_json(&evicted);
     }
-    output::print(told(&evicted) + "\n")
+    output::print(result_message(&evicted) + "\n")
 }
 
 /// What is to be done, to whom, and what may be lost by it.
-fn question(view: &ClusterView, arguments: &Evict, now: Timestamp) -> Result<String, CliError> {
-    let wanted = &arguments.member;
-    let member = endpoint::member(view, wanted)?;
-    let asked = sanitize(&view.node.name);
-    let (state, lost) = if member.id == view.node.id {
+fn confirmation_prompt(
+    view: &ClusterView,
+    arguments: &EvictArgs,
+    now: Timestamp,
+) -> Result<String, CliError> {
+    let name_or_id = &arguments.member;
+    let member = endpoint::find_member(view, name_or_id)?;
+    let queried_name = sanitize(&view.node.name);
+    let (state, data_loss) = if member.id == view.node.id {
         ("the node asked itself".to_owned(), "it leaves, handing nothing over".to_owned())
     } else {
-        let lost = match &member.last_identical {
+        let data_loss = match &member.last_identical {
             Some(at) => format!(
-                "what it took since it was last proven identical to {asked}, {}, and told nobody is lost to the others",
-                since(at, now)
+                "what it took since it was last proven identical to {queried_name}, {}, and told nobody is lost to the others",
+                format_time_and_age(at, now)
             ),
             None => {
-                format!("it was never proven identical to {asked}: what it told nobody is lost to the others")
+                format!(
+                    "it was never proven identical to {queried_name}: what it told nobody is lost to the others"
+                )
             }
         };
-        (liveness(member.liveness).to_owned(), lost)
+        (liveness_name(member.liveness).to_owned(), data_loss)
     };
-    let how = if arguments.force { ", without asking the other members" } else { "" };
+    let force_note = if arguments.force { ", without asking the other members" } else { "" };
     let name = sanitize(&member.name);
-    Ok(format!("{name} ({state}) is removed from the cluster for ever{how}; {lost}"))
+    Ok(format!("{name} ({state}) is removed from the cluster for ever{force_note}; {data_loss}"))
 }
 
-fn told(evicted: &Evicted) -> String {
+fn result_message(evicted: &Evicted) -> String {
     let promised = match (evicted.promised, evicted.needed) {
         (Some(promised), Some(needed)) => format!(" {promised} members promised it, {needed} were needed."),
         _ if evicted.forced => " Nobody was asked.".to_owned(),
@@ -114,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_says_to_whom_and_what_may_be_lost() {
+    fn prompt_names_member_and_possible_data_loss() {
         let node = NodeView {
             ready: Some(true),
             reason: None,
@@ -150,15 +156,15 @@ mod tests {
             members,
             removed: Vec::new(),
         };
-        let asked = |member: &str, force| {
-            let endpoints = Endpoints::default();
-            let evict = Evict { member: member.into(), force, yes: false, json: false, endpoints };
-            question(&view, &evict, "2026-01-02T03:04:08Z".parse().unwrap())
+        let prompt_for = |member: &str, force| {
+            let endpoints = EndpointArgs::default();
+            let evict = EvictArgs { member: member.into(), force, yes: false, json: false, endpoints };
+            confirmation_prompt(&view, &evict, "2026-01-02T03:04:08Z".parse().unwrap())
                 .map_err(|error| error.message().unwrap())
         };
-        insta::assert_snapshot!(asked("n2", false).unwrap(), @"n2 (down) is removed from the cluster for ever; what it took since it was last proven identical to n1, 3 s ago (2026-01-02T03:04:05Z), and told nobody is lost to the others");
-        insta::assert_snapshot!(asked("0000000000000003", true).unwrap(), @"n3 (alive) is removed from the cluster for ever, without asking the other members; it was never proven identical to n1: what it told nobody is lost to the others");
-        insta::assert_snapshot!(asked("n1", true).unwrap(), @"n1 (the node asked itself) is removed from the cluster for ever, without asking the other members; it leaves, handing nothing over");
-        insta::assert_snapshot!(asked("n9", true).unwrap_err(), @"no member is called n9; the members are: n1, n2, n3");
+        insta::assert_snapshot!(prompt_for("n2", false).unwrap(), @"n2 (down) is removed from the cluster for ever; what it took since it was last proven identical to n1, 3 s ago (2026-01-02T03:04:05Z), and told nobody is lost to the others");
+        insta::assert_snapshot!(prompt_for("0000000000000003", true).unwrap(), @"n3 (alive) is removed from the cluster for ever, without asking the other members; it was never proven identical to n1: what it told nobody is lost to the others");
+        insta::assert_snapshot!(prompt_for("n1", true).unwrap(), @"n1 (the node asked itself) is removed from the cluster for ever, without asking the other members; it leaves, handing nothing over");
+        insta::assert_snapshot!(prompt_for("n9", true).unwrap_err(), @"no member is called n9; the members are: n1, n2, n3");
     }
 }

@@ -21,16 +21,16 @@ use model::{
 };
 use serde::Serialize;
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::import::{self, Reason, Run, Skipped, SkippedView, Way};
+use super::import::{self, ImportJob, ImportMode, SkipReason, SkippedPath, SkippedPathView};
 use super::keys;
 use super::output::{self, Colour, Screen, format_bytes, pluralize};
 use super::signals::StopSignals;
 
 /// Write all keys to a file, with siblings, expiries and history, or to a folder, or compare such a file with the cluster
 #[derive(Debug, Args)]
-pub(crate) struct Export {
+pub(crate) struct ExportArgs {
     /// The file, or - for stdout. An existing file is replaced once the export is complete
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -53,28 +53,28 @@ pub(crate) struct Export {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// An export holds all that the cluster does.
-const OWNER_ALONE: u32 = 0o600;
+const OWNER_ONLY_MODE: u32 = 0o600;
 
 /// The whole of `export --json`.
 #[derive(Debug, Serialize)]
-struct Summary {
+struct ExportSummary {
     cluster: String,
     keys: u64,
     bytes: u64,
     seconds: f64,
 }
 
-pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: ExportArgs) -> Result<(), CliError> {
     if arguments.verify {
         return verify(&arguments.file, arguments.json, &arguments.endpoints).await;
     }
-    let prefix = keys::prefix(&arguments.prefix)?;
+    let prefix = keys::parse_prefix(&arguments.prefix)?;
     if arguments.dir {
-        return to_folder(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
+        return export_to_directory(&arguments.file, &prefix, arguments.json, &arguments.endpoints).await;
     }
     let to_stdout = is_stdout(&arguments.file);
     if to_stdout && arguments.json {
@@ -82,8 +82,8 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
             "the export goes to stdout, and so would the JSON: name a file".to_owned(),
         ));
     }
-    let remote = arguments.endpoints.one().await?;
-    let mut target = OutputFile::open(&arguments.file, OWNER_ALONE).map_err(CliError::Refused)?;
+    let remote = arguments.endpoints.first_ready().await?;
+    let mut target = OutputFile::open(&arguments.file, OWNER_ONLY_MODE).map_err(CliError::Refused)?;
     let is_file = matches!(target, OutputFile::Atomic(..));
     let mut signals =
         is_file.then(StopSignals::listen).transpose().map_err(|error| CliError::from_output_error(&error))?;
@@ -95,7 +95,7 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
     };
     // Who stops it leaves no half of a file.
     let summary = tokio::select! {
-        summary = export(&remote, &prefix, &mut target, arguments.json) => summary?,
+        summary = stream_export(&remote, &prefix, &mut target, arguments.json) => summary?,
         () = stopped => return Err(CliError::Failed("the export was stopped: nothing was written".to_owned())),
     };
     target.commit(true).map_err(|error| CliError::from_output_error(&error))?;
@@ -116,62 +116,64 @@ pub(crate) async fn run(arguments: Export) -> Result<(), CliError> {
 }
 
 /// Hands on what the node streams, and reads it along the way: only what is whole is an export.
-async fn export(
-    remote: &Remote,
+async fn stream_export(
+    remote: &RemoteClient,
     prefix: &[u8],
-    to: &mut OutputFile,
+    target: &mut OutputFile,
     json: bool,
-) -> Result<Summary, CliError> {
-    let began = Instant::now();
-    let whole = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
-    let mut progress = StatusLine::new(whole, json);
+) -> Result<ExportSummary, CliError> {
+    let started = Instant::now();
+    let total_keys = if prefix.is_empty() { remote.client.cluster().await?.keys } else { 0 };
+    let mut progress = StatusLine::new(total_keys, json);
     let mut reader = ExportReader::default();
     let (mut bytes, mut cluster) = (0, String::new());
-    let mut pieces = std::pin::pin!(remote.client.export(prefix).await?);
-    let again = "run the export again, or name another node with --endpoint";
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| {
-            let why = explain::error_message(error, false);
-            CliError::Failed(format!("the export broke off after {} keys: {why}", reader.entry_count()))
+    let mut chunks = std::pin::pin!(remote.client.export(prefix).await?);
+    let retry_hint = "run the export again, or name another node with --endpoint";
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| {
+            let reason = explain::error_message(error, false);
+            CliError::Failed(format!("the export broke off after {} keys: {reason}", reader.entry_count()))
         })?;
-        reader.feed(&piece);
-        while let Some(item) = reader.read().map_err(|damage| broken(&damage, again))? {
-            if let ExportItem::Header(head) = item {
-                cluster = head.cluster.to_string();
+        reader.feed(&chunk);
+        while let Some(item) =
+            reader.read().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?
+        {
+            if let ExportItem::Header(header) = item {
+                cluster = header.cluster.to_string();
             }
         }
-        to.write(&piece).map_err(|error| CliError::from_output_error(&error))?;
-        bytes += piece.len() as u64;
+        target.write(&chunk).map_err(|error| CliError::from_output_error(&error))?;
+        bytes += chunk.len() as u64;
         let keys = reader.entry_count();
         progress.update(keys, || format!("{keys} keys, {}", format_bytes(bytes)));
     }
-    reader.finish().map_err(|damage| broken(&damage, again))?;
-    Ok(Summary { cluster, keys: reader.entry_count(), bytes, seconds: began.elapsed().as_secs_f64() })
+    reader.finish().map_err(|format_error| incomplete_export_error(&format_error, retry_hint))?;
+    Ok(ExportSummary { cluster, keys: reader.entry_count(), bytes, seconds: started.elapsed().as_secs_f64() })
 }
 
-fn broken(damage: &model::ExportFormatError, again: &str) -> CliError {
-    CliError::Failed(format!("what the node sent is no whole export: {damage}; {again}"))
+fn incomplete_export_error(format_error: &model::ExportFormatError, retry_hint: &str) -> CliError {
+    CliError::Failed(format!("what the node sent is no whole export: {format_error}; {retry_hint}"))
 }
 
 // Reading an export from a file or from stdin, entry by entry.
 
-const READ_BYTES: usize = 256 * 1024;
+const READ_BUFFER_BYTES: usize = 256 * 1024;
 
 /// An export that is being read.
 pub(crate) struct ExportFile {
     path: PathBuf,
-    from: Box<dyn Read>,
+    input: Box<dyn Read>,
     /// Length in bytes; 0 where it is not known.
     pub(crate) bytes: u64,
-    pub(crate) head: ExportHeader,
+    pub(crate) header: ExportHeader,
     reader: ExportReader,
-    room: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl ExportFile {
     /// Opens an export, `-` for stdin, and reads its head. `from`: where to begin, as an earlier import said it.
-    pub(crate) fn open(path: &Path, from: Option<u64>) -> Result<Self, CliError> {
-        let refused =
+    pub(crate) fn open(path: &Path, start_offset: Option<u64>) -> Result<Self, CliError> {
+        let read_error =
             |error: io::Error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
         if path.is_dir() {
             let path = path.display();
@@ -183,30 +185,30 @@ impl ExportFile {
         let (mut input, bytes): (Box<dyn Read>, u64) = if is_stdin {
             (Box::new(io::stdin()), 0)
         } else {
-            let file = File::open(path).map_err(refused)?;
-            let bytes = file.metadata().map_err(refused)?.len();
+            let file = File::open(path).map_err(read_error)?;
+            let bytes = file.metadata().map_err(read_error)?.len();
             (Box::new(file), bytes)
         };
-        let (mut reader, mut room) = (ExportReader::default(), vec![0; READ_BYTES]);
-        let head = loop {
-            match reader.read().map_err(|damage| damaged(path, damage, 0))? {
-                Some(ExportItem::Header(head)) => break head,
-                _ if !feed(&mut reader, &mut *input, &mut room).map_err(refused)? => {
-                    reader.finish().map_err(|damage| damaged(path, damage, 0))?;
+        let (mut reader, mut buffer) = (ExportReader::default(), vec![0; READ_BUFFER_BYTES]);
+        let header = loop {
+            match reader.read().map_err(|format_error| corrupt_file_error(path, format_error, 0))? {
+                Some(ExportItem::Header(header)) => break header,
+                _ if !fill_reader(&mut reader, &mut *input, &mut buffer).map_err(read_error)? => {
+                    reader.finish().map_err(|format_error| corrupt_file_error(path, format_error, 0))?;
                 }
                 _ => {}
             }
         };
-        if let Some(offset) = from {
+        if let Some(offset) = start_offset {
             if is_stdin {
                 return Err(CliError::Refused("--from needs a file, not stdin".to_owned()));
             }
-            let mut file = File::open(path).map_err(refused)?;
-            file.seek(SeekFrom::Start(offset)).map_err(refused)?;
+            let mut file = File::open(path).map_err(read_error)?;
+            file.seek(SeekFrom::Start(offset)).map_err(read_error)?;
             reader.resume_at(offset);
             input = Box::new(file);
         }
-        Ok(Self { path: path.into(), from: input, bytes, head, reader, room })
+        Ok(Self { path: path.into(), input, bytes, header, reader, buffer })
     }
 
     /// Where the next entry begins.
@@ -215,33 +217,38 @@ impl ExportFile {
     }
 
     /// The next entry, or the end; none behind that.
-    pub(crate) fn next(&mut self) -> Result<Option<ExportItem>, CliError> {
+    pub(crate) fn next_item(&mut self) -> Result<Option<ExportItem>, CliError> {
         loop {
             let entries = self.reader.entry_count();
-            if let Some(item) = self.reader.read().map_err(|damage| damaged(&self.path, damage, entries))? {
+            if let Some(item) = self
+                .reader
+                .read()
+                .map_err(|format_error| corrupt_file_error(&self.path, format_error, entries))?
+            {
                 return Ok(Some(item));
             }
-            let more = feed(&mut self.reader, &mut *self.from, &mut self.room).map_err(|error| {
-                CliError::Failed(format!("{} cannot be read: {error}", self.path.display()))
-            })?;
-            if !more {
+            let has_more =
+                fill_reader(&mut self.reader, &mut *self.input, &mut self.buffer).map_err(|error| {
+                    CliError::Failed(format!("{} cannot be read: {error}", self.path.display()))
+                })?;
+            if !has_more {
                 return self
                     .reader
                     .finish()
                     .map(|()| None)
-                    .map_err(|damage| damaged(&self.path, damage, entries));
+                    .map_err(|format_error| corrupt_file_error(&self.path, format_error, entries));
             }
         }
     }
 }
 
 /// False at the end of the input.
-fn feed(reader: &mut ExportReader, from: &mut dyn Read, room: &mut [u8]) -> io::Result<bool> {
+fn fill_reader(reader: &mut ExportReader, input: &mut dyn Read, buffer: &mut [u8]) -> io::Result<bool> {
     loop {
-        match from.read(room) {
+        match input.read(buffer) {
             Ok(0) => return Ok(false),
-            Ok(bytes) => {
-                reader.feed(room.get(..bytes).unwrap_or_default());
+            Ok(bytes_read) => {
+                reader.feed(buffer.get(..bytes_read).unwrap_or_default());
                 return Ok(true);
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -250,14 +257,19 @@ fn feed(reader: &mut ExportReader, from: &mut dyn Read, room: &mut [u8]) -> io::
     }
 }
 
-fn damaged(path: &Path, damage: ExportFormatError, entries: u64) -> CliError {
-    let next = match damage.next_frame_offset {
-        Some(next) => {
-            format!("; the one behind it begins at byte {next}: go on there with import --from {next}")
+fn corrupt_file_error(path: &Path, format_error: ExportFormatError, entries: u64) -> CliError {
+    let hint = match format_error.next_frame_offset {
+        Some(next_offset) => {
+            format!(
+                "; the one behind it begins at byte {next_offset}: go on there with import --from {next_offset}"
+            )
         }
         None => "; look for another copy of it".to_owned(),
     };
-    CliError::Failed(format!("{}: {damage}; the {entries} entries before are whole{next}", path.display()))
+    CliError::Failed(format!(
+        "{}: {format_error}; the {entries} entries before are whole{hint}",
+        path.display()
+    ))
 }
 
 // An export compared with the cluster: by root where nothing was written since, else range by range, and the entries of
@@ -265,7 +277,7 @@ fn damaged(path: &Path, damage: ExportFormatError, entries: u64) -> CliError {
 
 /// The whole of `export --verify --json`. All but `keys` counts values.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
-struct Report {
+struct VerifyReport {
     /// Whether the cluster holds what the export has, and no more keys.
     equal: bool,
     /// Whether one hash over all of it has shown that.
@@ -286,110 +298,117 @@ struct Report {
     refused: u64,
 }
 
-async fn verify(path: &Path, json: bool, endpoints: &Endpoints) -> Result<(), CliError> {
+async fn verify(path: &Path, json: bool, endpoints: &EndpointArgs) -> Result<(), CliError> {
     if is_read_once(path) {
         return Err(CliError::Refused(
             "an export is read twice to be compared: name a file, not a pipe".to_owned(),
         ));
     }
-    let remote = endpoints.one().await.map_err(CliError::into_comparison_error)?;
-    let report = compare(&remote, path, json).await.map_err(CliError::into_comparison_error)?;
+    let remote = endpoints.first_ready().await.map_err(CliError::into_comparison_error)?;
+    let report = compare_with_cluster(&remote, path, json).await.map_err(CliError::into_comparison_error)?;
     if json {
         output::print_json(&report)?;
     } else {
-        output::print(report.text(Screen::stdout()))?;
+        output::print(report.render(Screen::stdout()))?;
     }
     if report.equal { Ok(()) } else { Err(CliError::Differs) }
 }
 
-async fn compare(remote: &Remote, path: &Path, json: bool) -> Result<Report, CliError> {
-    let (of_prefix, cluster, end) = read(path, json)?;
+async fn compare_with_cluster(
+    remote: &RemoteClient,
+    path: &Path,
+    json: bool,
+) -> Result<VerifyReport, CliError> {
+    let (is_partial, cluster, trailer) = scan_export(path, json)?;
     let root = remote.client.tree("").await?;
-    let is_ours = root.cluster == cluster;
-    if is_ours && !of_prefix && (root.hash, root.count) == (end.hash, end.entry_count) {
-        let keys_now = Some(end.entry_count);
-        return Ok(Report {
+    let is_same_cluster = root.cluster == cluster;
+    if is_same_cluster && !is_partial && (root.hash, root.count) == (trailer.hash, trailer.entry_count) {
+        let keys_now = Some(trailer.entry_count);
+        return Ok(VerifyReport {
             equal: true,
             by_root: true,
-            keys: end.entry_count,
+            keys: trailer.entry_count,
             keys_now,
-            ..Report::default()
+            ..VerifyReport::default()
         });
     }
-    let differs =
-        if is_ours { ranges(remote, &end.range_hashes).await? } else { vec![true; EXPORT_RANGE_COUNT] };
-    let way = Way::Import(ImportOptions { bring_back: false, dry_run: true });
-    let wanted = |token: u64| differs.get((token >> 56) as usize).is_none_or(|differs| *differs);
-    let run = Run { remote, file: path, from: None, prefix: &[], json };
-    let outcome = run.all(way, |one| wanted(one.key.token().0)).await?;
-    let keys_now = if of_prefix { None } else { Some(remote.client.cluster().await?.keys) };
+    let differs = if is_same_cluster {
+        changed_ranges(remote, &trailer.range_hashes).await?
+    } else {
+        vec![true; EXPORT_RANGE_COUNT]
+    };
+    let mode = ImportMode::Import(ImportOptions { bring_back: false, dry_run: true });
+    let is_in_changed_range = |token: u64| differs.get((token >> 56) as usize).is_none_or(|differs| *differs);
+    let job = ImportJob { remote, file: path, start_offset: None, prefix: &[], json };
+    let outcome = job.send_entries(mode, |exported| is_in_changed_range(exported.key.token().0)).await?;
+    let keys_now = if is_partial { None } else { Some(remote.client.cluster().await?.keys) };
     let values = outcome.values;
-    let mut report = Report {
-        keys: end.entry_count,
+    let mut report = VerifyReport {
+        keys: trailer.entry_count,
         keys_now,
         newer: values.newer,
         deleted: values.deleted,
         missing: values.brought,
         expired: values.expired,
         refused: outcome.refused_entries,
-        ..Report::default()
+        ..VerifyReport::default()
     };
     let changed = report.newer + report.deleted + report.missing + report.refused;
-    report.equal = changed == 0 && keys_now.is_none_or(|now| now <= report.keys);
+    report.equal = changed == 0 && keys_now.is_none_or(|current| current <= report.keys);
     Ok(report)
 }
 
 /// Reads all of the file: whether it is of a prefix, whose data it is, and its end.
-fn read(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
+fn scan_export(path: &Path, json: bool) -> Result<(bool, model::ClusterId, ExportTrailer), CliError> {
     let mut file = ExportFile::open(path, None)?;
     let mut progress = StatusLine::new(file.bytes, json);
-    let mut end = ExportTrailer::default();
-    while let Some(item) = file.next()? {
-        if let ExportItem::Trailer(last) = item {
-            end = last;
+    let mut trailer = ExportTrailer::default();
+    while let Some(item) = file.next_item()? {
+        if let ExportItem::Trailer(item_trailer) = item {
+            trailer = item_trailer;
         }
         let offset = file.offset();
         progress.update(offset, || format!("read {}", format_bytes(offset)));
     }
-    Ok((!file.head.prefix.is_empty(), file.head.cluster, end))
+    Ok((!file.header.prefix.is_empty(), file.header.cluster, trailer))
 }
 
 /// Which ranges, by the first byte of their tokens, are not as they were. All, where the export does not say how they were.
-async fn ranges(remote: &Remote, were: &[ShownHash]) -> Result<Vec<bool>, CliError> {
-    if were.is_empty() {
+async fn changed_ranges(remote: &RemoteClient, exported_hashes: &[ShownHash]) -> Result<Vec<bool>, CliError> {
+    if exported_hashes.is_empty() {
         return Ok(vec![true; EXPORT_RANGE_COUNT]);
     }
     let mut differs = Vec::with_capacity(EXPORT_RANGE_COUNT);
     for digit in 0..16 {
-        let now = remote.client.tree(&format!("{digit:x}")).await?;
-        differs.extend(now.parts.iter().map(|part| part.hash));
+        let current = remote.client.tree(&format!("{digit:x}")).await?;
+        differs.extend(current.parts.iter().map(|part| part.hash));
     }
-    Ok(differs.iter().zip(were).map(|(now, was)| now != was).collect())
+    Ok(differs.iter().zip(exported_hashes).map(|(current, exported)| current != exported).collect())
 }
 
-impl Report {
-    fn text(&self, screen: Screen) -> String {
+impl VerifyReport {
+    fn render(&self, screen: Screen) -> String {
         let keys = |count| pluralize(count, "key", "keys");
         if self.equal {
-            let how = if self.by_root { ", by root" } else { "" };
-            let line = format!("the cluster holds all that the export has: {}{how}", keys(self.keys));
+            let method = if self.by_root { ", by root" } else { "" };
+            let line = format!("the cluster holds all that the export has: {}{method}", keys(self.keys));
             return format!("{}\n", screen.paint(Colour::Green, &line));
         }
         let mut lines = vec![format!("the cluster has changed since the export of {}:", keys(self.keys))];
-        let mut tell = |count: u64, what: &str| {
+        let mut add_line = |count: u64, label: &str| {
             if count > 0 {
-                lines.push(format!("  {} {what}", pluralize(count, "value", "values")));
+                lines.push(format!("  {} {label}", pluralize(count, "value", "values")));
             }
         };
-        tell(self.newer, "replaced by newer ones");
-        tell(self.deleted, "deleted");
-        tell(self.missing, "missing: `mangrove import` would write what is missing");
-        tell(self.expired, "expired");
+        add_line(self.newer, "replaced by newer ones");
+        add_line(self.deleted, "deleted");
+        add_line(self.missing, "missing: `mangrove import` would write what is missing");
+        add_line(self.expired, "expired");
         if self.refused > 0 {
             lines.push(format!("  {} that cannot be compared", pluralize(self.refused, "entry", "entries")));
         }
-        if let Some(now) = self.keys_now {
-            lines.push(format!("  it has {} now", keys(now)));
+        if let Some(current) = self.keys_now {
+            lines.push(format!("  it has {} now", keys(current)));
         }
         lines.join("\n") + "\n"
     }
@@ -400,7 +419,7 @@ impl Report {
 
 /// The whole of `export --dir --json`.
 #[derive(Debug, Default, Serialize)]
-struct FolderSummary {
+struct DirectoryExportSummary {
     /// Files that have the value of their key now.
     files: u64,
     /// Those of them that had it before.
@@ -408,57 +427,67 @@ struct FolderSummary {
     bytes: u64,
     /// Keys with siblings, of which a file has the latest.
     with_siblings: u64,
-    skipped: Vec<SkippedView>,
+    skipped: Vec<SkippedPathView>,
 }
 
-async fn to_folder(folder: &Path, prefix: &[u8], json: bool, from: &Endpoints) -> Result<(), CliError> {
-    let unusable =
-        |error: io::Error| CliError::Refused(format!("{} cannot be written to: {error}", folder.display()));
-    if folder == Path::new("-") {
+async fn export_to_directory(
+    directory: &Path,
+    prefix: &[u8],
+    json: bool,
+    endpoints: &EndpointArgs,
+) -> Result<(), CliError> {
+    let write_error = |error: io::Error| {
+        CliError::Refused(format!("{} cannot be written to: {error}", directory.display()))
+    };
+    if directory == Path::new("-") {
         return Err(CliError::Refused("--dir wants a folder, and - is stdout: name another one".to_owned()));
     }
-    let remote = from.connect()?;
-    fs::create_dir_all(folder).map_err(unusable)?;
-    let mut files = Files { folder, written: HashSet::new() };
-    let (mut summary, mut left, mut progress) =
-        (FolderSummary::default(), Vec::new(), StatusLine::new(0, json));
+    let remote = endpoints.connect()?;
+    fs::create_dir_all(directory).map_err(write_error)?;
+    let mut writer = DirectoryWriter { directory, written_inodes: HashSet::new() };
+    let (mut summary, mut skipped, mut progress) =
+        (DirectoryExportSummary::default(), Vec::new(), StatusLine::new(0, json));
     let listing = Listing { range: KeyRange::prefix(prefix), show: Show::Values, ..Listing::default() };
     let mut rows = pin!(remote.client.list_stream(&listing));
     while let Some(row) = rows.next().await {
         let row = row.map_err(|error| {
-            let (why, files) = (explain::error_message(error, false), summary.files);
-            CliError::Failed(format!("it broke off after {files} files: {why}"))
+            let (reason, files) = (explain::error_message(error, false), summary.files);
+            CliError::Failed(format!("it broke off after {files} files: {reason}"))
         })?;
         let Row::Item(Listed { key, value: Some(value), siblings, .. }) = row else { continue };
         let name = key.as_bytes().get(prefix.len()..).unwrap_or_default();
-        match files.write(name, &value).map_err(unusable)? {
-            Ok(is_new) => {
+        match writer.write(name, &value).map_err(write_error)? {
+            Ok(was_written) => {
                 summary.files += 1;
-                summary.there += u64::from(!is_new);
+                summary.there += u64::from(!was_written);
                 summary.bytes += value.len() as u64;
                 summary.with_siblings += u64::from(siblings > 1);
             }
-            Err(reason) => left.push(Skipped { path: key.to_percent().into(), reason }),
+            Err(reason) => skipped.push(SkippedPath { path: key.to_percent().into(), reason }),
         }
         let (files, bytes) = (summary.files, summary.bytes);
         progress.update(files, || format!("{files} files, {}", format_bytes(bytes)));
     }
     drop(progress);
-    summary.skipped = left.iter().map(Skipped::view).collect();
+    summary.skipped = skipped.iter().map(SkippedPath::to_view).collect();
     if json {
         output::print_json(&summary)?;
     } else {
-        output::print(summary.text(folder, Screen::stdout()) + &import::table(Screen::stdout(), &left))?;
+        output::print(
+            summary.render(directory, Screen::stdout()) + &import::skipped_table(Screen::stdout(), &skipped),
+        )?;
     }
-    import::told(&left, "key was", "keys were")
+    import::fail_if_skipped(&skipped, "key was", "keys were")
 }
 
-impl FolderSummary {
-    fn text(&self, folder: &Path, screen: Screen) -> String {
+impl DirectoryExportSummary {
+    fn render(&self, directory: &Path, screen: Screen) -> String {
         let (files, bytes) = (pluralize(self.files, "file", "files"), format_bytes(self.bytes));
-        let there = import::there(self.there);
-        let line =
-            format!("exported {files}, {bytes}, to {}{there}", output::sanitize(&folder.to_string_lossy()));
+        let unchanged_note = import::unchanged_note(self.there);
+        let line = format!(
+            "exported {files}, {bytes}, to {}{unchanged_note}",
+            output::sanitize(&directory.to_string_lossy())
+        );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
         if self.with_siblings > 0 {
             let keys = pluralize(self.with_siblings, "key has", "keys have");
@@ -469,25 +498,27 @@ impl FolderSummary {
 }
 
 /// A folder, and what was written there.
-struct Files<'a> {
-    folder: &'a Path,
+struct DirectoryWriter<'a> {
+    directory: &'a Path,
     /// By device and inode: some file systems take two names for one.
-    written: HashSet<(u64, u64)>,
+    written_inodes: HashSet<(u64, u64)>,
 }
 
-impl Files<'_> {
+impl DirectoryWriter<'_> {
     /// Writes a value, or says why it has no place; whether that changed anything.
-    fn write(&mut self, name: &[u8], value: &[u8]) -> io::Result<Result<bool, Reason>> {
-        let path = match self.place(name) {
+    fn write(&mut self, name: &[u8], value: &[u8]) -> io::Result<Result<bool, SkipReason>> {
+        let path = match self.prepare_path(name) {
             Ok(Ok(path)) => path,
             Ok(Err(reason)) => return Ok(Err(reason)),
-            Err(error) => return left_out(error),
+            Err(error) => return skip_if_name_too_long(error),
         };
         match path.symlink_metadata() {
-            Ok(there) if self.written.contains(&id(&there)) => return Ok(Err(Reason::Taken)),
-            Ok(there) if !there.is_file() => return Ok(Err(Reason::InTheWay)),
-            Ok(there) if there.len() == value.len() as u64 && fs::read(&path)? == value => {
-                self.written.insert(id(&there));
+            Ok(existing) if self.written_inodes.contains(&inode_id(&existing)) => {
+                return Ok(Err(SkipReason::NameCollision));
+            }
+            Ok(existing) if !existing.is_file() => return Ok(Err(SkipReason::PathBlocked)),
+            Ok(existing) if existing.len() == value.len() as u64 && fs::read(&path)? == value => {
+                self.written_inodes.insert(inode_id(&existing));
                 return Ok(Ok(false));
             }
             _ => {}
@@ -496,49 +527,49 @@ impl Files<'_> {
         let readable = Permissions::from_mode(0o666);
         let mut file = tempfile::Builder::new()
             .permissions(readable)
-            .tempfile_in(path.parent().unwrap_or(self.folder))?;
-        if let Ok(there) = path.symlink_metadata() {
-            file.as_file().set_permissions(there.permissions())?;
+            .tempfile_in(path.parent().unwrap_or(self.directory))?;
+        if let Ok(existing) = path.symlink_metadata() {
+            file.as_file().set_permissions(existing.permissions())?;
         }
         file.write_all(value)?;
         match file.persist(&path) {
             Ok(file) => {
-                self.written.insert(id(&file.metadata()?));
+                self.written_inodes.insert(inode_id(&file.metadata()?));
                 Ok(Ok(true))
             }
-            Err(error) => left_out(error.error),
+            Err(error) => skip_if_name_too_long(error.error),
         }
     }
 
     /// Where a value goes. Its folders are made, and no link is followed.
-    fn place(&self, name: &[u8]) -> io::Result<Result<PathBuf, Reason>> {
-        let parts: Vec<&[u8]> = name.split(|byte| *byte == b'/').collect();
-        if parts.iter().any(|part| matches!(*part, b"" | b"." | b"..") || part.contains(&0)) {
-            return Ok(Err(Reason::NoPath));
+    fn prepare_path(&self, name: &[u8]) -> io::Result<Result<PathBuf, SkipReason>> {
+        let segments: Vec<&[u8]> = name.split(|byte| *byte == b'/').collect();
+        if segments.iter().any(|segment| matches!(*segment, b"" | b"." | b"..") || segment.contains(&0)) {
+            return Ok(Err(SkipReason::InvalidPath));
         }
-        let mut path = self.folder.to_path_buf();
-        for (index, part) in parts.iter().enumerate() {
+        let mut path = self.directory.to_path_buf();
+        for (index, segment) in segments.iter().enumerate() {
             if index > 0 {
                 match path.symlink_metadata() {
-                    Ok(there) if there.is_dir() => {}
-                    Ok(_) => return Ok(Err(Reason::InTheWay)),
+                    Ok(existing) if existing.is_dir() => {}
+                    Ok(_) => return Ok(Err(SkipReason::PathBlocked)),
                     Err(error) if error.kind() == ErrorKind::NotFound => fs::create_dir(&path)?,
                     Err(error) => return Err(error),
                 }
             }
-            path.push(std::ffi::OsStr::from_bytes(part));
+            path.push(std::ffi::OsStr::from_bytes(segment));
         }
         Ok(Ok(path))
     }
 }
 
 /// A name that is too long keeps back no others.
-fn left_out<T>(error: io::Error) -> io::Result<Result<T, Reason>> {
-    if error.kind() == ErrorKind::InvalidFilename { Ok(Err(Reason::NameTooLong)) } else { Err(error) }
+fn skip_if_name_too_long<T>(error: io::Error) -> io::Result<Result<T, SkipReason>> {
+    if error.kind() == ErrorKind::InvalidFilename { Ok(Err(SkipReason::NameTooLong)) } else { Err(error) }
 }
 
-fn id(file: &Metadata) -> (u64, u64) {
-    (file.dev(), file.ino())
+fn inode_id(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
 }
 
 #[cfg(test)]
@@ -548,44 +579,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_leads_out_of_the_folder_and_none_takes_anothers_place() {
-        let home = tempfile::tempdir().unwrap();
-        let (folder, outside) = (home.path().join("folder"), home.path().join("outside"));
-        fs::create_dir_all(folder.join("sub")).unwrap();
+    fn keys_cannot_escape_directory_or_overwrite_each_other() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let (directory, outside) = (temp_dir.path().join("folder"), temp_dir.path().join("outside"));
+        fs::create_dir_all(directory.join("sub")).unwrap();
         fs::write(&outside, "mine").unwrap();
-        symlink(&outside, folder.join("link")).unwrap();
-        symlink(home.path(), folder.join("up")).unwrap();
-        let mut files = Files { folder: &folder, written: HashSet::new() };
-        let mut write = |name: &[u8]| files.write(name, b"value").unwrap();
+        symlink(&outside, directory.join("link")).unwrap();
+        symlink(temp_dir.path(), directory.join("up")).unwrap();
+        let mut writer = DirectoryWriter { directory: &directory, written_inodes: HashSet::new() };
+        let mut write = |name: &[u8]| writer.write(name, b"value").unwrap();
         for name in [&b"a"[..], b"sub/b", b"c d/\xff/%2F", b"...", b"-rf"] {
             assert_eq!(write(name), Ok(true), "{name:?}");
-            assert_eq!(fs::read(folder.join(std::ffi::OsStr::from_bytes(name))).unwrap(), b"value");
+            assert_eq!(fs::read(directory.join(std::ffi::OsStr::from_bytes(name))).unwrap(), b"value");
         }
-        let long = [b'x'; 300];
+        let long_name = [b'x'; 300];
         for (name, reason) in [
-            (&b""[..], Reason::NoPath),
-            (b"../outside", Reason::NoPath),
-            (b"sub/../../outside", Reason::NoPath),
-            (b"/etc/x", Reason::NoPath),
-            (b"sub//b", Reason::NoPath),
-            (b"sub/", Reason::NoPath),
-            (b"nul\0", Reason::NoPath),
-            (b"link", Reason::InTheWay),
-            (b"up/outside", Reason::InTheWay),
-            (b"a/b", Reason::InTheWay),
-            (b"sub", Reason::InTheWay),
-            (b"a", Reason::Taken),
-            (&long, Reason::NameTooLong),
-            (&[&long[..], b"/x"].concat(), Reason::NameTooLong),
+            (&b""[..], SkipReason::InvalidPath),
+            (b"../outside", SkipReason::InvalidPath),
+            (b"sub/../../outside", SkipReason::InvalidPath),
+            (b"/etc/x", SkipReason::InvalidPath),
+            (b"sub//b", SkipReason::InvalidPath),
+            (b"sub/", SkipReason::InvalidPath),
+            (b"nul\0", SkipReason::InvalidPath),
+            (b"link", SkipReason::PathBlocked),
+            (b"up/outside", SkipReason::PathBlocked),
+            (b"a/b", SkipReason::PathBlocked),
+            (b"sub", SkipReason::PathBlocked),
+            (b"a", SkipReason::NameCollision),
+            (&long_name, SkipReason::NameTooLong),
+            (&[&long_name[..], b"/x"].concat(), SkipReason::NameTooLong),
         ] {
             assert_eq!(write(name), Err(reason), "{name:?}");
         }
         assert_eq!(fs::read_to_string(&outside).unwrap(), "mine");
-        assert_eq!(fs::read_dir(home.path()).unwrap().count(), 2);
+        assert_eq!(fs::read_dir(temp_dir.path()).unwrap().count(), 2);
         // Again, as the next export would.
-        let mut files = Files { folder: &folder, written: HashSet::new() };
+        let mut writer = DirectoryWriter { directory: &directory, written_inodes: HashSet::new() };
         assert_eq!(
-            (files.write(b"a", b"value").unwrap(), files.write(b"sub/b", b"other").unwrap()),
+            (writer.write(b"a", b"value").unwrap(), writer.write(b"sub/b", b"other").unwrap()),
             (Ok(false), Ok(true))
         );
     }

@@ -5,75 +5,80 @@ use std::collections::BTreeSet;
 use clap::{Arg, Command};
 
 use super::*;
-use crate::exit::{EXIT_INTERRUPTED, Fatal};
+use crate::exit::{EXIT_INTERRUPTED, FatalError};
 use crate::lines;
 
 #[test]
-fn every_command_and_flag_that_was_promised_is_there() {
+fn frozen_commands_and_flags_still_exist() {
     let mut command = CommandLine::command();
     command.build();
-    let mut today: BTreeSet<String> =
+    let mut current: BTreeSet<String> =
         EXIT_CODES.iter().map(|(code, _)| format!("exit code {code}")).collect();
-    today.extend(endings().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
+    current.extend(exit_cases().map(|(meaning, code)| format!("exit code {code}: {meaning}")));
     // No flag stands for it.
-    today.insert(format!("access token by {}", endpoint::TOKEN));
-    says(&command, "mangrove", &mut today);
-    let broken = lines::broken("commands.txt", &today);
+    current.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
+    collect_lines(&command, "mangrove", &mut current);
+    let broken = lines::broken("commands.txt", &current);
     assert!(broken.is_empty(), "{broken}");
 }
 
 /// Each way in which the program ends, and its exit code.
-fn endings() -> [(&'static str, u8); 8] {
-    let of_node = |fatal: Fatal| CliError::from(fatal).exit_code();
+fn exit_cases() -> [(&'static str, u8); 8] {
+    let node_exit_code = |fatal: FatalError| CliError::from(fatal).exit_code();
     [
         ("the reader of the output has gone", CliError::BrokenPipe.exit_code()),
         ("a command failed", CliError::Failed(String::new()).exit_code()),
         ("what was compared differs", CliError::Differs.exit_code()),
-        ("a node failed", of_node(Fatal::Failed(String::new()))),
+        ("a node failed", node_exit_code(FatalError::Failed(String::new()))),
         ("nothing was tried", CliError::Refused(String::new()).exit_code()),
-        ("a node may not start", of_node(Fatal::DataDirInUse { path: "data".into() })),
+        ("a node may not start", node_exit_code(FatalError::DataDirInUse { path: "data".into() })),
         ("done in part", CliError::Partial(String::new()).exit_code()),
         ("stopped by a second signal", EXIT_INTERRUPTED),
     ]
 }
 
 /// All that one may type: by its present names and by former ones that are still taken.
-fn says(command: &Command, name: &str, lines: &mut BTreeSet<String>) {
+fn collect_lines(command: &Command, name: &str, lines: &mut BTreeSet<String>) {
     lines.insert(name.to_owned());
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set() && inner.get_name() != "help")
+    for subcommand in command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set() && subcommand.get_name() != "help")
     {
-        for called in std::iter::once(inner.get_name()).chain(inner.get_all_aliases()) {
-            says(inner, &format!("{name} {called}"), lines);
+        for spelling in std::iter::once(subcommand.get_name()).chain(subcommand.get_all_aliases()) {
+            collect_lines(subcommand, &format!("{name} {spelling}"), lines);
         }
     }
     let arguments = || command.get_arguments().filter(|argument| !argument.is_hide_set());
     for argument in arguments() {
-        for called in names(argument) {
-            lines.insert(format!("{name} {called}{}", takes(argument)));
-            let words = argument.get_possible_values();
-            lines.extend(words.iter().map(|word| format!("{name} {called}: {}", word.get_name())));
+        for spelling in spellings(argument) {
+            lines.insert(format!("{name} {spelling}{}", value_suffix(argument)));
+            let choices = argument.get_possible_values();
+            lines.extend(choices.iter().map(|choice| format!("{name} {spelling}: {}", choice.get_name())));
             lines.extend(
-                argument.get_env().map(|variable| format!("{name} {called} by {}", variable.display())),
+                argument.get_env().map(|variable| format!("{name} {spelling} by {}", variable.display())),
             );
         }
     }
-    let needed = arguments().filter(|argument| argument.is_required_set());
-    lines.insert(format!("{name} needs {:?}", needed.filter_map(|one| names(one).pop()).collect::<Vec<_>>()));
+    let required = arguments().filter(|argument| argument.is_required_set());
+    lines.insert(format!(
+        "{name} needs {:?}",
+        required.filter_map(|argument| spellings(argument).pop()).collect::<Vec<_>>()
+    ));
 }
 
-fn names(argument: &Arg) -> Vec<String> {
+fn spellings(argument: &Arg) -> Vec<String> {
     let long = argument.get_long().into_iter().chain(argument.get_all_aliases().into_iter().flatten());
     let short =
         argument.get_short().into_iter().chain(argument.get_all_short_aliases().into_iter().flatten());
-    let place = argument.get_index().map(|place| format!("argument {place}"));
+    let position = argument.get_index().map(|position| format!("argument {position}"));
     let flags = short.map(|short| format!("-{short}")).chain(long.map(|long| format!("--{long}")));
-    flags.chain(place).collect()
+    flags.chain(position).collect()
 }
 
-fn takes(argument: &Arg) -> &'static str {
-    let may_stand_alone = argument.get_num_args().is_some_and(|values| values.min_values() == 0);
+fn value_suffix(argument: &Arg) -> &'static str {
+    let value_is_optional = argument.get_num_args().is_some_and(|values| values.min_values() == 0);
     match argument.get_action().takes_values() {
-        true if may_stand_alone => " [=VALUE]",
+        true if value_is_optional => " [=VALUE]",
         true => " VALUE",
         false => "",
     }

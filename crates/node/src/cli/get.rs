@@ -11,18 +11,18 @@ use command::output_file::{OutputFile, is_stdout};
 use model::Key;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, Text};
-use super::options::ReadFlags;
+use super::keys::{self, TextParser};
+use super::options::ReadArgs;
 use super::output::{self, Screen, TableCell, escape, format_bytes, sanitize};
 
 /// Read a value and write it to stdout, byte for byte
 #[derive(Debug, Args)]
-pub(crate) struct Get {
+pub(crate) struct GetArgs {
     /// The key, percent-encoded as list prints it
     // With more than numbers `-oFILE` would be a key.
-    #[arg(value_name = "KEY", value_parser = Text, allow_negative_numbers = true)]
+    #[arg(value_name = "KEY", value_parser = TextParser, allow_negative_numbers = true)]
     key: OsString,
 
     /// Write the value to this file instead; - is stdout
@@ -38,28 +38,28 @@ pub(crate) struct Get {
     json: bool,
 
     #[command(flatten)]
-    options: ReadFlags,
+    options: ReadArgs,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
-    let key = keys::key(&arguments.key)?;
+pub(crate) async fn run(arguments: GetArgs) -> Result<(), CliError> {
+    let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
     let options = arguments.options.into();
-    let missing = || CliError::Failed(format!("{key} is not there"));
+    let not_found = || CliError::Failed(format!("{key} is not there"));
     if arguments.json || arguments.siblings {
-        let all = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &options).await?)
-            .ok_or_else(missing)?;
+        let view = SiblingsView::new(&key, remote.client.get_siblings_with(&key, &options).await?)
+            .ok_or_else(not_found)?;
         return if arguments.json {
-            output::print_json(&all)
+            output::print_json(&view)
         } else {
-            output::print(text(Screen::stdout(), &all))
+            output::print(render_siblings(Screen::stdout(), &view))
         };
     }
-    let got = remote.client.get_with(&key, &options).await?;
-    let client::Value { bytes: value, expires, .. } = got.value.ok_or_else(missing)?;
+    let response = remote.client.get_with(&key, &options).await?;
+    let client::Value { bytes: value, expires, .. } = response.value.ok_or_else(not_found)?;
     match arguments.output.filter(|path| !is_stdout(path)) {
         None => {
             output::print(&value)?;
@@ -70,8 +70,8 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
         }
         Some(path) => {
             let mut file = OutputFile::open(&path, 0o666).map_err(CliError::Failed)?;
-            let written = file.write(&value).and_then(|()| file.commit(true));
-            written.map_err(|error| {
+            let result = file.write(&value).and_then(|()| file.commit(true));
+            result.map_err(|error| {
                 CliError::Failed(format!("{} cannot be written: {error}", path.display()))
             })?;
         }
@@ -79,29 +79,29 @@ pub(crate) async fn run(arguments: Get) -> Result<(), CliError> {
     if let Some(expires) = expires.filter(|_| Screen::stdout().is_terminal) {
         output::print_stderr(&format!("{key} expires at {}", sanitize(&expires)));
     }
-    if got.siblings > 1 {
+    if response.siblings > 1 {
         output::print_stderr(&format!(
             "{key} has {} siblings, this is the latest; see all with: mangrove get --siblings {key}",
-            got.siblings
+            response.siblings
         ));
     }
     Ok(())
 }
 
-fn text(screen: Screen, all: &SiblingsView) -> String {
-    let rows = all.siblings.iter().map(cells).collect();
+fn render_siblings(screen: Screen, view: &SiblingsView) -> String {
+    let rows = view.siblings.iter().map(sibling_cells).collect();
     let mut text = screen.table(&["written", "bytes", "expires", "content type", "dot", "value"], rows);
-    if let Some(context) = &all.context {
+    if let Some(context) = &view.context {
         text.push_str(&format!(
             "\nto replace all of them: mangrove put {} VALUE --context {}\n",
-            all.key,
+            view.key,
             sanitize(context)
         ));
     }
     text
 }
 
-fn cells(sibling: &SiblingRow) -> Vec<TableCell> {
+fn sibling_cells(sibling: &SiblingRow) -> Vec<TableCell> {
     let texts = [
         sibling.time.as_deref().unwrap_or("?").to_owned(),
         format_bytes(sibling.bytes),
@@ -130,10 +130,10 @@ struct SiblingsView {
 
 impl SiblingsView {
     /// `None` where there is no value.
-    fn new(key: &Key, all: Siblings) -> Option<Self> {
-        let siblings: Vec<SiblingRow> = all.siblings.into_iter().map(SiblingRow::new).collect();
-        let there = !siblings.is_empty();
-        there.then(|| Self { key: key.to_percent(), context: all.context, siblings })
+    fn new(key: &Key, response: Siblings) -> Option<Self> {
+        let siblings: Vec<SiblingRow> = response.siblings.into_iter().map(SiblingRow::new).collect();
+        let has_value = !siblings.is_empty();
+        has_value.then(|| Self { key: key.to_percent(), context: response.context, siblings })
     }
 }
 
@@ -155,22 +155,22 @@ struct SiblingRow {
 }
 
 impl SiblingRow {
-    fn new(one: Sibling) -> Self {
+    fn new(sibling: Sibling) -> Self {
         Self {
-            value: STANDARD.encode(&one.value),
-            bytes: one.value.len() as u64,
-            excerpt: excerpt(&one.value),
-            content_type: one.content_type,
-            etag: one.etag,
-            dot: one.dot,
-            time: one.time,
-            expires: one.expires,
+            value: STANDARD.encode(&sibling.value),
+            bytes: sibling.value.len() as u64,
+            excerpt: text_excerpt(&sibling.value),
+            content_type: sibling.content_type,
+            etag: sibling.etag,
+            dot: sibling.dot,
+            time: sibling.time,
+            expires: sibling.expires,
         }
     }
 }
 
 /// The start of a value that is text.
-fn excerpt(value: &[u8]) -> String {
+fn text_excerpt(value: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(value) else { return "(no text)".to_owned() };
     let start: String = text.chars().take(EXCERPT_CHARS).collect();
     escape(start.as_bytes()) + if start.len() < text.len() { "…" } else { "" }
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn concurrent_values_are_a_table_and_the_way_to_replace_them() {
+    fn renders_siblings_with_replace_command() {
         let sibling = |dot: &str, value: &[u8], expires: Option<&str>| {
             SiblingRow::new(client::Sibling {
                 value: value.to_vec().into(),
@@ -192,7 +192,7 @@ mod tests {
                 expires: expires.map(str::to_owned),
             })
         };
-        let all = SiblingsView {
+        let view = SiblingsView {
             key: "a/b".into(),
             context: Some("token".into()),
             siblings: vec![
@@ -204,7 +204,7 @@ mod tests {
                 ),
             ],
         };
-        insta::assert_snapshot!(text(Screen::PLAIN, &all), @r"
+        insta::assert_snapshot!(render_siblings(Screen::PLAIN, &view), @r"
         written                   bytes  expires                   content type  dot  value
         2026-01-02T03:04:05.678Z  6 B    never                     text/plain    2-b  second
         2026-01-02T03:04:05.678Z  41 B   2026-01-02T04:00:00.000Z  text/plain    1-a  first\x1b[2J, and more than fits in…

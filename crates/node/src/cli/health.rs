@@ -6,13 +6,13 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output;
 
 /// Exit with 0 when the node is ready and with 1 when it is not
 #[derive(Debug, Args)]
-pub(crate) struct Health {
+pub(crate) struct HealthArgs {
     /// How long to wait for an answer
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = humantime::parse_duration)]
     timeout: Duration,
@@ -22,7 +22,7 @@ pub(crate) struct Health {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 #[derive(Serialize)]
@@ -32,13 +32,13 @@ struct HealthView {
     reason: Option<String>,
 }
 
-pub(crate) async fn run(arguments: Health) -> Result<(), CliError> {
-    let ready = arguments.endpoints.connect_within(arguments.timeout)?.ready().await;
+pub(crate) async fn run(arguments: HealthArgs) -> Result<(), CliError> {
+    let readiness = arguments.endpoints.connect_with_timeout(arguments.timeout)?.ensure_ready().await;
     if arguments.json {
-        let reason = ready.as_ref().err().and_then(CliError::message);
-        output::print_json(&HealthView { ready: ready.is_ok(), reason })?;
-        return ready;
+        let reason = readiness.as_ref().err().and_then(CliError::message);
+        output::print_json(&HealthView { ready: readiness.is_ok(), reason })?;
+        return readiness;
     }
-    ready?;
+    readiness?;
     output::print("ready\n")
 }

@@ -1,7 +1,7 @@
 //! `mangrove import`: takes back an export, or has every readable file under a folder become a key.
 
-mod back;
-mod walk;
+mod from_directory;
+mod from_export;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -17,31 +17,31 @@ use futures_util::StreamExt;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
-pub(crate) use self::back::{Run, Way};
-use self::walk::{Found, Outcome, PutError, Target, ToWrite};
-use super::endpoint::{Endpoints, Remote};
+use self::from_directory::{DirectoryScan, FileOutcome, ImportTarget, PutError, SourceFile};
+pub(crate) use self::from_export::{ImportJob, ImportMode};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::keys;
 use super::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
 
 /// How many failures are shown one by one.
-const FAILURES_SHOWN: usize = 10;
+const FAILURES_LISTED_MAX: usize = 10;
 
 /// After this many failures in a row nothing more is tried: the cluster is gone, not the files.
-const FAILURES_IN_A_ROW_MAX: usize = 20;
+const CONSECUTIVE_FAILURES_MAX: usize = 20;
 
 /// Write back an export, or all readable files of a folder with their paths as keys
 ///
 /// Values that exist already are not written again, so you can repeat an import. An export replaces no newer values and brings
 /// back no deleted ones, unless you say --restore or --bring-back. Exit code 3: some files were left out.
 #[derive(Debug, Args)]
-pub(crate) struct Import {
+pub(crate) struct ImportArgs {
     /// An export, or - for stdin
     #[arg(value_name = "FILE", required_unless_present = "dir", conflicts_with_all = ["dir", "jobs"])]
     file: Option<PathBuf>,
 
     #[command(flatten)]
-    back: back::Back,
+    back: from_export::ExportImportArgs,
 
     /// A folder, instead of an export
     #[arg(long, value_name = "DIR")]
@@ -60,25 +60,25 @@ pub(crate) struct Import {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Import) -> Result<(), CliError> {
-    let prefix = keys::prefix(&arguments.prefix)?;
+pub(crate) async fn run(arguments: ImportArgs) -> Result<(), CliError> {
+    let prefix = keys::parse_prefix(&arguments.prefix)?;
     if let Some(file) = &arguments.file {
-        return back::run(file, &prefix, &arguments.back, arguments.json, &arguments.endpoints).await;
+        return from_export::run(file, &prefix, &arguments.back, arguments.json, &arguments.endpoints).await;
     }
     let remote = arguments.endpoints.connect()?;
-    let found = walk::walk(&arguments.dir.unwrap_or_default(), &prefix)?;
-    back::answers(&remote.client).await?;
-    let summary = import(&remote, found, usize::from(arguments.jobs)).await;
+    let scan = from_directory::scan_directory(&arguments.dir.unwrap_or_default(), &prefix)?;
+    from_export::wait_until_reachable(&remote.client).await?;
+    let summary = import_files(&remote, scan, usize::from(arguments.jobs)).await;
     if arguments.json {
-        output::print_json(&summary.view())?;
+        output::print_json(&summary.to_view())?;
     } else {
-        output::print(summary.text(Screen::stdout()))?;
+        output::print(summary.render(Screen::stdout()))?;
     }
     match summary.failed.len() {
-        0 => told(&summary.skipped, "file was", "files were"),
+        0 => fail_if_skipped(&summary.skipped, "file was", "files were"),
         count => {
             Err(CliError::Failed(format!("{count} of the files were not written; run the same import again")))
         }
@@ -86,156 +86,171 @@ pub(crate) async fn run(arguments: Import) -> Result<(), CliError> {
 }
 
 /// Writes all that was found, `jobs` files at a time.
-async fn import(target: &impl Target, found: Found, jobs: usize) -> Summary {
-    let (started, mut left) = (Instant::now(), found.files.len());
-    let mut summary = Summary { skipped: found.skipped, ..Summary::default() };
+async fn import_files(
+    target: &impl ImportTarget,
+    scan: DirectoryScan,
+    jobs: usize,
+) -> DirectoryImportSummary {
+    let (started, mut remaining) = (Instant::now(), scan.files.len());
+    let mut summary = DirectoryImportSummary { skipped: scan.skipped, ..DirectoryImportSummary::default() };
     let mut progress =
-        FileProgress::new(found.files.len() as u64, found.files.iter().map(|file| file.bytes).sum());
-    let mut outcomes = futures_util::stream::iter(found.files)
-        .map(|file| async move { (walk::write(target, &file).await, file) })
+        FileProgress::new(scan.files.len() as u64, scan.files.iter().map(|file| file.bytes).sum());
+    let mut outcomes = futures_util::stream::iter(scan.files)
+        .map(|file| async move { (from_directory::import_file(target, &file).await, file) })
         .buffer_unordered(jobs);
-    let mut failures_in_a_row = 0;
+    let mut consecutive_failures = 0;
     while let Some((outcome, file)) = outcomes.next().await {
-        progress.step(file.bytes);
-        left -= 1;
-        failures_in_a_row = if matches!(outcome, Outcome::Failed(_)) { failures_in_a_row + 1 } else { 0 };
-        summary.add(file, outcome);
-        if failures_in_a_row >= FAILURES_IN_A_ROW_MAX {
-            summary.left = left;
+        progress.advance(file.bytes);
+        remaining -= 1;
+        consecutive_failures =
+            if matches!(outcome, FileOutcome::Failed(_)) { consecutive_failures + 1 } else { 0 };
+        summary.record(file, outcome);
+        if consecutive_failures >= CONSECUTIVE_FAILURES_MAX {
+            summary.not_attempted = remaining;
             break;
         }
     }
     progress.finish();
-    summary.skipped.sort_by(|one, other| one.path.cmp(&other.path));
-    summary.took = started.elapsed();
+    summary.skipped.sort_by(|a, b| a.path.cmp(&b.path));
+    summary.elapsed = started.elapsed();
     summary
 }
 
 /// What an import did.
 #[derive(Debug, Default)]
-struct Summary {
+struct DirectoryImportSummary {
     /// Files whose content the cluster has under their keys now.
     files: u64,
     /// Those of them that it had before.
-    there: u64,
+    unchanged: u64,
     bytes: u64,
-    took: Duration,
-    skipped: Vec<Skipped>,
+    elapsed: Duration,
+    skipped: Vec<SkippedPath>,
     failed: Vec<(PathBuf, String)>,
     /// Files that were left because too many in a row had failed.
-    left: usize,
+    not_attempted: usize,
 }
 
 /// The whole of `import --json`.
 #[derive(Debug, Serialize)]
-struct SummaryView {
+struct DirectoryImportView {
     files: u64,
     there: u64,
     bytes: u64,
     seconds: f64,
-    skipped: Vec<SkippedView>,
-    failed: Vec<FailedView>,
+    skipped: Vec<SkippedPathView>,
+    failed: Vec<FailedFileView>,
     given_up: bool,
     left: usize,
 }
 
 #[derive(Debug, Serialize)]
-struct FailedView {
+struct FailedFileView {
     path: String,
     error: String,
 }
 
-impl Summary {
-    fn add(&mut self, file: ToWrite, outcome: Outcome) {
+impl DirectoryImportSummary {
+    fn record(&mut self, file: SourceFile, outcome: FileOutcome) {
         match outcome {
-            Outcome::Written(bytes) => {
+            FileOutcome::Written(bytes) => {
                 self.files += 1;
                 self.bytes += bytes;
             }
-            Outcome::There(bytes) => {
+            FileOutcome::Unchanged(bytes) => {
                 self.files += 1;
-                self.there += 1;
+                self.unchanged += 1;
                 self.bytes += bytes;
             }
-            Outcome::Skipped(reason) => self.skipped.push(Skipped { path: file.path, reason }),
-            Outcome::Failed(why) => self.failed.push((file.path, why)),
+            FileOutcome::Skipped(reason) => self.skipped.push(SkippedPath { path: file.path, reason }),
+            FileOutcome::Failed(message) => self.failed.push((file.path, message)),
         }
     }
 
-    fn view(&self) -> SummaryView {
-        let failed = self
-            .failed
-            .iter()
-            .map(|(path, error)| FailedView { path: walk::shown(path), error: error.clone() });
-        SummaryView {
+    fn to_view(&self) -> DirectoryImportView {
+        let failed = self.failed.iter().map(|(path, error)| FailedFileView {
+            path: from_directory::display_path(path),
+            error: error.clone(),
+        });
+        DirectoryImportView {
             files: self.files,
-            there: self.there,
+            there: self.unchanged,
             bytes: self.bytes,
-            seconds: self.took.as_secs_f64(),
-            skipped: self.skipped.iter().map(Skipped::view).collect(),
+            seconds: self.elapsed.as_secs_f64(),
+            skipped: self.skipped.iter().map(SkippedPath::to_view).collect(),
             failed: failed.collect(),
-            given_up: self.left > 0,
-            left: self.left,
+            given_up: self.not_attempted > 0,
+            left: self.not_attempted,
         }
     }
 
-    fn text(&self, screen: Screen) -> String {
-        let there = there(self.there);
+    fn render(&self, screen: Screen) -> String {
+        let unchanged_suffix = unchanged_note(self.unchanged);
         let line = format!(
-            "imported {}, {}, in {:.1} s{there}",
+            "imported {}, {}, in {:.1} s{unchanged_suffix}",
             pluralize(self.files, "file", "files"),
             format_bytes(self.bytes),
-            self.took.as_secs_f64()
+            self.elapsed.as_secs_f64()
         );
         let mut text = format!("{}\n", screen.paint(Colour::Green, &line));
         if !self.skipped.is_empty() {
-            text.push_str(&format!("skipped {}:\n{}", self.skipped.len(), table(screen, &self.skipped)));
+            text.push_str(&format!(
+                "skipped {}:\n{}",
+                self.skipped.len(),
+                skipped_table(screen, &self.skipped)
+            ));
         }
-        for (path, why) in self.failed.iter().take(FAILURES_SHOWN) {
-            let line = format!("not written: {}: {}", walk::shown(path), output::sanitize(why));
+        for (path, message) in self.failed.iter().take(FAILURES_LISTED_MAX) {
+            let line =
+                format!("not written: {}: {}", from_directory::display_path(path), output::sanitize(message));
             text.push_str(&format!("{}\n", screen.paint(Colour::Red, &line)));
         }
-        if let Some(more) = self.failed.len().checked_sub(FAILURES_SHOWN).filter(|more| *more > 0) {
-            text.push_str(&format!("and {more} more were not written\n"));
+        if let Some(omitted) =
+            self.failed.len().checked_sub(FAILURES_LISTED_MAX).filter(|omitted| *omitted > 0)
+        {
+            text.push_str(&format!("and {omitted} more were not written\n"));
         }
-        if self.left > 0 {
-            text.push_str(&format!("gave up: too many in a row failed; {} more were left\n", self.left));
+        if self.not_attempted > 0 {
+            text.push_str(&format!(
+                "gave up: too many in a row failed; {} more were left\n",
+                self.not_attempted
+            ));
         }
         text
     }
 }
 
-impl Target for Remote {
-    async fn put(&self, file: &ToWrite, value: Bytes, content_type: &str) -> Result<(), PutError> {
+impl ImportTarget for RemoteClient {
+    async fn put(&self, file: &SourceFile, value: Bytes, content_type: &str) -> Result<(), PutError> {
         let options = PutOptions { content_type: Some(content_type.to_owned()), ..PutOptions::default() };
         match self.client.put_with(&file.key, value, &options).await {
             Ok(_) => Ok(()),
             Err(Error::Problem(problem)) if problem.status == 413 => Err(PutError::TooLarge),
-            Err(error) if is_retryable(&error) => Err(PutError::NotNow(error_message(error, true))),
+            Err(error) if is_retryable(&error) => Err(PutError::Retryable(error_message(error, true))),
             Err(error) => Err(PutError::Failed(error_message(error, true))),
         }
     }
 
-    async fn has(&self, file: &ToWrite, value: &Bytes, content_type: &str) -> bool {
+    async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool {
         // Where that cannot be told a write says why.
-        let Ok(headed) = self.client.head(&file.key).await else { return false };
-        let alike = headed.head.is_some_and(|head| {
+        let Ok(response) = self.client.head(&file.key).await else { return false };
+        let metadata_matches = response.head.is_some_and(|head| {
             head.size == value.len() as u64 && head.content_type == content_type && head.expires.is_none()
         });
-        if !alike || headed.siblings > 1 {
+        if !metadata_matches || response.siblings > 1 {
             return false;
         }
-        let there = self.client.get(&file.key).await.ok().and_then(|read| read.value);
-        there.is_some_and(|there| there.bytes == *value)
+        let existing = self.client.get(&file.key).await.ok().and_then(|response| response.value);
+        existing.is_some_and(|existing| existing.bytes == *value)
     }
 }
 
 // A small guess at what a file is, by the end of its name; what is not known is octets.
 
 /// The content type for a file of this name.
-pub(crate) fn content_type(path: &Path) -> &'static str {
-    let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
-    match ending.to_ascii_lowercase().as_str() {
+pub(crate) fn guess_content_type(path: &Path) -> &'static str {
+    let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
+    match extension.to_ascii_lowercase().as_str() {
         "txt" | "conf" | "cfg" | "ini" | "log" | "list" | "rules" | "sh" | "env" => {
             "text/plain; charset=utf-8"
         }
@@ -265,31 +280,31 @@ pub(crate) fn content_type(path: &Path) -> &'static str {
 // How far an import is: a bar where a person watches, a line now and then where output is piped.
 
 /// Between two lines where output is piped.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shown on stderr, so that stdout holds the result alone.
 struct FileProgress {
     bar: Option<ProgressBar>,
-    files: u64,
-    done: u64,
-    last_line: Instant,
+    total_files: u64,
+    completed: u64,
+    last_printed: Instant,
 }
 
 impl FileProgress {
     fn new(files: u64, bytes: u64) -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| bar(bytes));
-        Self { bar, files, done: 0, last_line: Instant::now() }
+        let bar = std::io::stderr().is_terminal().then(|| progress_bar(bytes));
+        Self { bar, total_files: files, completed: 0, last_printed: Instant::now() }
     }
 
     /// One more file is dealt with; it was found with this size.
-    fn step(&mut self, bytes: u64) {
-        self.done += 1;
+    fn advance(&mut self, bytes: u64) {
+        self.completed += 1;
         if let Some(bar) = &self.bar {
             bar.inc(bytes);
-            bar.set_message(format!("{} of {} files", self.done, self.files));
-        } else if self.last_line.elapsed() >= LINE_EVERY {
-            self.last_line = Instant::now();
-            output::print_stderr(&format!("{} of {} files", self.done, self.files));
+            bar.set_message(format!("{} of {} files", self.completed, self.total_files));
+        } else if self.last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
+            self.last_printed = Instant::now();
+            output::print_stderr(&format!("{} of {} files", self.completed, self.total_files));
         }
     }
 
@@ -300,7 +315,7 @@ impl FileProgress {
     }
 }
 
-fn bar(bytes: u64) -> ProgressBar {
+fn progress_bar(bytes: u64) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(bytes), ProgressDrawTarget::stderr());
     let template = "{wide_bar} {msg}  {bytes}/{total_bytes}  {bytes_per_sec}  {eta} left";
     if let Ok(style) = ProgressStyle::with_template(template) {
@@ -312,47 +327,47 @@ fn bar(bytes: u64) -> ProgressBar {
 // What was left out on the way from a folder or into one, and why.
 
 /// How many paths are shown for each reason; `--json` has them all.
-const SHOWN_EACH: usize = 5;
+const PATHS_PER_REASON_MAX: usize = 5;
 
 /// A path, or a key, that was left out.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Skipped {
+pub(crate) struct SkippedPath {
     pub(crate) path: PathBuf,
-    pub(crate) reason: Reason,
+    pub(crate) reason: SkipReason,
 }
 
 /// Ends a command that has said what it left out: the exit code says so, too.
-pub(crate) fn told(left: &[Skipped], one: &str, several: &str) -> Result<(), CliError> {
-    match left.len() as u64 {
+pub(crate) fn fail_if_skipped(skipped: &[SkippedPath], singular: &str, plural: &str) -> Result<(), CliError> {
+    match skipped.len() as u64 {
         0 => Ok(()),
         count => Err(CliError::Partial(format!(
             "{} left out, for the reasons given",
-            pluralize(count, one, several)
+            pluralize(count, singular, plural)
         ))),
     }
 }
 
 /// How many files or keys had their content before, behind how many have it now; nothing where none had.
-pub(crate) fn there(count: u64) -> String {
+pub(crate) fn unchanged_note(count: u64) -> String {
     if count == 0 { String::new() } else { format!("; {count} of them were there already") }
 }
 
 /// Why it was left out. None of these keeps back what comes behind it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reason {
+pub(crate) enum SkipReason {
     Symlink,
-    NotRegular,
+    NotRegularFile,
     KeyTooLong,
     TooLarge,
     Unreadable(String),
-    NoPath,
+    InvalidPath,
     NameTooLong,
-    InTheWay,
-    Taken,
+    PathBlocked,
+    NameCollision,
 }
 
-impl Reason {
-    pub(crate) fn unreadable(error: &io::Error) -> Self {
+impl SkipReason {
+    pub(crate) fn from_io_error(error: &io::Error) -> Self {
         Self::Unreadable(match error.kind() {
             io::ErrorKind::PermissionDenied => "permission denied".to_owned(),
             io::ErrorKind::NotFound => "it was removed meanwhile".to_owned(),
@@ -360,51 +375,51 @@ impl Reason {
         })
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         match self {
             Self::Symlink => "a symbolic link".to_owned(),
-            Self::NotRegular => "not a regular file".to_owned(),
+            Self::NotRegularFile => "not a regular file".to_owned(),
             Self::KeyTooLong => "its key would be longer than 1,024 bytes".to_owned(),
             Self::TooLarge => {
                 "larger than the node takes (--value-bytes-max, 1 MiB unless it was changed)".to_owned()
             }
-            Self::Unreadable(why) => format!("unreadable: {}", sanitize(why)),
-            Self::NoPath => "what follows the prefix is no path in a folder".to_owned(),
+            Self::Unreadable(message) => format!("unreadable: {}", sanitize(message)),
+            Self::InvalidPath => "what follows the prefix is no path in a folder".to_owned(),
             Self::NameTooLong => "its name is longer than a file's may be".to_owned(),
-            Self::InTheWay => "a folder, a link or another key's file is in its way".to_owned(),
-            Self::Taken => "another key has the file of that name".to_owned(),
+            Self::PathBlocked => "a folder, a link or another key's file is in its way".to_owned(),
+            Self::NameCollision => "another key has the file of that name".to_owned(),
         }
     }
 }
 
 /// A path for programs.
 #[derive(Debug, Serialize)]
-pub(crate) struct SkippedView {
+pub(crate) struct SkippedPathView {
     path: String,
     reason: String,
 }
 
-impl Skipped {
-    pub(crate) fn view(&self) -> SkippedView {
-        SkippedView { path: walk::shown(&self.path), reason: self.reason.text() }
+impl SkippedPath {
+    pub(crate) fn to_view(&self) -> SkippedPathView {
+        SkippedPathView { path: from_directory::display_path(&self.path), reason: self.reason.describe() }
     }
 }
 
 /// A table: for each reason how many, and some of the paths. Empty where nothing was left out.
-pub(crate) fn table(screen: Screen, skipped: &[Skipped]) -> String {
-    let mut by_reason: BTreeMap<&Reason, Vec<&Skipped>> = BTreeMap::new();
-    for one in skipped {
-        by_reason.entry(&one.reason).or_default().push(one);
+pub(crate) fn skipped_table(screen: Screen, skipped: &[SkippedPath]) -> String {
+    let mut by_reason: BTreeMap<&SkipReason, Vec<&SkippedPath>> = BTreeMap::new();
+    for item in skipped {
+        by_reason.entry(&item.reason).or_default().push(item);
     }
     let mut rows = Vec::new();
     for (reason, paths) in by_reason {
-        for (index, one) in paths.iter().take(SHOWN_EACH).enumerate() {
+        for (index, item) in paths.iter().take(PATHS_PER_REASON_MAX).enumerate() {
             let count = if index == 0 { paths.len().to_string() } else { String::new() };
-            let text = if index == 0 { reason.text() } else { String::new() };
-            rows.push(vec![count, text, walk::shown(&one.path)]);
+            let text = if index == 0 { reason.describe() } else { String::new() };
+            rows.push(vec![count, text, from_directory::display_path(&item.path)]);
         }
-        if let Some(more) = paths.len().checked_sub(SHOWN_EACH).filter(|more| *more > 0) {
-            rows.push(vec![String::new(), String::new(), format!("and {more} more")]);
+        if let Some(omitted) = paths.len().checked_sub(PATHS_PER_REASON_MAX).filter(|omitted| *omitted > 0) {
+            rows.push(vec![String::new(), String::new(), format!("and {omitted} more")]);
         }
     }
     if rows.is_empty() {
@@ -427,20 +442,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_tell_what_they_can() {
-        assert_eq!(content_type(Path::new("a/b.JSON")), "application/json");
-        assert_eq!(content_type(Path::new("a/hosts")), "application/octet-stream");
-        assert_eq!(content_type(Path::new(".toml")), "application/octet-stream");
+    fn guesses_content_type_from_extension() {
+        assert_eq!(guess_content_type(Path::new("a/b.JSON")), "application/json");
+        assert_eq!(guess_content_type(Path::new("a/hosts")), "application/octet-stream");
+        assert_eq!(guess_content_type(Path::new(".toml")), "application/octet-stream");
     }
 
     #[test]
-    fn reasons_are_grouped_and_long_lists_cut() {
-        let mut skipped: Vec<Skipped> = (0..7)
-            .map(|index| Skipped { path: format!("/etc/link{index}").into(), reason: Reason::Symlink })
+    fn groups_skipped_paths_by_reason_and_truncates() {
+        let mut skipped: Vec<SkippedPath> = (0..7)
+            .map(|index| SkippedPath {
+                path: format!("/etc/link{index}").into(),
+                reason: SkipReason::Symlink,
+            })
             .collect();
-        let denied = Reason::unreadable(&io::ErrorKind::PermissionDenied.into());
-        skipped.push(Skipped { path: "/etc/shadow".into(), reason: denied });
-        insta::assert_snapshot!(table(Screen::PLAIN, &skipped), @r"
+        let denied = SkipReason::from_io_error(&io::ErrorKind::PermissionDenied.into());
+        skipped.push(SkippedPath { path: "/etc/shadow".into(), reason: denied });
+        insta::assert_snapshot!(skipped_table(Screen::PLAIN, &skipped), @r"
         skipped  why                            path
         7        a symbolic link                /etc/link0
                                                 /etc/link1
@@ -450,13 +468,13 @@ mod tests {
                                                 and 2 more
         1        unreadable: permission denied  /etc/shadow
         ");
-        assert_eq!(table(Screen::PLAIN, &[]), "");
+        assert_eq!(skipped_table(Screen::PLAIN, &[]), "");
     }
 
     // An import against a node that is not one: it keeps what it is sent.
 
     /// The raw path and the content type of what was put, and its bytes.
-    type Kept = Arc<Mutex<BTreeMap<String, (String, Bytes)>>>;
+    type ReceivedPuts = Arc<Mutex<BTreeMap<String, (String, Bytes)>>>;
 
     fn problem(status: StatusCode, slug: &str, detail: &str) -> Response {
         let document = serde_json::json!({
@@ -465,7 +483,12 @@ mod tests {
         (status, [(header::CONTENT_TYPE, "application/problem+json")], document.to_string()).into_response()
     }
 
-    async fn keep(State(kept): State<Kept>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
+    async fn handle_put(
+        State(received): State<ReceivedPuts>,
+        uri: Uri,
+        headers: HeaderMap,
+        body: Bytes,
+    ) -> Response {
         if body.len() > 100 {
             return problem(StatusCode::PAYLOAD_TOO_LARGE, "value-too-large", "too large");
         }
@@ -473,44 +496,44 @@ mod tests {
             return problem(StatusCode::CONFLICT, "too-many-siblings", "resolve them first");
         }
         let content_type = headers.get(header::CONTENT_TYPE).unwrap().to_str().unwrap().to_owned();
-        let mut kept = kept.lock().unwrap();
-        if body.starts_with(b"later") && !kept.contains_key("asked") {
-            kept.insert("asked".to_owned(), Default::default());
+        let mut received = received.lock().unwrap();
+        if body.starts_with(b"later") && !received.contains_key("asked") {
+            received.insert("asked".to_owned(), Default::default());
             return problem(StatusCode::SERVICE_UNAVAILABLE, "not-ready", "not joined yet");
         }
-        kept.insert(uri.path().to_owned(), (content_type, body));
+        received.insert(uri.path().to_owned(), (content_type, body));
         (StatusCode::CREATED, [("mangrove-siblings", "1"), ("etag", "\"e\"")]).into_response()
     }
 
-    async fn fake_node() -> (Remote, Kept) {
-        let kept = Kept::default();
-        let app = Router::new().route("/v1/kv/{*key}", put(keep)).with_state(Arc::clone(&kept));
+    async fn fake_node() -> (RemoteClient, ReceivedPuts) {
+        let received = ReceivedPuts::default();
+        let app = Router::new().route("/v1/kv/{*key}", put(handle_put)).with_state(Arc::clone(&received));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move { axum::serve(listener, app).await });
-        (Remote::to(&address, Duration::from_secs(10)).unwrap(), kept)
+        (RemoteClient::anonymous(&address, Duration::from_secs(10)).unwrap(), received)
     }
 
-    async fn imported(remote: &Remote, files: &[(&str, &[u8])]) -> Summary {
-        let home = tempfile::tempdir().unwrap();
+    async fn run_import(remote: &RemoteClient, files: &[(&str, &[u8])]) -> DirectoryImportSummary {
+        let temp_dir = tempfile::tempdir().unwrap();
         for (name, value) in files {
-            let path = home.path().join(name);
+            let path = temp_dir.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, value).unwrap();
         }
-        import(remote, walk::walk(home.path(), b"p/").unwrap(), 4).await
+        import_files(remote, from_directory::scan_directory(temp_dir.path(), b"p/").unwrap(), 4).await
     }
 
     #[tokio::test]
-    async fn files_arrive_whole_under_their_keys() {
-        let (remote, kept) = fake_node().await;
+    async fn imports_files_under_their_keys() {
+        let (remote, received) = fake_node().await;
         let files: [(&str, &[u8]); 4] =
             [("a b.json", b"{}"), ("deep/er/c%d", b"\x00\xff"), ("empty", b""), ("busy", b"later")];
-        let summary = imported(&remote, &files).await;
+        let summary = run_import(&remote, &files).await;
         assert_eq!((summary.files, summary.bytes), (4, 9));
         assert!(summary.skipped.is_empty() && summary.failed.is_empty());
-        let mut kept = kept.lock().unwrap();
-        assert!(kept.remove("asked").is_some());
+        let mut received = received.lock().unwrap();
+        assert!(received.remove("asked").is_some());
         let octets = "application/octet-stream".to_owned();
         let expected = BTreeMap::from([
             ("/v1/kv/p/a%20b.json".to_owned(), ("application/json".to_owned(), Bytes::from("{}"))),
@@ -518,33 +541,37 @@ mod tests {
             ("/v1/kv/p/deep/er/c%25d".to_owned(), (octets.clone(), Bytes::from_static(b"\x00\xff"))),
             ("/v1/kv/p/empty".to_owned(), (octets, Bytes::new())),
         ]);
-        assert_eq!(*kept, expected);
+        assert_eq!(*received, expected);
     }
 
     #[tokio::test]
-    async fn too_large_is_skipped_and_refused_fails() {
+    async fn skips_oversized_files_and_reports_rejected_ones() {
         let (remote, _) = fake_node().await;
-        let summary = imported(&remote, &[("large", &[b'x'; 101]), ("no", b"refused"), ("yes", b"1")]).await;
+        let summary =
+            run_import(&remote, &[("large", &[b'x'; 101]), ("no", b"refused"), ("yes", b"1")]).await;
         assert_eq!(summary.files, 1);
-        assert_eq!(summary.skipped.iter().map(|one| &one.reason).collect::<Vec<_>>(), [&Reason::TooLarge]);
         assert_eq!(
-            summary.failed.iter().map(|(_, why)| why.as_str()).collect::<Vec<_>>(),
+            summary.skipped.iter().map(|item| &item.reason).collect::<Vec<_>>(),
+            [&SkipReason::TooLarge]
+        );
+        assert_eq!(
+            summary.failed.iter().map(|(_, message)| message.as_str()).collect::<Vec<_>>(),
             ["resolve them first"]
         );
     }
 
     #[test]
-    fn the_summary_says_what_was_done_left_out_and_not_written() {
-        let summary = Summary {
+    fn summary_lists_imported_skipped_and_failed_files() {
+        let summary = DirectoryImportSummary {
             files: 2,
             bytes: 2048,
-            took: Duration::from_millis(1_230),
-            skipped: vec![Skipped { path: "/etc/link".into(), reason: Reason::Symlink }],
+            elapsed: Duration::from_millis(1_230),
+            skipped: vec![SkippedPath { path: "/etc/link".into(), reason: SkipReason::Symlink }],
             failed: vec![("/etc/x".into(), "resolve them first".into())],
-            there: 1,
-            left: 3,
+            unchanged: 1,
+            not_attempted: 3,
         };
-        insta::assert_snapshot!(summary.text(Screen::PLAIN), @r"
+        insta::assert_snapshot!(summary.render(Screen::PLAIN), @r"
     imported 2 files, 2.0 KiB, in 1.2 s; 1 of them were there already
     skipped 1:
     skipped  why              path

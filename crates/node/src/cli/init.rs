@@ -12,7 +12,7 @@ use crate::settings::setting;
 
 /// Write a settings file for serve, with every setting explained
 #[derive(Debug, Args)]
-pub(crate) struct Init {
+pub(crate) struct InitArgs {
     /// The file to write; - is stdout
     #[arg(value_name = "FILE", default_value = "mangrove.toml", value_hint = ValueHint::FilePath)]
     file: PathBuf,
@@ -22,12 +22,12 @@ pub(crate) struct Init {
     force: bool,
 }
 
-pub(crate) fn run(arguments: &Init) -> Result<(), CliError> {
+pub(crate) fn run(arguments: &InitArgs) -> Result<(), CliError> {
     let path = &arguments.file;
     if is_stdout(path) {
-        return output::print(setting::commented_file());
+        return output::print(setting::sample_file());
     }
-    write(path, arguments.force)?;
+    write_sample_file(path, arguments.force)?;
     output::print_stderr(&format!(
         "wrote {path}; start a node with it: mangrove serve --config {path}",
         path = path.display()
@@ -36,8 +36,8 @@ pub(crate) fn run(arguments: &Init) -> Result<(), CliError> {
 }
 
 /// Writes the whole file or none of it.
-fn write(path: &Path, force: bool) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| match error.kind() {
+fn write_sample_file(path: &Path, force: bool) -> Result<(), CliError> {
+    let write_error = |error: std::io::Error| match error.kind() {
         ErrorKind::AlreadyExists => CliError::Refused(format!(
             "{} is there already: name another file, or add --force",
             path.display()
@@ -46,5 +46,5 @@ fn write(path: &Path, force: bool) -> Result<(), CliError> {
     };
     // Readable for the user that the node will run as; it holds no secrets.
     let mut file = OutputFile::open(path, 0o666).map_err(CliError::Refused)?;
-    file.write(setting::commented_file().as_bytes()).and_then(|()| file.commit(force)).map_err(failed)
+    file.write(setting::sample_file().as_bytes()).and_then(|()| file.commit(force)).map_err(write_error)
 }

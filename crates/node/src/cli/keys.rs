@@ -16,12 +16,12 @@ use clap::{Arg, Command, Error};
 use model::Key;
 
 use super::error::CliError;
-use crate::settings::values::nearest;
+use crate::settings::values::closest_match;
 use crate::{access_token, secret};
 
 /// Reads a key.
-pub(crate) fn key(word: &OsStr) -> Result<Key, CliError> {
-    let bytes = decoded(word)?;
+pub(crate) fn parse_key(argument: &OsStr) -> Result<Key, CliError> {
+    let bytes = percent_decode(argument)?;
     let length = bytes.len();
     Key::new(bytes).map_err(|_| {
         CliError::Refused(format!("a key has 1 to {} bytes, but this one has {length}", model::KEY_BYTES_MAX))
@@ -29,16 +29,16 @@ pub(crate) fn key(word: &OsStr) -> Result<Key, CliError> {
 }
 
 /// Reads the start of keys; it may be empty.
-pub(crate) fn prefix(word: &OsStr) -> Result<Vec<u8>, CliError> {
-    decoded(word)
+pub(crate) fn parse_prefix(argument: &OsStr) -> Result<Vec<u8>, CliError> {
+    percent_decode(argument)
 }
 
 /// The bytes as they are shown: percent-encoded, whatever their length.
-pub(crate) fn shown(bytes: &[u8]) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
+pub(crate) fn percent_encode(bytes: &[u8]) -> String {
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/".contains(&byte);
     let mut text = String::with_capacity(bytes.len());
     for byte in bytes {
-        if plain(*byte) {
+        if is_unreserved(*byte) {
             text.push(char::from(*byte));
         } else {
             text.push_str(&format!("%{byte:02X}"));
@@ -47,67 +47,74 @@ pub(crate) fn shown(bytes: &[u8]) -> String {
     text
 }
 
-fn decoded(word: &OsStr) -> Result<Vec<u8>, CliError> {
-    let wrong = || {
+fn percent_decode(argument: &OsStr) -> Result<Vec<u8>, CliError> {
+    let invalid_escape = || {
         CliError::Refused(format!(
             "{} is no key: a '%' must be followed by two hexadecimal digits; a '%' itself is written %25",
-            word.to_string_lossy()
+            argument.to_string_lossy()
         ))
     };
-    let mut bytes = Vec::with_capacity(word.len());
-    let mut rest = word.as_bytes();
-    while let Some((first, others)) = rest.split_first() {
-        rest = others;
+    let mut bytes = Vec::with_capacity(argument.len());
+    let mut rest = argument.as_bytes();
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
         if *first != b'%' {
             bytes.push(*first);
             continue;
         }
-        let ([high, low], others) = rest.split_first_chunk::<2>().ok_or_else(wrong)?;
-        bytes.push(digit(*high).zip(digit(*low)).map(|(high, low)| high * 16 + low).ok_or_else(wrong)?);
-        rest = others;
+        let ([high, low], tail) = rest.split_first_chunk::<2>().ok_or_else(invalid_escape)?;
+        bytes.push(
+            hex_digit(*high)
+                .zip(hex_digit(*low))
+                .map(|(high, low)| high * 16 + low)
+                .ok_or_else(invalid_escape)?,
+        );
+        rest = tail;
     }
     Ok(bytes)
 }
 
-fn digit(letter: u8) -> Option<u8> {
-    char::from(letter).to_digit(16).and_then(|value| u8::try_from(value).ok())
+fn hex_digit(byte: u8) -> Option<u8> {
+    char::from(byte).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
 // Telling a key or a value from an option, and mistakes that give nothing away.
 
 /// Takes any text but what reads as an option, so that no slip of the hand is taken for a key or stored. Behind `--` all is text.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Text;
+pub(crate) struct TextParser;
 
-impl TypedValueParser for Text {
+impl TypedValueParser for TextParser {
     type Value = OsString;
 
-    fn parse_ref(&self, command: &Command, _: Option<&Arg>, word: &OsStr) -> Result<OsString, Error> {
-        match option(word) {
-            Some(name) if !std::env::args_os().any(|word| word == "--") => Err(unknown(command, &name)),
-            _ => Ok(word.to_owned()),
+    fn parse_ref(&self, command: &Command, _: Option<&Arg>, argument: &OsStr) -> Result<OsString, Error> {
+        match option_name(argument) {
+            Some(name) if !std::env::args_os().any(|argument| argument == "--") => {
+                Err(unknown_option_error(command, &name))
+            }
+            _ => Ok(argument.to_owned()),
         }
     }
 }
 
 /// The name of the option that a word reads as: `--name`, `--name=value` or `-n`.
-fn option(word: &OsStr) -> Option<String> {
-    let word = word.to_string_lossy();
-    let name = word.split('=').next()?;
+fn option_name(argument: &OsStr) -> Option<String> {
+    let argument = argument.to_string_lossy();
+    let name = argument.split('=').next()?;
     let letters = name.strip_prefix("--").or(name.strip_prefix('-'))?;
-    let reads_so = letters.starts_with(|first: char| first.is_ascii_alphabetic())
+    let looks_like_option = letters.starts_with(|first: char| first.is_ascii_alphabetic())
         && letters.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    reads_so.then(|| name.to_owned())
+    looks_like_option.then(|| name.to_owned())
 }
 
 /// The error for an option that the command does not have, as the parser itself makes it.
-fn unknown(command: &Command, name: &str) -> Error {
+fn unknown_option_error(command: &Command, name: &str) -> Error {
     let mut error = Error::new(ErrorKind::UnknownArgument).with_cmd(command);
     error.insert(ContextKind::InvalidArg, ContextValue::String(name.to_owned()));
-    if let Some(known) =
-        nearest(name.trim_start_matches('-'), command.get_arguments().filter_map(Arg::get_long))
+    if let Some(suggestion) =
+        closest_match(name.trim_start_matches('-'), command.get_arguments().filter_map(Arg::get_long))
     {
-        error.insert(ContextKind::SuggestedArg, ContextValue::String(format!("--{known}")));
+        error.insert(ContextKind::SuggestedArg, ContextValue::String(format!("--{suggestion}")));
     }
     let tip = format!("to pass '{name}' as a value, use '-- {name}'");
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -117,16 +124,16 @@ fn unknown(command: &Command, name: &str) -> Error {
 
 /// The parser's error without the word that it names, where that may be a value or is a secret. `command` is the one that was
 /// given.
-pub(crate) fn discreet(mut error: Error, command: Option<&OsStr>) -> Error {
-    let is_value = command.is_some_and(|name| name == "put") && error.kind() == ErrorKind::UnknownArgument;
-    let is_proof =
-        |(_, said): (_, &ContextValue)| matches!(said, ContextValue::String(word) if holds_proof(word));
-    if is_value || error.context().any(is_proof) {
+pub(crate) fn redact_parse_error(mut error: Error, command: Option<&OsStr>) -> Error {
+    let may_be_value =
+        command.is_some_and(|name| name == "put") && error.kind() == ErrorKind::UnknownArgument;
+    let is_sensitive = |(_, context_value): (_, &ContextValue)| matches!(context_value, ContextValue::String(text) if contains_credential(text));
+    if may_be_value || error.context().any(is_sensitive) {
         for kind in [ContextKind::InvalidArg, ContextKind::InvalidValue, ContextKind::Suggested] {
             error.remove(kind);
         }
     }
-    if is_value {
+    if may_be_value {
         let tip = "a VALUE of several words goes in quotes; one that reads as an option goes behind --, as in: put -- KEY VALUE";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
@@ -134,15 +141,19 @@ pub(crate) fn discreet(mut error: Error, command: Option<&OsStr>) -> Error {
 }
 
 /// Whether a text has a cluster's secret or an access token in it.
-fn holds_proof(text: &str) -> bool {
+fn contains_credential(text: &str) -> bool {
     secret::contains_secret(text) || access_token::contains_access_token(text)
 }
 
 /// The error for a file that cannot be used, and was named by `what`. Its name is not shown where that is what should stand in it.
-pub(crate) fn unusable(what: &str, path: &Path, why: &str) -> CliError {
+pub(crate) fn file_error(label: &str, path: &Path, reason: &str) -> CliError {
     let name = path.display().to_string();
-    let name = if holds_proof(&name) { "(a secret or token, not the path of a file with it)" } else { &name };
-    CliError::Refused(format!("{what} {name} {why}"))
+    let name = if contains_credential(&name) {
+        "(a secret or token, not the path of a file with it)"
+    } else {
+        &name
+    };
+    CliError::Refused(format!("{label} {name} {reason}"))
 }
 
 #[cfg(test)]
@@ -151,56 +162,58 @@ mod tests {
 
     use super::*;
 
-    fn read(word: &str) -> Result<Vec<u8>, String> {
-        key(OsStr::new(word)).map(|key| key.as_bytes().to_vec()).map_err(|error| error.message().unwrap())
+    fn parse(argument: &str) -> Result<Vec<u8>, String> {
+        parse_key(OsStr::new(argument))
+            .map(|key| key.as_bytes().to_vec())
+            .map_err(|error| error.message().unwrap())
     }
 
     #[test]
-    fn only_the_percent_sign_is_special() {
-        assert_eq!(read("a b/ü?#+").unwrap(), "a b/ü?#+".as_bytes());
-        assert_eq!(read("a%2Fb%00%ff%25").unwrap(), b"a/b\x00\xff%");
+    fn only_percent_sign_is_special() {
+        assert_eq!(parse("a b/ü?#+").unwrap(), "a b/ü?#+".as_bytes());
+        assert_eq!(parse("a%2Fb%00%ff%25").unwrap(), b"a/b\x00\xff%");
     }
 
     #[test]
-    fn what_is_shown_can_be_read_again() {
-        let every: Vec<u8> = (0..=255).collect();
-        assert_eq!(key(OsStr::new(&shown(&every))).unwrap().as_bytes(), every);
+    fn percent_encoding_round_trips() {
+        let all_bytes: Vec<u8> = (0..=255).collect();
+        assert_eq!(parse_key(OsStr::new(&percent_encode(&all_bytes))).unwrap().as_bytes(), all_bytes);
         let raw = OsStr::from_bytes(&[0xff, b'/', 0x01]);
-        assert_eq!(key(raw).unwrap().as_bytes(), [0xff, b'/', 0x01]);
+        assert_eq!(parse_key(raw).unwrap().as_bytes(), [0xff, b'/', 0x01]);
     }
 
     #[test]
-    fn bad_keys_say_why() {
-        assert!(read("100%").unwrap_err().contains("is written %25"));
-        assert!(read("%zz").unwrap_err().contains("two hexadecimal digits"));
-        assert_eq!(read("").unwrap_err(), "a key has 1 to 1024 bytes, but this one has 0");
-        assert!(read(&"k".repeat(1025)).unwrap_err().ends_with("has 1025"));
+    fn invalid_keys_report_reason() {
+        assert!(parse("100%").unwrap_err().contains("is written %25"));
+        assert!(parse("%zz").unwrap_err().contains("two hexadecimal digits"));
+        assert_eq!(parse("").unwrap_err(), "a key has 1 to 1024 bytes, but this one has 0");
+        assert!(parse(&"k".repeat(1025)).unwrap_err().ends_with("has 1025"));
     }
 
     #[derive(Debug, Parser)]
     #[command(name = "put")]
-    struct Line {
+    struct TestCommandLine {
         #[command(flatten)]
-        put: super::super::put::Put,
+        put: super::super::put::PutArgs,
     }
 
-    fn parsed(words: &[&str]) -> Result<super::super::put::Put, Error> {
-        Line::try_parse_from(std::iter::once(&"put").chain(words)).map(|line| line.put)
+    fn parse_put(arguments: &[&str]) -> Result<super::super::put::PutArgs, Error> {
+        TestCommandLine::try_parse_from(std::iter::once(&"put").chain(arguments)).map(|line| line.put)
     }
 
     #[test]
-    fn text_may_begin_with_a_hyphen_and_a_mistyped_option_is_none() {
+    fn accepts_leading_hyphen_but_rejects_mistyped_option() {
         let pem = "-----BEGIN PRIVATE KEY-----\nMC4CAQ==\n-----END PRIVATE KEY-----\n";
         for text in ["-5", "-", "- x", "-1e3", "-a/b", "--- ", pem] {
-            assert!(parsed(&["-5", text, "--json"]).is_ok(), "{text:?}");
-            assert_eq!(option(OsStr::new(text)), None, "{text:?}");
+            assert!(parse_put(&["-5", text, "--json"]).is_ok(), "{text:?}");
+            assert_eq!(option_name(OsStr::new(text)), None, "{text:?}");
         }
-        for (word, name) in
+        for (argument, name) in
             [("--jsn", "--jsn"), ("-x", "-x"), ("--a-b=secret", "--a-b"), ("-Xmx512m", "-Xmx512m")]
         {
-            assert_eq!(option(OsStr::new(word)).as_deref(), Some(name));
+            assert_eq!(option_name(OsStr::new(argument)).as_deref(), Some(name));
         }
-        let error = parsed(&["k", "--jsn"]).unwrap_err().to_string();
+        let error = parse_put(&["k", "--jsn"]).unwrap_err().to_string();
         assert!(
             error.contains("'--jsn' found") && error.contains("'--json'") && error.contains("Usage: put"),
             "{error}"
@@ -208,22 +221,24 @@ mod tests {
     }
 
     #[test]
-    fn what_the_parser_says_of_a_value_does_not_show_it() {
-        for words in [&["k", "my", "pass-word"][..], &["k", "--pass-word"], &["k", "v", "--pass-word"]] {
-            let error = discreet(parsed(words).unwrap_err(), Some(OsStr::new("put"))).to_string();
+    fn parse_errors_redact_values() {
+        for arguments in [&["k", "my", "pass-word"][..], &["k", "--pass-word"], &["k", "v", "--pass-word"]] {
+            let error =
+                redact_parse_error(parse_put(arguments).unwrap_err(), Some(OsStr::new("put"))).to_string();
             assert!(!error.contains("pass-word") && error.contains("goes in quotes"), "{error}");
         }
-        let command = super::super::serve::Serve::augment_args(Command::new("serve"));
-        let token = "mangrove-token-web.AAAA";
-        let error = command.try_get_matches_from(["serve", token]).unwrap_err();
-        let error = discreet(error, Some(OsStr::new("serve"))).to_string();
-        assert!(!error.contains(token) && error.contains("unexpected argument"), "{error}");
+        let command = super::super::serve::ServeArgs::augment_args(Command::new("serve"));
+        let access_token = "mangrove-token-web.AAAA";
+        let error = command.try_get_matches_from(["serve", access_token]).unwrap_err();
+        let error = redact_parse_error(error, Some(OsStr::new("serve"))).to_string();
+        assert!(!error.contains(access_token) && error.contains("unexpected argument"), "{error}");
     }
 
     #[test]
-    fn a_token_in_place_of_a_file_is_not_shown() {
-        let told = |path: &str| unusable("--ca", Path::new(path), "cannot be read: no").message().unwrap();
-        assert_eq!(told("/a"), "--ca /a cannot be read: no");
-        assert!(!told("mangrove-token-web.AAAA").contains("AAAA"));
+    fn redacts_access_token_given_as_file_path() {
+        let message_for =
+            |path: &str| file_error("--ca", Path::new(path), "cannot be read: no").message().unwrap();
+        assert_eq!(message_for("/a"), "--ca /a cannot be read: no");
+        assert!(!message_for("mangrove-token-web.AAAA").contains("AAAA"));
     }
 }

@@ -6,18 +6,18 @@ use clap::Args;
 use client::{Leave as Leaving, LeaveState};
 use command::explain::explain_write;
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, sanitize};
 
 /// Between two looks at a node that is leaving.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Make a node hand over its data and leave the cluster
 ///
 /// It accepts no more writes, and its process ends.
 #[derive(Debug, Args)]
-pub(crate) struct Leave {
+pub(crate) struct LeaveArgs {
     /// The node that leaves: its name or id. Not needed if --endpoint names only that node
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
@@ -35,44 +35,44 @@ pub(crate) struct Leave {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Leave) -> Result<(), CliError> {
-    let remote = find(&arguments).await?;
+pub(crate) async fn run(arguments: LeaveArgs) -> Result<(), CliError> {
+    let remote = select_node(&arguments).await?;
     let view = remote.client.cluster().await?;
     let name = sanitize(&view.node.name);
-    let lost = if arguments.force { lost(&remote).await } else { String::new() };
-    let what = format!("{name} leaves the cluster for ever{lost}");
+    let data_loss = if arguments.force { describe_data_loss(&remote).await } else { String::new() };
+    let prompt = format!("{name} leaves the cluster for ever{data_loss}");
     if arguments.force && arguments.yes {
-        output::print_stderr(&what);
+        output::print_stderr(&prompt);
     }
-    output::confirm(arguments.yes, arguments.force, &what)?;
-    let mut said = String::new();
-    let mut leaving = remote.client.leave(arguments.force).await.map_err(explain_write)?;
-    while leaving.state != LeaveState::Left {
-        let line = told(&leaving);
-        if line != said {
+    output::confirm(arguments.yes, arguments.force, &prompt)?;
+    let mut last_line = String::new();
+    let mut status = remote.client.leave(arguments.force).await.map_err(explain_write)?;
+    while status.state != LeaveState::Left {
+        let line = status_message(&status);
+        if line != last_line {
             output::print_stderr(&line);
-            said = line;
+            last_line = line;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
-        leaving = match remote.client.leave(false).await.map_err(explain_write) {
-            Ok(leaving) => leaving,
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = match remote.client.leave(false).await.map_err(explain_write) {
+            Ok(status) => status,
             // Its last answer was lost with it, or somebody has stopped it.
-            Err(error) => return gone(&remote, &name, error).await,
+            Err(error) => return explain_poll_failure(&remote, &name, error).await,
         };
     }
     if arguments.json {
-        return output::print_json(&leaving);
+        return output::print_json(&status);
     }
-    output::print(format!("{}\n", told(&leaving)))
+    output::print(format!("{}\n", status_message(&status)))
 }
 
 /// What is lost to the others, as a sentence's end. A node that cannot count it may be left all the same.
-async fn lost(remote: &Remote) -> String {
-    let keys = remote.client.leaving().await.ok().and_then(|leaving| leaving.keys_alone);
-    let alone = match keys {
+async fn describe_data_loss(remote: &RemoteClient) -> String {
+    let keys = remote.client.leaving().await.ok().and_then(|status| status.keys_alone);
+    let detail = match keys {
         Some(0) => "as far as it knows, all that it holds is held by others, too".to_owned(),
         Some(keys) => format!(
             "up to {keys} of its keys have values that nobody else is known to hold, and these go into a quarantine file \
@@ -80,16 +80,16 @@ async fn lost(remote: &Remote) -> String {
         ),
         None => "it does not say how many keys nobody else holds".to_owned(),
     };
-    format!(", handing nothing over; {alone}")
+    format!(", handing nothing over; {detail}")
 }
 
 /// Exactly one node: a request that any node may answer would have any node leave.
-async fn find(arguments: &Leave) -> Result<Remote, CliError> {
+async fn select_node(arguments: &LeaveArgs) -> Result<RemoteClient, CliError> {
     if let Some(name) = &arguments.node {
-        return arguments.endpoints.find(name).await;
+        return arguments.endpoints.find_by_name(name).await;
     }
-    let mut all = arguments.endpoints.each()?;
-    match (all.pop(), all.is_empty()) {
+    let mut remotes = arguments.endpoints.connect_each()?;
+    match (remotes.pop(), remotes.is_empty()) {
         (Some(only), true) => Ok(only),
         _ => Err(CliError::Refused(
             "several endpoints are given: say which node is to leave, with --node".into(),
@@ -97,7 +97,7 @@ async fn find(arguments: &Leave) -> Result<Remote, CliError> {
     }
 }
 
-async fn gone(remote: &Remote, name: &str, error: CliError) -> Result<(), CliError> {
+async fn explain_poll_failure(remote: &RemoteClient, name: &str, error: CliError) -> Result<(), CliError> {
     if remote.client.cluster().await.is_ok() {
         return Err(error);
     }
@@ -106,10 +106,10 @@ async fn gone(remote: &Remote, name: &str, error: CliError) -> Result<(), CliErr
     )))
 }
 
-fn told(leaving: &Leaving) -> String {
-    let alone = leaving.keys_alone.filter(|keys| *keys > 0);
-    let alone = alone.map_or_else(String::new, |keys| {
+fn status_message(status: &Leaving) -> String {
+    let unreplicated = status.keys_alone.filter(|keys| *keys > 0);
+    let note = unreplicated.map_or_else(String::new, |keys| {
         format!(" Up to {keys} of its keys have values that nobody else is known to hold.")
     });
-    sanitize(&format!("{}{alone}", leaving.detail))
+    sanitize(&format!("{}{note}", status.detail))
 }

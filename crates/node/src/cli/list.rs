@@ -11,16 +11,16 @@ use client::{KeyRange, Listed, Listing, Row, Show};
 use futures_util::TryStreamExt;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, Text};
+use super::keys::{self, TextParser};
 use super::output::{self, Screen, TableCell, escape, json_line, sanitize};
 
 /// List keys in key order, percent-encoded
 #[derive(Debug, Args)]
-pub(crate) struct List {
+pub(crate) struct ListArgs {
     /// Only keys that start with this; percent-encoded like keys
-    #[arg(value_name = "PREFIX", default_value = "", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
     prefix: OsString,
 
     /// Only keys from this one on
@@ -64,7 +64,7 @@ pub(crate) struct List {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// One key in JSON: a [`Listed`] without its dot.
@@ -85,8 +85,8 @@ struct KeyRow<'a> {
     value: Option<String>,
 }
 
-pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
-    let listing = arguments.listing()?;
+pub(crate) async fn run(arguments: ListArgs) -> Result<(), CliError> {
+    let listing = arguments.to_listing()?;
     let remote = arguments.endpoints.connect()?;
     if arguments.count {
         let count = remote.client.count(&listing.range).await?;
@@ -97,30 +97,30 @@ pub(crate) async fn run(arguments: List) -> Result<(), CliError> {
         };
     }
     let screen = Screen::stdout();
-    let mut tree = Tree::below(&listing.range.prefix);
+    let mut tree = TreePrinter::new(&listing.range.prefix);
     // Printing may block for any time, so no request may be under way meanwhile.
     let mut pages = pin!(remote.client.list_pages(&listing));
     while let Some(rows) = pages.try_next().await? {
         if arguments.tree {
-            output::print(rows.iter().map(|row| tree.lines(row.name().as_bytes())).collect::<String>())?;
+            output::print(rows.iter().map(|row| tree.render_key(row.name().as_bytes())).collect::<String>())?;
         } else if !rows.is_empty() {
-            output::print(shown(screen, rows, &arguments)?)?;
+            output::print(render_rows(screen, rows, &arguments)?)?;
         }
     }
     Ok(())
 }
 
-impl List {
-    fn listing(&self) -> Result<Listing, CliError> {
-        let bytes = |word: &Option<OsString>| word.as_deref().map(keys::prefix).transpose();
+impl ListArgs {
+    fn to_listing(&self) -> Result<Listing, CliError> {
+        let decode = |argument: &Option<OsString>| argument.as_deref().map(keys::parse_prefix).transpose();
         Ok(Listing {
             range: KeyRange {
-                prefix: keys::prefix(&self.prefix)?,
-                start: bytes(&self.start)?,
-                end: bytes(&self.end)?,
+                prefix: keys::parse_prefix(&self.prefix)?,
+                start: decode(&self.start)?,
+                end: decode(&self.end)?,
             },
             reverse: self.reverse,
-            delimiter: bytes(&self.delimiter)?.unwrap_or_default(),
+            delimiter: decode(&self.delimiter)?.unwrap_or_default(),
             show: match self.values {
                 true => Show::Values,
                 false if self.long || self.json => Show::Heads,
@@ -132,14 +132,14 @@ impl List {
 }
 
 /// Some rows. On a terminal `--long` is a table, piped it is one line a key, so that pages join seamlessly.
-fn shown(screen: Screen, rows: Vec<Row>, arguments: &List) -> Result<String, CliError> {
+fn render_rows(screen: Screen, rows: Vec<Row>, arguments: &ListArgs) -> Result<String, CliError> {
     if arguments.json {
-        return rows.into_iter().map(document).collect();
+        return rows.into_iter().map(json_row).collect();
     }
     let cells = |row: &Row| -> Vec<String> {
         let mut cells = vec![row.name().to_percent()];
         if arguments.long {
-            cells.extend(columns(row));
+            cells.extend(long_columns(row));
         }
         if let Row::Item(Listed { value: Some(value), .. }) = row {
             cells.push(escape(value));
@@ -156,7 +156,7 @@ fn shown(screen: Screen, rows: Vec<Row>, arguments: &List) -> Result<String, Cli
 }
 
 /// What `--long` shows behind the key.
-fn columns(row: &Row) -> [String; 5] {
+fn long_columns(row: &Row) -> [String; 5] {
     let Row::Item(listed) = row else { return ["-"; 5].map(str::to_owned) };
     [
         listed.size.to_string(),
@@ -168,7 +168,7 @@ fn columns(row: &Row) -> [String; 5] {
 }
 
 /// A row for programs.
-fn document(row: Row) -> Result<String, CliError> {
+fn json_row(row: Row) -> Result<String, CliError> {
     match row {
         Row::Key(key) => json_line(&NameView { key }),
         Row::Folder(prefix) => json_line(&FolderView { prefix }),
@@ -188,32 +188,37 @@ fn document(row: Row) -> Result<String, CliError> {
 // Keys as a tree of folders, drawn as they come: nothing is kept but the path of the last one.
 
 /// What has been drawn.
-struct Tree {
+struct TreePrinter {
     /// How many bytes stand before what is drawn: the folders that all keys are in.
-    before: usize,
+    prefix_len: usize,
     /// The parts of the last key, each folder with its slash.
-    last: Vec<Vec<u8>>,
+    last_segments: Vec<Vec<u8>>,
 }
 
-impl Tree {
+impl TreePrinter {
     /// Of keys that begin with this prefix: its folders are not drawn again.
-    fn below(prefix: &[u8]) -> Self {
-        let before = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-        Self { before, last: Vec::new() }
+    fn new(prefix: &[u8]) -> Self {
+        let prefix_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+        Self { prefix_len, last_segments: Vec::new() }
     }
 
     /// The lines that the next key adds, in either order of keys.
-    fn lines(&mut self, key: &[u8]) -> String {
-        let drawn = key.get(self.before..).unwrap_or(key);
-        let parts: Vec<Vec<u8>> = drawn.split_inclusive(|byte| *byte == b'/').map(<[u8]>::to_vec).collect();
-        let known = parts.iter().zip(&self.last).take_while(|(part, last)| part == last).count();
+    fn render_key(&mut self, key: &[u8]) -> String {
+        let relative = key.get(self.prefix_len..).unwrap_or(key);
+        let segments: Vec<Vec<u8>> =
+            relative.split_inclusive(|byte| *byte == b'/').map(<[u8]>::to_vec).collect();
+        let common = segments
+            .iter()
+            .zip(&self.last_segments)
+            .take_while(|(segment, last_segment)| segment == last_segment)
+            .count();
         let mut text = String::new();
-        for (depth, part) in parts.iter().enumerate().skip(known) {
+        for (depth, segment) in segments.iter().enumerate().skip(common) {
             text.push_str(&"  ".repeat(depth));
-            text.push_str(&keys::shown(part));
+            text.push_str(&keys::percent_encode(segment));
             text.push('\n');
         }
-        self.last = parts;
+        self.last_segments = segments;
         text
     }
 }
@@ -227,12 +232,12 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCommandLine {
         #[command(flatten)]
-        list: List,
+        list: ListArgs,
     }
 
-    fn rows(value: Option<&'static str>) -> Vec<Row> {
+    fn sample_rows(value: Option<&'static str>) -> Vec<Row> {
         let listed = Listed {
             value: value.map(Bytes::from),
             key: Key::new("etc/a b").unwrap(),
@@ -247,43 +252,43 @@ mod tests {
         vec![Row::Item(listed), Row::Folder(Key::new("etc/d/").unwrap())]
     }
 
-    fn listed(arguments: &[&str]) -> String {
-        let line = Line::parse_from(std::iter::once(&"list").chain(arguments));
+    fn list_output(arguments: &[&str]) -> String {
+        let line = TestCommandLine::parse_from(std::iter::once(&"list").chain(arguments));
         let value = line.list.values.then_some("a\nb");
-        shown(Screen::PLAIN, rows(value), &line.list).unwrap()
+        render_rows(Screen::PLAIN, sample_rows(value), &line.list).unwrap()
     }
 
     #[test]
-    fn values_stand_behind_all_else() {
-        assert_eq!(listed(&["--values"]), "etc/a%20b\ta\\nb\netc/d/\n");
-        assert!(listed(&["--values", "--long"]).contains("\t2026-01-03T00:00:00.000Z\ta\\nb\n"));
-        assert!(listed(&["--values", "--json"]).contains(",\"value\":\"YQpi\"}\n"));
+    fn prints_values_last() {
+        assert_eq!(list_output(&["--values"]), "etc/a%20b\ta\\nb\netc/d/\n");
+        assert!(list_output(&["--values", "--long"]).contains("\t2026-01-03T00:00:00.000Z\ta\\nb\n"));
+        assert!(list_output(&["--values", "--json"]).contains(",\"value\":\"YQpi\"}\n"));
     }
 
     #[test]
-    fn keys_are_lines_that_programs_can_read() {
-        assert_eq!(listed(&[]), "etc/a%20b\netc/d/\n");
+    fn prints_machine_readable_lines() {
+        assert_eq!(list_output(&[]), "etc/a%20b\netc/d/\n");
         assert_eq!(
-            listed(&["--long"]),
+            list_output(&["--long"]),
             "etc/a%20b\t12\t2026-01-02T03:04:05.678Z\t2\t-\t2026-01-03T00:00:00.000Z\netc/d/\t-\t-\t-\t-\t-\n"
         );
         assert_eq!(
-            listed(&["--json"]),
+            list_output(&["--json"]),
             "{\"key\":\"etc/a%20b\",\"size\":12,\"etag\":\"e\",\"content_type\":null,\
              \"time\":\"2026-01-02T03:04:05.678Z\",\"siblings\":2,\
              \"expires\":\"2026-01-03T00:00:00.000Z\"}\n{\"prefix\":\"etc/d/\"}\n"
         );
     }
 
-    fn drawn(prefix: &str, names: &[&str]) -> String {
-        let mut tree = Tree::below(prefix.as_bytes());
-        names.iter().map(|name| tree.lines(name.as_bytes())).collect()
+    fn render_tree(prefix: &str, names: &[&str]) -> String {
+        let mut tree = TreePrinter::new(prefix.as_bytes());
+        names.iter().map(|name| tree.render_key(name.as_bytes())).collect()
     }
 
     #[test]
-    fn folders_are_drawn_once() {
+    fn tree_prints_each_directory_once() {
         let names = ["etc/hosts", "etc/nginx/a b", "etc/nginx/conf/x", "etc/passwd", "var"];
-        insta::assert_snapshot!(drawn("", &names), @r"
+        insta::assert_snapshot!(render_tree("", &names), @r"
         etc/
           hosts
           nginx/
@@ -293,7 +298,7 @@ mod tests {
           passwd
         var
         ");
-        assert_eq!(drawn("etc/ng", &names[1..3]), "nginx/\n  a%20b\n  conf/\n    x\n");
-        assert_eq!(drawn("", &["/a", "a/", "a//b"]), "/\n  a\na/\n  /\n    b\n");
+        assert_eq!(render_tree("etc/ng", &names[1..3]), "nginx/\n  a%20b\n  conf/\n    x\n");
+        assert_eq!(render_tree("", &["/a", "a/", "a//b"]), "/\n  a\na/\n  /\n    b\n");
     }
 }

@@ -16,16 +16,16 @@ use super::output;
 ///
 /// fish: mangrove completions fish > ~/.config/fish/completions/mangrove.fish
 #[derive(Debug, Args)]
-pub(crate) struct Completions {
+pub(crate) struct CompletionsArgs {
     /// The shell
     shell: Shell,
 }
 
-pub(crate) fn completions(arguments: &Completions, mut program: Command) -> Result<(), CliError> {
-    let name = program.get_name().to_owned();
+pub(crate) fn completions(arguments: &CompletionsArgs, mut command: Command) -> Result<(), CliError> {
+    let name = command.get_name().to_owned();
     // Into memory first: the generator cannot tell of a pipe that was closed.
     let mut script = Vec::new();
-    clap_complete::generate(arguments.shell, &mut program, name, &mut script);
+    clap_complete::generate(arguments.shell, &mut command, name, &mut script);
     output::print(script)
 }
 
@@ -33,23 +33,23 @@ pub(crate) fn completions(arguments: &Completions, mut program: Command) -> Resu
 ///
 /// To read it at once: mangrove man | man -l -
 #[derive(Debug, Args)]
-pub(crate) struct Man {
+pub(crate) struct ManArgs {
     /// Write a page for each command into this folder, which is made if it is not there
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     dir: Option<PathBuf>,
 }
 
-pub(crate) fn man(arguments: &Man, program: Command) -> Result<(), CliError> {
+pub(crate) fn man(arguments: &ManArgs, command: Command) -> Result<(), CliError> {
     // The command `help` has no page.
-    let program = program.disable_help_subcommand(true);
+    let command = command.disable_help_subcommand(true);
     let Some(dir) = &arguments.dir else {
         let mut page = Vec::new();
-        let rendered = clap_mangen::Man::new(program).render(&mut page);
-        rendered.map_err(|error| CliError::Failed(format!("the page cannot be made: {error}")))?;
+        let result = clap_mangen::Man::new(command).render(&mut page);
+        result.map_err(|error| CliError::Failed(format!("the page cannot be made: {error}")))?;
         return output::print(page);
     };
-    let written = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
-    written.map_err(|error| CliError::Failed(format!("{} cannot be written to: {error}", dir.display())))?;
+    let result = std::fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir));
+    result.map_err(|error| CliError::Failed(format!("{} cannot be written to: {error}", dir.display())))?;
     output::print_stderr(&format!(
         "wrote the pages to {dir}; read one with: man {dir}/mangrove.1",
         dir = dir.display()

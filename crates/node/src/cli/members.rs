@@ -5,35 +5,35 @@ use client::{Forgetting, MemberView, RemovedView};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
 use super::output::{self, Screen, TableCell, sanitize};
-use super::status::{Row, heard, since};
+use super::status::{MemberRow, collect_member_rows, format_time_and_age};
 
 /// Show who belongs to the cluster, and who was removed
 ///
 /// As one node sees it. To ask another one, use --endpoint.
 #[derive(Debug, Args)]
-pub(crate) struct Members {
+pub(crate) struct MembersArgs {
     /// Print one JSON document
     #[arg(long)]
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// The whole of `members --json`.
 #[derive(Debug, Serialize)]
-struct Document {
+struct MembersReport {
     /// How far deletes are forgotten, and whom that waits for, in the word of the node that was asked.
     forgetting: Forgetting,
-    members: Vec<Line>,
+    members: Vec<MemberReport>,
     removed: Vec<RemovedView>,
 }
 
 #[derive(Debug, Serialize)]
-struct Line {
+struct MemberReport {
     #[serde(flatten)]
     member: MemberView,
     /// The version of its program, in its own word; null where it does not answer.
@@ -42,27 +42,35 @@ struct Line {
     forgetting: Option<Forgetting>,
 }
 
-pub(crate) async fn run(arguments: Members) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: MembersArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let view = remote.client.cluster().await?;
-    let (rows, heard) = heard(&remote, &view).await;
+    let (rows, peer_views) = collect_member_rows(&remote, &view).await;
     if arguments.json {
-        let line = |member: MemberView| {
-            let word = heard.get(&member.id.to_string());
-            let version = word.map(|word| word.node.version.clone());
-            Line { member, version, forgetting: word.map(|word| word.forgetting.clone()) }
+        let member_report = |member: MemberView| {
+            let peer_view = peer_views.get(&member.id.to_string());
+            let version = peer_view.map(|peer_view| peer_view.node.version.clone());
+            MemberReport {
+                member,
+                version,
+                forgetting: peer_view.map(|peer_view| peer_view.forgetting.clone()),
+            }
         };
-        let members = view.members.into_iter().map(line).collect();
-        return output::print_json(&Document { forgetting: view.forgetting, members, removed: view.removed });
+        let members = view.members.into_iter().map(member_report).collect();
+        return output::print_json(&MembersReport {
+            forgetting: view.forgetting,
+            members,
+            removed: view.removed,
+        });
     }
     if view.cluster.is_none() {
         output::print_stderr("not a member of a cluster yet");
     }
-    output::print(text(Screen::stdout(), &rows) + &gone(&view.removed, Timestamp::now()))
+    output::print(render_members(Screen::stdout(), &rows) + &render_removed(&view.removed, Timestamp::now()))
 }
 
-fn text(screen: Screen, rows: &[Row]) -> String {
-    let cells = |row: &Row| {
+fn render_members(screen: Screen, rows: &[MemberRow]) -> String {
+    let cells = |row: &MemberRow| {
         let unknown = || "?".to_owned();
         let texts = [
             row.name.clone(),
@@ -79,16 +87,16 @@ fn text(screen: Screen, rows: &[Row]) -> String {
 }
 
 /// A line for each node that was a member.
-fn gone(removed: &[RemovedView], now: Timestamp) -> String {
+fn render_removed(removed: &[RemovedView], now: Timestamp) -> String {
     let line = |removed: &RemovedView| {
-        let at = removed.at.as_deref().map_or_else(|| "?".to_owned(), |at| since(at, now));
+        let at = removed.at.as_deref().map_or_else(|| "?".to_owned(), |at| format_time_and_age(at, now));
         let name = sanitize(&removed.name);
-        let how = if removed.by == removed.name {
+        let removal = if removed.by == removed.name {
             "has left".to_owned()
         } else {
             format!("was removed by {}", sanitize(&removed.by))
         };
-        format!("{name} ({}) {how}, {at}\n", removed.id)
+        format!("{name} ({}) {removal}, {at}\n", removed.id)
     };
     let lines: String = removed.iter().map(line).collect();
     if lines.is_empty() { lines } else { format!("\n{lines}") }
@@ -99,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_was_a_member_is_said_and_how_that_ended() {
+    fn lists_removed_members_with_cause() {
         let removed = |name: &str, by: &str| RemovedView {
             id: "0000000000000003".parse().unwrap(),
             name: name.into(),
@@ -107,8 +115,8 @@ mod tests {
             by: by.into(),
         };
         let now = "2026-01-02T03:04:08Z".parse().unwrap();
-        assert_eq!(gone(&[], now), "");
-        insta::assert_snapshot!(gone(&[removed("n3", "n1"), removed("n4", "n4")], now), @r"
+        assert_eq!(render_removed(&[], now), "");
+        insta::assert_snapshot!(render_removed(&[removed("n3", "n1"), removed("n4", "n4")], now), @r"
 
         n3 (0000000000000003) was removed by n1, 3 s ago (2026-01-02T03:04:05Z)
         n4 (0000000000000003) has left, 3 s ago (2026-01-02T03:04:05Z)

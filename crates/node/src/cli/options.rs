@@ -7,7 +7,7 @@ use client::{HowMany, Tags};
 
 /// How many members take part in a write
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(crate) struct Copies {
+pub(crate) struct WriteQuorumArgs {
     /// How many members must store it on disk first: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     pub(crate) w: HowMany,
@@ -19,22 +19,22 @@ pub(crate) struct Copies {
 
 /// How many members take part in a write, and its conditions
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct WriteFlags {
+pub(crate) struct WriteArgs {
     #[command(flatten)]
-    pub(crate) copies: Copies,
+    pub(crate) copies: WriteQuorumArgs,
 
     /// Only if the value still has this ETag; of several siblings all must be named, with commas; * is any value
-    #[arg(long, value_name = "ETAG", value_parser = tags)]
+    #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_match: Option<Tags>,
 
     /// Only if no value has this ETag; with * only if there is none
-    #[arg(long, value_name = "ETAG", value_parser = tags)]
+    #[arg(long, value_name = "ETAG", value_parser = parse_etags)]
     pub(crate) if_none_match: Option<Tags>,
 }
 
 /// How many members take part in a read
 #[derive(Debug, Clone, Default, Args)]
-pub(crate) struct ReadFlags {
+pub(crate) struct ReadArgs {
     /// How many members must say what they hold: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     r: HowMany,
@@ -48,15 +48,15 @@ pub(crate) struct ReadFlags {
     context: Option<String>,
 }
 
-impl From<ReadFlags> for client::ReadOptions {
-    fn from(options: ReadFlags) -> Self {
-        let ReadFlags { r, timeout, context } = options;
+impl From<ReadArgs> for client::ReadOptions {
+    fn from(options: ReadArgs) -> Self {
+        let ReadArgs { r, timeout, context } = options;
         Self { r, timeout, context }
     }
 }
 
 /// Tags as people type them: quotes would have to be quoted.
-fn tags(text: &str) -> Result<Tags, String> {
+fn parse_etags(text: &str) -> Result<Tags, String> {
     if text == "*" {
         return Ok(Tags::Any);
     }
@@ -75,10 +75,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_typed_with_or_without_quotes() {
+    fn parses_etags_with_or_without_quotes() {
         let two = Tags::These(vec!["a1".into(), "b2".into()]);
-        assert_eq!((tags("*"), tags("a1")), (Ok(Tags::Any), Ok(Tags::one("a1"))));
-        assert_eq!((tags("a1, b2"), tags("\"a1\",\"b2\"")), (Ok(two.clone()), Ok(two)));
-        assert!(tags("").is_err() && tags("a1,").is_err());
+        assert_eq!((parse_etags("*"), parse_etags("a1")), (Ok(Tags::Any), Ok(Tags::one("a1"))));
+        assert_eq!((parse_etags("a1, b2"), parse_etags("\"a1\",\"b2\"")), (Ok(two.clone()), Ok(two)));
+        assert!(parse_etags("").is_err() && parse_etags("a1,").is_err());
     }
 }

@@ -12,23 +12,23 @@ use client::PutOptions;
 use command::explain::explain_write;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::import::content_type;
-use super::keys::{self, Text};
-use super::options::{Copies, WriteFlags};
+use super::import::guess_content_type;
+use super::keys::{self, TextParser};
+use super::options::{WriteArgs, WriteQuorumArgs};
 use super::output;
 use crate::settings::VALUE_BYTES_LIMIT;
 
 /// Write a value: the argument, a file, or stdin
 #[derive(Debug, Args)]
-pub(crate) struct Put {
+pub(crate) struct PutArgs {
     /// The key, percent-encoded as list prints it
-    #[arg(value_name = "KEY", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// The value; without it and without --file it is read from stdin. If it looks like an option, write -- before it
-    #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "VALUE", conflicts_with = "file", value_parser = TextParser, allow_hyphen_values = true)]
     value: Option<OsString>,
 
     /// A file with the value; - is stdin
@@ -48,14 +48,14 @@ pub(crate) struct Put {
     ttl: Option<Duration>,
 
     #[command(flatten)]
-    options: WriteFlags,
+    options: WriteArgs,
 
     /// Print one JSON document
     #[arg(long)]
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 #[derive(Serialize)]
@@ -68,18 +68,18 @@ struct PutView {
     expires: Option<String>,
 }
 
-pub(crate) async fn run(arguments: Put) -> Result<(), CliError> {
-    let key = keys::key(&arguments.key)?;
+pub(crate) async fn run(arguments: PutArgs) -> Result<(), CliError> {
+    let key = keys::parse_key(&arguments.key)?;
     let remote = arguments.endpoints.connect()?;
-    let (value, guessed) = match (arguments.value, arguments.file) {
+    let (value, guessed_type) = match (arguments.value, arguments.file) {
         (Some(value), _) => (Bytes::from(value.into_vec()), None),
-        (None, Some(path)) if path != Path::new("-") => (from_file(&path)?, Some(content_type(&path))),
-        (None, _) => (from_stdin()?, None),
+        (None, Some(path)) if path != Path::new("-") => (read_file(&path)?, Some(guess_content_type(&path))),
+        (None, _) => (read_stdin()?, None),
     };
     let bytes = value.len();
-    let content_type = arguments.content_type.or(guessed.map(str::to_owned));
+    let content_type = arguments.content_type.or(guessed_type.map(str::to_owned));
     let (context, ttl) = (arguments.context, arguments.ttl);
-    let WriteFlags { copies: Copies { w, timeout }, if_match, if_none_match } = arguments.options;
+    let WriteArgs { copies: WriteQuorumArgs { w, timeout }, if_match, if_none_match } = arguments.options;
     let options = PutOptions { content_type, context, ttl, add: false, w, timeout, if_match, if_none_match };
     let written = remote.client.put_with(&key, value, &options).await.map_err(explain_write)?;
     if arguments.json {
@@ -95,28 +95,29 @@ pub(crate) async fn run(arguments: Put) -> Result<(), CliError> {
     Ok(())
 }
 
-fn from_file(path: &Path) -> Result<Bytes, CliError> {
-    let unreadable = |error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
-    limited(std::fs::File::open(path).map_err(unreadable)?, &path.display().to_string())
+fn read_file(path: &Path) -> Result<Bytes, CliError> {
+    let read_error = |error| CliError::Refused(format!("{} cannot be read: {error}", path.display()));
+    read_limited(std::fs::File::open(path).map_err(read_error)?, &path.display().to_string())
 }
 
-fn from_stdin() -> Result<Bytes, CliError> {
+fn read_stdin() -> Result<Bytes, CliError> {
     let stdin = std::io::stdin().lock();
     if stdin.is_terminal() {
         output::print_stderr("reading the value from the terminal; end it with Ctrl-D");
     }
-    limited(stdin, "stdin")
+    read_limited(stdin, "stdin")
 }
 
 /// All bytes there are, up to what any cluster takes.
-fn limited(from: impl Read, what: &str) -> Result<Bytes, CliError> {
+fn read_limited(input: impl Read, source_name: &str) -> Result<Bytes, CliError> {
     let mut value = Vec::new();
-    from.take(VALUE_BYTES_LIMIT + 1)
+    input
+        .take(VALUE_BYTES_LIMIT + 1)
         .read_to_end(&mut value)
-        .map_err(|error| CliError::Refused(format!("{what} cannot be read: {error}")))?;
+        .map_err(|error| CliError::Refused(format!("{source_name} cannot be read: {error}")))?;
     if value.len() as u64 > VALUE_BYTES_LIMIT {
         return Err(CliError::Refused(format!(
-            "{what} is larger than 16 MiB, the most that any cluster takes"
+            "{source_name} is larger than 16 MiB, the most that any cluster takes"
         )));
     }
     Ok(Bytes::from(value))

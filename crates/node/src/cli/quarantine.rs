@@ -16,9 +16,9 @@ use model::{ClusterId, Key, Sibling};
 use serde::Serialize;
 use storage::{QuarantineError, QuarantineReader, QuarantinedEntry};
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
-use super::keys::{self, Text};
+use super::keys::{self, TextParser};
 use super::output::{self, Screen, TableCell, format_bytes};
 
 /// The file's name in a data directory.
@@ -26,21 +26,21 @@ const FILE_NAME: &str = "quarantine";
 
 /// Look at values that only one node still had, and bring them back
 #[derive(Debug, Args)]
-pub(crate) struct Quarantine {
+pub(crate) struct QuarantineArgs {
     #[command(subcommand)]
-    command: Command,
+    command: QuarantineCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Command {
-    List(List),
-    Show(Show),
-    Import(Import),
+enum QuarantineCommand {
+    List(ListArgs),
+    Show(ShowArgs),
+    Import(ImportArgs),
 }
 
 /// Which file to read
 #[derive(Debug, Args)]
-struct From {
+struct SourceArgs {
     /// The file, or the data directory that it is in
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -52,9 +52,9 @@ struct From {
 
 /// List the values in a quarantine file: key, size, dot and time of each
 #[derive(Debug, Args)]
-struct List {
+struct ListArgs {
     #[command(flatten)]
-    from: From,
+    from: SourceArgs,
 
     /// Print one JSON document, the values in it
     #[arg(long)]
@@ -63,12 +63,12 @@ struct List {
 
 /// Write a value of a quarantine file to stdout
 #[derive(Debug, Args)]
-struct Show {
+struct ShowArgs {
     #[command(flatten)]
-    from: From,
+    from: SourceArgs,
 
     /// The key
-    #[arg(value_name = "KEY", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "KEY", value_parser = TextParser, allow_hyphen_values = true)]
     key: OsString,
 
     /// Which of several siblings: its dot, as `list` shows it
@@ -76,25 +76,25 @@ struct Show {
     dot: Option<String>,
 }
 
-pub(crate) async fn run(arguments: Quarantine) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: QuarantineArgs) -> Result<(), CliError> {
     match arguments.command {
-        Command::List(arguments) => list(&arguments),
-        Command::Show(arguments) => show(&arguments),
-        Command::Import(arguments) => import(arguments).await,
+        QuarantineCommand::List(arguments) => list(&arguments),
+        QuarantineCommand::Show(arguments) => show(&arguments),
+        QuarantineCommand::Import(arguments) => import(arguments).await,
     }
 }
 
 /// One value that was put aside.
 #[derive(Debug, Clone)]
-struct Aside {
-    at_ms: u64,
+struct QuarantinedValue {
+    quarantined_at_ms: u64,
     key: Key,
     sibling: Sibling,
 }
 
 /// A row of `list --json`.
 #[derive(Debug, Serialize)]
-struct Row {
+struct ValueRow {
     /// Percent-encoded.
     key: String,
     dot: String,
@@ -111,50 +111,54 @@ struct Row {
 
 /// What was read of a file.
 #[derive(Debug)]
-struct Told {
+struct QuarantineContents {
     /// The cluster whose data it is.
     cluster: ClusterId,
-    values: Vec<Aside>,
+    values: Vec<QuarantinedValue>,
 }
 
 /// Reads a whole file: of one that is cut or altered nothing is used, unless that was asked for.
-fn read(from: &From) -> Result<Told, CliError> {
-    let path = from.path();
-    let mut reader = QuarantineReader::open(&path).map_err(|error| unusable(&error))?;
+fn read_quarantine(source: &SourceArgs) -> Result<QuarantineContents, CliError> {
+    let path = source.path();
+    let mut reader = QuarantineReader::open(&path).map_err(|error| to_cli_error(&error))?;
     let mut values = Vec::new();
-    for read in reader.by_ref() {
-        match read {
-            Ok(QuarantinedEntry { at_ms, key, entry }) => {
+    for result in reader.by_ref() {
+        match result {
+            Ok(QuarantinedEntry { at_ms: quarantined_at_ms, key, entry }) => {
                 let siblings = entry.siblings().iter().cloned();
-                values.extend(siblings.map(|sibling| Aside { at_ms, key: key.clone(), sibling }));
+                values.extend(siblings.map(|sibling| QuarantinedValue {
+                    quarantined_at_ms,
+                    key: key.clone(),
+                    sibling,
+                }));
             }
-            Err(error @ QuarantineError::Damaged { .. }) if from.up_to_damage => {
+            Err(error @ QuarantineError::Damaged { .. }) if source.up_to_damage => {
                 output::print_stderr(&format!("{error}; going on with what lies before"));
             }
-            Err(error) => return Err(unusable(&error)),
+            Err(error) => return Err(to_cli_error(&error)),
         }
     }
-    Ok(Told { cluster: reader.cluster(), values })
+    Ok(QuarantineContents { cluster: reader.cluster(), values })
 }
 
-impl From {
+impl SourceArgs {
     fn path(&self) -> PathBuf {
         if self.file.is_dir() { self.file.join(FILE_NAME) } else { self.file.clone() }
     }
 
     /// Whether it names a data directory in which no node has put anything aside.
-    fn is_empty(&self) -> bool {
+    fn has_no_quarantine_file(&self) -> bool {
         self.file.is_dir() && !self.path().exists()
     }
 
     /// Whether it names a folder that no node has ever had for itself.
-    fn is_no_data_dir(&self) -> bool {
-        let theirs = [FILE_NAME, "lock", "node", "member"];
-        self.file.is_dir() && !theirs.iter().any(|name| self.file.join(name).exists())
+    fn is_unrelated_directory(&self) -> bool {
+        let known_files = [FILE_NAME, "lock", "node", "member"];
+        self.file.is_dir() && !known_files.iter().any(|name| self.file.join(name).exists())
     }
 
     /// Files beside the one that are of other clusters, or damaged.
-    fn moved_aside(&self) -> Vec<String> {
+    fn rotated_files(&self) -> Vec<String> {
         let files = std::fs::read_dir(&self.file).into_iter().flatten().flatten();
         let names = files.map(|file| file.file_name().to_string_lossy().into_owned());
         let mut names: Vec<String> = names
@@ -165,7 +169,7 @@ impl From {
     }
 }
 
-fn unusable(error: &QuarantineError) -> CliError {
+fn to_cli_error(error: &QuarantineError) -> CliError {
     CliError::Refused(match error {
         QuarantineError::Damaged { values: 1.., .. } => {
             format!("{error}; to use just what lies before, say --up-to-damage")
@@ -181,35 +185,39 @@ fn unusable(error: &QuarantineError) -> CliError {
     })
 }
 
-fn list(arguments: &List) -> Result<(), CliError> {
-    let aside = arguments.from.moved_aside();
-    if !aside.is_empty() {
+fn list(arguments: &ListArgs) -> Result<(), CliError> {
+    let rotated = arguments.from.rotated_files();
+    if !rotated.is_empty() {
         output::print_stderr(&format!(
             "files that were moved aside there, to be named by themselves: {}",
-            aside.join(", ")
+            rotated.join(", ")
         ));
     }
-    if arguments.from.is_no_data_dir() && aside.is_empty() {
+    if arguments.from.is_unrelated_directory() && rotated.is_empty() {
         return Err(CliError::Refused(format!(
             "{} is no data directory of a node: name that (--data-dir of the node), or a quarantine file",
             arguments.from.file.display()
         )));
     }
-    let all = if arguments.from.is_empty() { Vec::new() } else { read(&arguments.from)?.values };
+    let items = if arguments.from.has_no_quarantine_file() {
+        Vec::new()
+    } else {
+        read_quarantine(&arguments.from)?.values
+    };
     if arguments.json {
-        return output::print_json(&all.iter().map(row).collect::<Vec<_>>());
+        return output::print_json(&items.iter().map(build_row).collect::<Vec<_>>());
     }
-    if all.is_empty() {
+    if items.is_empty() {
         return output::print("nothing is in quarantine there\n");
     }
-    let rows = all.iter().map(|aside| {
-        let Row { key, dot, written, quarantined, content_type, bytes, .. } = row(aside);
+    let rows = items.iter().map(|item| {
+        let ValueRow { key, dot, written, quarantined, content_type, bytes, .. } = build_row(item);
         let unknown = || "?".to_owned();
-        let what = content_type.unwrap_or_else(|| "-".to_owned());
+        let type_cell = content_type.unwrap_or_else(|| "-".to_owned());
         let cells = [
             key,
             format_bytes(bytes as u64),
-            what,
+            type_cell,
             written.unwrap_or_else(unknown),
             quarantined.unwrap_or_else(unknown),
             dot,
@@ -220,13 +228,13 @@ fn list(arguments: &List) -> Result<(), CliError> {
     output::print(Screen::stdout().table(&header, rows.collect()))
 }
 
-fn row(aside: &Aside) -> Row {
-    let Aside { at_ms, key, sibling } = aside;
-    Row {
+fn build_row(item: &QuarantinedValue) -> ValueRow {
+    let QuarantinedValue { quarantined_at_ms, key, sibling } = item;
+    ValueRow {
         key: key.to_percent(),
         dot: sibling.dot().to_string(),
         written: rfc3339(sibling.dot().hlc.millis()),
-        quarantined: rfc3339(*at_ms),
+        quarantined: rfc3339(*quarantined_at_ms),
         expires: sibling.expiry().time().and_then(|at| rfc3339(at.millis())),
         content_type: sibling.content_type().map(str::to_owned),
         bytes: sibling.value().len(),
@@ -234,20 +242,20 @@ fn row(aside: &Aside) -> Row {
     }
 }
 
-fn show(arguments: &Show) -> Result<(), CliError> {
-    let key = keys::key(&arguments.key)?;
-    let all = read(&arguments.from)?.values;
-    let is_wanted = |aside: &&Aside| {
-        aside.key == key && arguments.dot.as_ref().is_none_or(|dot| aside.sibling.dot().to_string() == *dot)
+fn show(arguments: &ShowArgs) -> Result<(), CliError> {
+    let key = keys::parse_key(&arguments.key)?;
+    let items = read_quarantine(&arguments.from)?.values;
+    let is_match = |item: &&QuarantinedValue| {
+        item.key == key && arguments.dot.as_ref().is_none_or(|dot| item.sibling.dot().to_string() == *dot)
     };
-    let found: Vec<&Aside> = all.iter().filter(is_wanted).collect();
-    match found.as_slice() {
+    let matching: Vec<&QuarantinedValue> = items.iter().filter(is_match).collect();
+    match matching.as_slice() {
         [] => Err(CliError::Failed(
             "the file has no such value; see what it has with `mangrove quarantine list`".into(),
         )),
-        [one] => output::print(one.sibling.value()),
+        [only] => output::print(only.sibling.value()),
         several => {
-            let dots: Vec<String> = several.iter().map(|aside| aside.sibling.dot().to_string()).collect();
+            let dots: Vec<String> = several.iter().map(|item| item.sibling.dot().to_string()).collect();
             Err(CliError::Refused(format!(
                 "there are several siblings: say which, with --dot: {}",
                 dots.join(", ")
@@ -261,9 +269,9 @@ fn show(arguments: &Show) -> Result<(), CliError> {
 
 /// Write the values of a quarantine file back, beside those that their keys have
 #[derive(Debug, Args)]
-struct Import {
+struct ImportArgs {
     #[command(flatten)]
-    from: From,
+    from: SourceArgs,
 
     /// Write them even into a different cluster
     #[arg(long)]
@@ -282,13 +290,13 @@ struct Import {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// What becomes of one value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Fate {
+enum ImportOutcome {
     /// It is brought, beside so many values.
     Brought,
     /// It is there: this very write, or the same value for at least as long.
@@ -300,15 +308,15 @@ enum Fate {
 }
 
 /// What was reckoned by two clocks is not taken for two times.
-const CLOCKS_DIFFER_MS: u64 = 1_000;
+const CLOCK_SKEW_TOLERANCE_MS: u64 = 1_000;
 
 #[derive(Debug, Serialize)]
-struct Line {
+struct ImportRow {
     key: String,
     dot: String,
     written: Option<String>,
     bytes: usize,
-    fate: Fate,
+    fate: ImportOutcome,
     /// Values that the key has in the cluster now.
     beside: usize,
     /// Why it was refused, if it was.
@@ -317,22 +325,28 @@ struct Line {
 
 /// The whole of `import --json`.
 #[derive(Debug, Serialize)]
-struct Report {
+struct ImportReport {
     brought: usize,
     there: usize,
     expired: usize,
     refused: usize,
-    values: Vec<Line>,
+    values: Vec<ImportRow>,
 }
 
-impl Report {
-    fn of(values: Vec<Line>) -> Self {
-        let count = |fate| values.iter().filter(|line| line.fate == fate).count();
-        let (brought, there) = (count(Fate::Brought), count(Fate::There));
-        Self { brought, there, expired: count(Fate::Expired), refused: count(Fate::Refused), values }
+impl ImportReport {
+    fn from_rows(values: Vec<ImportRow>) -> Self {
+        let count = |outcome| values.iter().filter(|row| row.fate == outcome).count();
+        let (added, present) = (count(ImportOutcome::Brought), count(ImportOutcome::There));
+        Self {
+            brought: added,
+            there: present,
+            expired: count(ImportOutcome::Expired),
+            refused: count(ImportOutcome::Refused),
+            values,
+        }
     }
 
-    fn end(&self) -> Result<(), CliError> {
+    fn to_result(&self) -> Result<(), CliError> {
         match self.refused {
             0 => Ok(()),
             refused => Err(CliError::Failed(format!(
@@ -344,150 +358,164 @@ impl Report {
     }
 }
 
-async fn import(arguments: Import) -> Result<(), CliError> {
+async fn import(arguments: ImportArgs) -> Result<(), CliError> {
     // Whole before anything is asked or written: of a damaged file nothing is used.
     let mut seen = BTreeSet::new();
-    let Told { cluster, values: mut all } = read(&arguments.from)?;
-    all.retain(|aside| seen.insert((aside.key.clone(), aside.sibling.dot())));
+    let QuarantineContents { cluster, values: mut items } = read_quarantine(&arguments.from)?;
+    items.retain(|item| seen.insert((item.key.clone(), item.sibling.dot())));
     let remote = arguments.endpoints.connect()?;
     if !arguments.force {
-        same_cluster(&remote, cluster).await?;
+        ensure_same_cluster(&remote, cluster).await?;
     }
-    let mut lines = Vec::with_capacity(all.len());
-    for aside in &all {
-        lines.push(look_at(&remote, aside).await?);
+    let mut rows = Vec::with_capacity(items.len());
+    for item in &items {
+        rows.push(plan_import(&remote, item).await?);
     }
-    let mut report = Report::of(lines);
+    let mut report = ImportReport::from_rows(rows);
     if !arguments.json {
-        output::print(table(Screen::stdout(), &report.values))?;
+        output::print(render_table(Screen::stdout(), &report.values))?;
     }
     if report.brought > 0 && !arguments.dry_run {
-        let what = format!(
+        let prompt = format!(
             "{} values are added, each beside what its key has now; one that was deleted on purpose is back then",
             report.brought
         );
-        output::confirm(arguments.yes, true, &what)?;
-        report = Report::of(add_all(&remote, &all, report.values).await?);
+        output::confirm(arguments.yes, true, &prompt)?;
+        report = ImportReport::from_rows(import_values(&remote, &items, report.values).await?);
     }
     if arguments.json {
         output::print_json(&report)?;
     } else {
-        let Report { brought, there, expired, refused, .. } = &report;
-        let done = if arguments.dry_run { "would be added" } else { "added" };
+        let ImportReport { brought: added, there: present, expired, refused, .. } = &report;
+        let verb = if arguments.dry_run { "would be added" } else { "added" };
         let refused = if *refused == 0 { String::new() } else { format!(", {refused} were refused") };
         output::print(format!(
-            "{brought} values {done}, {there} are there already, {expired} have expired{refused}\n"
+            "{added} values {verb}, {present} are there already, {expired} have expired{refused}\n"
         ))?;
     }
-    report.end()
+    report.to_result()
 }
 
 /// What becomes of one value, by what its key has now.
-async fn look_at(remote: &Remote, aside: &Aside) -> Result<Line, CliError> {
-    let shown = row(aside);
-    let held = remote.client.get_siblings(&aside.key).await;
-    let (fate, beside, why) = match held.map_err(|error| ValueError::classify(error, false)) {
-        Ok(held) => (fate(aside, &held), held.siblings.len(), None),
-        Err(ValueError::Refused(why)) => {
-            output::print_stderr(&format!("{} cannot be looked at: {why}", shown.key));
-            (Fate::Refused, 0, Some(why))
+async fn plan_import(remote: &RemoteClient, item: &QuarantinedValue) -> Result<ImportRow, CliError> {
+    let value_row = build_row(item);
+    let current = remote.client.get_siblings(&item.key).await;
+    let (outcome, sibling_count, reason) = match current.map_err(|error| ValueError::classify(error, false)) {
+        Ok(current) => (classify(item, &current), current.siblings.len(), None),
+        Err(ValueError::Refused(reason)) => {
+            output::print_stderr(&format!("{} cannot be looked at: {reason}", value_row.key));
+            (ImportOutcome::Refused, 0, Some(reason))
         }
         Err(ValueError::Failed(error)) => return Err(error),
     };
-    Ok(Line { key: shown.key, dot: shown.dot, written: shown.written, bytes: shown.bytes, fate, beside, why })
+    Ok(ImportRow {
+        key: value_row.key,
+        dot: value_row.dot,
+        written: value_row.written,
+        bytes: value_row.bytes,
+        fate: outcome,
+        beside: sibling_count,
+        why: reason,
+    })
 }
 
 /// Adds what is to be brought. A value that is refused is named, and does not keep back those behind it: the next import
 /// would come no further either.
-async fn add_all(remote: &Remote, all: &[Aside], mut lines: Vec<Line>) -> Result<Vec<Line>, CliError> {
-    for (aside, line) in all.iter().zip(&mut lines).filter(|(_, line)| line.fate == Fate::Brought) {
-        match add(remote, aside).await {
+async fn import_values(
+    remote: &RemoteClient,
+    items: &[QuarantinedValue],
+    mut rows: Vec<ImportRow>,
+) -> Result<Vec<ImportRow>, CliError> {
+    for (item, row) in items.iter().zip(&mut rows).filter(|(_, row)| row.fate == ImportOutcome::Brought) {
+        match import_value(remote, item).await {
             Ok(()) => {}
-            Err(ValueError::Refused(why)) => {
-                output::print_stderr(&format!("{} was refused: {why}", line.key));
-                (line.fate, line.why) = (Fate::Refused, Some(why));
+            Err(ValueError::Refused(reason)) => {
+                output::print_stderr(&format!("{} was refused: {reason}", row.key));
+                (row.fate, row.why) = (ImportOutcome::Refused, Some(reason));
             }
-            Err(ValueError::Failed(error)) => return Err(stopped_at(line, error)),
+            Err(ValueError::Failed(error)) => return Err(import_aborted_error(row, error)),
         }
     }
-    Ok(lines)
+    Ok(rows)
 }
 
 /// What was written in one cluster means nothing in another.
-async fn same_cluster(remote: &Remote, cluster: ClusterId) -> Result<(), CliError> {
+async fn ensure_same_cluster(remote: &RemoteClient, cluster: ClusterId) -> Result<(), CliError> {
     match remote.client.cluster().await?.cluster {
-        Some(theirs) if theirs != cluster => Err(CliError::Refused(format!(
-            "the file is of cluster {cluster}, and the node asked is of cluster {theirs}: name a node of the former with \
+        Some(node_cluster) if node_cluster != cluster => Err(CliError::Refused(format!(
+            "the file is of cluster {cluster}, and the node asked is of cluster {node_cluster}: name a node of the former with \
              --endpoint, or say --force"
         ))),
         _ => Ok(()),
     }
 }
 
-fn stopped_at(line: &Line, error: CliError) -> CliError {
-    let why = error.message().unwrap_or_default();
+fn import_aborted_error(row: &ImportRow, error: CliError) -> CliError {
+    let reason = error.message().unwrap_or_default();
     CliError::Failed(format!(
-        "{} was not added: {why}; what comes before it was; run the import again, which adds nothing twice",
-        line.key
+        "{} was not added: {reason}; what comes before it was; run the import again, which adds nothing twice",
+        row.key
     ))
 }
 
-fn fate(aside: &Aside, held: &Siblings) -> Fate {
-    let dot = aside.sibling.dot().to_string();
-    let there = held.siblings.iter().any(|sibling| {
-        let same = sibling.value == *aside.sibling.value()
-            && sibling.content_type.as_deref() == aside.sibling.content_type();
-        sibling.dot == dot || (same && lasts_as_long(aside, sibling))
+fn classify(item: &QuarantinedValue, current: &Siblings) -> ImportOutcome {
+    let dot = item.sibling.dot().to_string();
+    let is_present = current.siblings.iter().any(|sibling| {
+        let is_same_value = sibling.value == *item.sibling.value()
+            && sibling.content_type.as_deref() == item.sibling.content_type();
+        sibling.dot == dot || (is_same_value && expires_no_earlier(item, sibling))
     });
-    match left(aside) {
-        _ if there => Fate::There,
-        Some(time) if time.is_zero() => Fate::Expired,
-        _ => Fate::Brought,
+    match remaining_ttl(item) {
+        _ if is_present => ImportOutcome::There,
+        Some(ttl) if ttl.is_zero() => ImportOutcome::Expired,
+        _ => ImportOutcome::Brought,
     }
 }
 
 /// Whether a value that is held is there for at least as long as the one put aside would be.
-fn lasts_as_long(aside: &Aside, held: &client::Sibling) -> bool {
-    let Some(expires) = &held.expires else { return true };
+fn expires_no_earlier(item: &QuarantinedValue, current: &client::Sibling) -> bool {
+    let Some(expires) = &current.expires else { return true };
     let expires = expires.parse::<Timestamp>().ok().and_then(|at| u64::try_from(at.as_millisecond()).ok());
-    match (aside.sibling.expiry().time(), expires) {
-        (Some(wanted), Some(held)) => held + CLOCKS_DIFFER_MS >= wanted.millis(),
+    match (item.sibling.expiry().time(), expires) {
+        (Some(quarantined_expiry), Some(current_expiry)) => {
+            current_expiry + CLOCK_SKEW_TOLERANCE_MS >= quarantined_expiry.millis()
+        }
         _ => false,
     }
 }
 
 /// How long it still is to live; none for a value that stays.
-fn left(aside: &Aside) -> Option<Duration> {
-    let at = aside.sibling.expiry().time()?.millis();
+fn remaining_ttl(item: &QuarantinedValue) -> Option<Duration> {
+    let at = item.sibling.expiry().time()?.millis();
     let now = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or(0);
     Some(Duration::from_millis(at.saturating_sub(now)))
 }
 
-async fn add(remote: &Remote, aside: &Aside) -> Result<(), ValueError> {
+async fn import_value(remote: &RemoteClient, item: &QuarantinedValue) -> Result<(), ValueError> {
     let options = PutOptions {
-        content_type: aside.sibling.content_type().map(str::to_owned),
-        ttl: left(aside).map(|time| time.max(Duration::from_millis(1))),
+        content_type: item.sibling.content_type().map(str::to_owned),
+        ttl: remaining_ttl(item).map(|ttl| ttl.max(Duration::from_millis(1))),
         add: true,
         ..PutOptions::default()
     };
-    let written = remote.client.put_with(&aside.key, aside.sibling.value().clone(), &options).await;
-    written.map(drop).map_err(|error| ValueError::classify(error, true))
+    let result = remote.client.put_with(&item.key, item.sibling.value().clone(), &options).await;
+    result.map(drop).map_err(|error| ValueError::classify(error, true))
 }
 
-fn table(screen: Screen, lines: &[Line]) -> String {
-    let cells = |line: &Line| {
-        let becomes = match (line.fate, line.beside) {
-            (Fate::There, _) => "there already".to_owned(),
-            (Fate::Expired, _) => "has expired".to_owned(),
-            (Fate::Refused, _) => "refused".to_owned(),
-            (Fate::Brought, 0) => "added: the key has no value now".to_owned(),
-            (Fate::Brought, beside) => format!("added beside {beside}"),
+fn render_table(screen: Screen, rows: &[ImportRow]) -> String {
+    let cells = |row: &ImportRow| {
+        let action = match (row.fate, row.beside) {
+            (ImportOutcome::There, _) => "there already".to_owned(),
+            (ImportOutcome::Expired, _) => "has expired".to_owned(),
+            (ImportOutcome::Refused, _) => "refused".to_owned(),
+            (ImportOutcome::Brought, 0) => "added: the key has no value now".to_owned(),
+            (ImportOutcome::Brought, sibling_count) => format!("added beside {sibling_count}"),
         };
-        let written = line.written.clone().unwrap_or_else(|| "?".to_owned());
-        let texts = [line.key.clone(), format_bytes(line.bytes as u64), written, becomes];
+        let written = row.written.clone().unwrap_or_else(|| "?".to_owned());
+        let texts = [row.key.clone(), format_bytes(row.bytes as u64), written, action];
         texts.into_iter().map(|text| TableCell::plain(output::sanitize(&text))).collect()
     };
-    screen.table(&["key", "size", "written", "becomes"], lines.iter().map(cells).collect())
+    screen.table(&["key", "size", "written", "becomes"], rows.iter().map(cells).collect())
 }
 
 #[cfg(test)]
@@ -497,13 +525,13 @@ mod tests {
 
     use super::*;
 
-    fn aside(expiry: Expiry) -> Aside {
+    fn quarantined_value(expiry: Expiry) -> QuarantinedValue {
         let dot = Dot { hlc: Hlc::new(1_000, 0), writer: WriterId(1) };
         let sibling = Sibling::new(dot, Bytes::from("same"), None, expiry);
-        Aside { at_ms: 0, key: Key::new("k").unwrap(), sibling }
+        QuarantinedValue { quarantined_at_ms: 0, key: Key::new("k").unwrap(), sibling }
     }
 
-    fn held(expires: Option<&str>) -> Siblings {
+    fn current_siblings(expires: Option<&str>) -> Siblings {
         let sibling = client::Sibling {
             value: Bytes::from("same"),
             content_type: None,
@@ -516,14 +544,14 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_there_only_if_it_lasts_as_long() {
-        let (lasting, until_2100) = (Expiry::NEVER, Expiry::at(Hlc::new(4_102_444_800_000, 0)));
+    fn equal_value_counts_as_present_only_if_it_expires_no_earlier() {
+        let (never, until_2100) = (Expiry::NEVER, Expiry::at(Hlc::new(4_102_444_800_000, 0)));
         let (before, at) = (Some("2099-12-31T23:59:50Z"), Some("2100-01-01T00:00:00.000Z"));
-        let told = |expiry, expires| fate(&aside(expiry), &held(expires));
-        assert_eq!(told(lasting, None), Fate::There);
-        assert_eq!(told(lasting, at), Fate::Brought, "the one there expires");
-        assert_eq!(told(until_2100, None), Fate::There);
-        assert_eq!(told(until_2100, at), Fate::There);
-        assert_eq!(told(until_2100, before), Fate::Brought);
+        let outcome_for = |expiry, expires| classify(&quarantined_value(expiry), &current_siblings(expires));
+        assert_eq!(outcome_for(never, None), ImportOutcome::There);
+        assert_eq!(outcome_for(never, at), ImportOutcome::Brought, "the one there expires");
+        assert_eq!(outcome_for(until_2100, None), ImportOutcome::There);
+        assert_eq!(outcome_for(until_2100, at), ImportOutcome::There);
+        assert_eq!(outcome_for(until_2100, before), ImportOutcome::Brought);
     }
 }

@@ -5,12 +5,12 @@
 use clap::{Arg, Args, Command, CommandFactory};
 
 use super::CommandLine;
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
+use crate::doc_pages;
 use crate::exit::EXIT_CODES;
-use crate::pages;
-use crate::settings::Flags;
+use crate::settings::SettingFlags;
 
-const HEAD: &str = "\
+const HEADER: &str = "\
 # Commands
 
 All commands of `mangrove`, with their arguments and options. This page is generated from the program: `mangrove COMMAND --help`
@@ -24,7 +24,7 @@ prints the same text.
 
 ";
 
-const RULES: &str = "
+const CONVENTIONS: &str = "
 ## Keys, values and output
 
 - **Output.** Results go to stdout, everything else to stderr. On a terminal you see tables, colours and progress bars. In a
@@ -40,7 +40,7 @@ const RULES: &str = "
 |---|---|
 ";
 
-const SHARED: &str = "
+const ENDPOINT_OPTIONS_HEADER: &str = "
 ## Options for asking nodes
 
 Every command that asks nodes has these options. They are not repeated below.
@@ -48,7 +48,7 @@ Every command that asks nodes has these options. They are not repeated below.
 ```text
 ";
 
-const NEARBY: &str = "\
+const ENDPOINT_OPTIONS_FOOTER: &str = "\
 ```
 
 - Without `--endpoint` a command asks the node on this machine. It finds the address in `MANGROVE_HTTP`, `MANGROVE_HTTP_CERT` and the
@@ -57,96 +57,106 @@ const NEARBY: &str = "\
 ";
 
 /// The widest line of help texts here, in characters.
-const WIDTH: usize = 100;
+const HELP_WIDTH: usize = 100;
 
-fn page() -> String {
-    let mut program = CommandLine::command().disable_help_subcommand(true);
-    program.build();
-    let mut text = HEAD.to_owned();
+fn commands_page() -> String {
+    let mut root = CommandLine::command().disable_help_subcommand(true);
+    root.build();
+    let mut text = HEADER.to_owned();
     text.push_str("| command | |\n|---|---|\n");
-    text.extend(program.get_subcommands().filter(|inner| !inner.is_hide_set()).map(row));
-    text.push_str(RULES);
+    text.extend(root.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(index_row));
+    text.push_str(CONVENTIONS);
     text.extend(EXIT_CODES.iter().map(|(code, meaning)| format!("| {code} | {meaning} |\n")));
-    let shared = Endpoints::augment_args(Command::new("shared")).disable_help_flag(true);
-    let options = shared.clone().mut_args(whole).help_template("{options}").term_width(WIDTH).render_help();
-    text.push_str(&format!("{SHARED}{}\n{NEARBY}", trimmed(&options.to_string())));
-    let settings = Flags::augment_args(Command::new("settings"));
-    let elsewhere = Elsewhere { shared, settings };
-    for command in program.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-        add(&mut text, command, 2, &elsewhere);
+    let endpoint_options = EndpointArgs::augment_args(Command::new("shared")).disable_help_flag(true);
+    let options = endpoint_options
+        .clone()
+        .mut_args(with_full_help)
+        .help_template("{options}")
+        .term_width(HELP_WIDTH)
+        .render_help();
+    text.push_str(&format!(
+        "{ENDPOINT_OPTIONS_HEADER}{}\n{ENDPOINT_OPTIONS_FOOTER}",
+        trim_line_ends(&options.to_string())
+    ));
+    let settings = SettingFlags::augment_args(Command::new("settings"));
+    let shared = SharedOptions { endpoint_options, settings };
+    for command in root.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        append_command(&mut text, command, 2, &shared);
     }
     text
 }
 
 /// A command in the first table: its name as a link, and what it does.
-fn row(command: &Command) -> String {
+fn index_row(command: &Command) -> String {
     let name = command.get_name();
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     format!("| [`{name}`](#mangrove-{name}) | {} |\n", about.replace('|', "\\|"))
 }
 
 /// Options that have a place of their own.
-struct Elsewhere {
-    shared: Command,
+struct SharedOptions {
+    endpoint_options: Command,
     settings: Command,
 }
 
 /// Whether a command has this very option, and not another one of its name.
-fn has(command: &Command, option: &Arg) -> bool {
-    let same = |other: &Arg| other.get_id() == option.get_id() && other.get_help() == option.get_help();
-    command.get_arguments().any(same)
+fn has_option(command: &Command, option: &Arg) -> bool {
+    let is_same = |other: &Arg| other.get_id() == option.get_id() && other.get_help() == option.get_help();
+    command.get_arguments().any(is_same)
 }
 
-fn add(text: &mut String, command: &Command, level: usize, elsewhere: &Elsewhere) {
+fn append_command(text: &mut String, command: &Command, level: usize, shared: &SharedOptions) {
     let name = command.get_bin_name().unwrap_or(command.get_name());
     let usage = command.clone().render_usage().to_string();
     let about = command.get_long_about().or(command.get_about()).cloned().unwrap_or_default();
-    let here = |option: Arg| {
-        let hidden =
-            option.get_id() == "help" || has(&elsewhere.shared, &option) || has(&elsewhere.settings, &option);
-        if hidden { option.hide(true) } else { whole(option) }
+    let adjust_option = |option: Arg| {
+        let hidden = option.get_id() == "help"
+            || has_option(&shared.endpoint_options, &option)
+            || has_option(&shared.settings, &option);
+        if hidden { option.hide(true) } else { with_full_help(option) }
     };
-    let shown = command.clone().about(about).override_usage(usage.trim_start_matches("Usage: ").to_owned());
-    let help = shown.mut_args(here).term_width(WIDTH).render_help().to_string();
-    text.push_str(&format!("\n{} {name}\n\n```text\n{}\n```\n", "#".repeat(level), trimmed(&help)));
-    if command.get_arguments().any(|option| has(&elsewhere.shared, option)) {
+    let documented =
+        command.clone().about(about).override_usage(usage.trim_start_matches("Usage: ").to_owned());
+    let help = documented.mut_args(adjust_option).term_width(HELP_WIDTH).render_help().to_string();
+    text.push_str(&format!("\n{} {name}\n\n```text\n{}\n```\n", "#".repeat(level), trim_line_ends(&help)));
+    if command.get_arguments().any(|option| has_option(&shared.endpoint_options, option)) {
         text.push_str("\nIt also has the [options for asking nodes](#options-for-asking-nodes).\n");
     }
-    if command.get_arguments().any(|option| has(&elsewhere.settings, option)) {
+    if command.get_arguments().any(|option| has_option(&shared.settings, option)) {
         text.push_str("\nAll other options of this command are [settings](configuration.md).\n");
     }
-    for inner in command.get_subcommands().filter(|inner| !inner.is_hide_set()) {
-        add(text, inner, 3, elsewhere);
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        append_command(text, subcommand, 3, shared);
     }
 }
 
 /// An option with all that `--help` says of it, in the narrower form of `-h`.
-fn whole(option: Arg) -> Arg {
+fn with_full_help(option: Arg) -> Arg {
     let help = option.get_long_help().or(option.get_help()).map(ToString::to_string).unwrap_or_default();
-    let words = option.get_possible_values();
-    let explained =
-        words.iter().filter_map(|word| Some(format!("{}: {}", word.get_name(), word.get_help()?)));
-    let explained: Vec<String> = explained.collect();
-    if explained.is_empty() {
+    let choices = option.get_possible_values();
+    let descriptions =
+        choices.iter().filter_map(|choice| Some(format!("{}: {}", choice.get_name(), choice.get_help()?)));
+    let descriptions: Vec<String> = descriptions.collect();
+    if descriptions.is_empty() {
         return option.help(help);
     }
-    option.hide_possible_values(true).help(format!("{help}. {}", explained.join("; ")))
+    option.hide_possible_values(true).help(format!("{help}. {}", descriptions.join("; ")))
 }
 
 /// Without blanks at the ends of lines.
-fn trimmed(text: &str) -> String {
+fn trim_line_ends(text: &str) -> String {
     let lines: Vec<&str> = text.trim_end().lines().map(str::trim_end).collect();
     lines.join("\n")
 }
 
 #[test]
-fn the_commands_page_is_what_the_program_says() {
-    pages::hold("commands.md", &page());
+fn commands_page_is_up_to_date() {
+    doc_pages::assert_up_to_date("commands.md", &commands_page());
 }
 
 #[test]
-fn the_commands_page_has_every_option_once_where_it_belongs() {
-    let page = page();
+fn commands_page_lists_shared_options_once() {
+    let page = commands_page();
     assert_eq!(page.matches("--next-after <DURATION>").count(), 1);
     assert_eq!(page.matches("--fanout <MEMBERS>").count(), 0, "a setting is in configuration.md");
     for option in ["--print-config", "--if-none-match <ETAG>", "--scenario <SCENARIO>"] {

@@ -11,23 +11,23 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use model::NodeId;
 use serde::Serialize;
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, format_bytes, sanitize};
-use crate::cli::repairs::{left, method, seconds, share};
+use crate::cli::repairs::{format_duration_ms, format_remaining, fraction_done, method_name};
 
 /// Between two looks at the node.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Between two times that a session is asked for while none runs.
-const ASK_EVERY: Duration = Duration::from_secs(3);
+const REQUEST_RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long a session may take to begin, and a node to answer again.
-const PATIENCE: Duration = Duration::from_secs(60);
+const INACTIVITY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Repair a node with one other member now, and show the progress
 #[derive(Debug, Args)]
-pub(crate) struct Repair {
+pub(crate) struct RepairArgs {
     /// The member to compare and exchange with: its name, or its id
     #[arg(long, value_name = "NAME")]
     peer: String,
@@ -37,117 +37,119 @@ pub(crate) struct Repair {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Repair) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: RepairArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let before = remote.client.repairs().await?;
-    let begun = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
+    let started = remote.client.repair(&arguments.peer).await.map_err(explain_write)?;
     let running = before.repairs.into_iter().filter(|session| session.outcome.is_none());
     let running: BTreeSet<String> = running.map(|session| session.id).collect();
-    let mut follow = Follow::new(&begun, before.node_id, running);
-    let mut bar = Bar::new(arguments.json);
-    let summary = to_the_end(&remote, &begun, &mut follow, &mut bar).await;
-    bar.finish();
+    let mut tracker = RepairTracker::new(&started, before.node_id, running);
+    let mut progress = RepairProgress::new(arguments.json);
+    let summary = wait_for_completion(&remote, &started, &mut tracker, &mut progress).await;
+    progress.finish();
     let summary = summary?;
     if arguments.json {
         output::print_json(&summary)?;
     } else if summary.failure.is_none() {
-        output::print(summary.sentence() + "\n")?;
+        output::print(summary.describe() + "\n")?;
     }
     match &summary.failure {
         None => Ok(()),
-        Some(_) => Err(CliError::Failed(summary.sentence())),
+        Some(_) => Err(CliError::Failed(summary.describe())),
     }
 }
 
 /// Looks again and again until the repair has ended.
-async fn to_the_end(
-    remote: &Remote,
-    begun: &RepairBegun,
-    follow: &mut Follow,
-    bar: &mut Bar,
-) -> Result<Summary, CliError> {
-    let mut quiet_since = Instant::now();
-    let mut asked = quiet_since;
+async fn wait_for_completion(
+    remote: &RemoteClient,
+    started: &RepairBegun,
+    tracker: &mut RepairTracker,
+    progress: &mut RepairProgress,
+) -> Result<RepairSummary, CliError> {
+    let mut last_activity = Instant::now();
+    let mut last_request = last_activity;
     loop {
         match remote.client.repairs().await {
-            Ok(view) => match follow.look(&view) {
-                State::Ended(summary) => return Ok(*summary),
-                State::Running(session) => {
-                    bar.show(&session);
-                    quiet_since = Instant::now();
+            Ok(view) => match tracker.observe(&view) {
+                RepairState::Finished(summary) => return Ok(*summary),
+                RepairState::Running(session) => {
+                    progress.show_session(&session);
+                    last_activity = Instant::now();
                 }
-                State::Waiting { first: Some(first) } => {
-                    bar.wait_for(&first);
-                    quiet_since = Instant::now();
+                RepairState::Waiting { blocked_by: Some(other_peer) } => {
+                    progress.show_waiting(&other_peer);
+                    last_activity = Instant::now();
                 }
-                State::Waiting { first: None } => {}
-                State::OtherNode => {
-                    let why = "another node answers now; name the one to repair alone with --endpoint";
-                    return Err(CliError::Failed(why.to_owned()));
+                RepairState::Waiting { blocked_by: None } => {}
+                RepairState::WrongNode => {
+                    let reason = "another node answers now; name the one to repair alone with --endpoint";
+                    return Err(CliError::Failed(reason.to_owned()));
                 }
             },
-            Err(error) if quiet_since.elapsed() >= PATIENCE => return Err(error.into()),
+            Err(error) if last_activity.elapsed() >= INACTIVITY_TIMEOUT => return Err(error.into()),
             Err(_) => {}
         }
-        if quiet_since.elapsed() >= PATIENCE {
+        if last_activity.elapsed() >= INACTIVITY_TIMEOUT {
             return Err(CliError::Failed(format!(
                 "no session with {} has begun within {} s: it may repair with another all the time, or not be reached; the logs \
                  say why, and: mangrove repairs",
-                output::sanitize(&begun.peer),
-                PATIENCE.as_secs()
+                output::sanitize(&started.peer),
+                INACTIVITY_TIMEOUT.as_secs()
             )));
         }
         // The wish ends with the peer's liveness, and with the node's run. Asking again says what is the matter.
-        if quiet_since.elapsed() >= ASK_EVERY && asked.elapsed() >= ASK_EVERY {
-            asked = Instant::now();
-            remote.client.repair(&begun.peer_id.to_string()).await.map_err(explain_write)?;
+        if last_activity.elapsed() >= REQUEST_RETRY_INTERVAL
+            && last_request.elapsed() >= REQUEST_RETRY_INTERVAL
+        {
+            last_request = Instant::now();
+            remote.client.repair(&started.peer_id.to_string()).await.map_err(explain_write)?;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 // How far a repair is: a bar where a person watches, a line now and then where output is piped.
 
 /// Between two lines where output is piped.
-const LINE_EVERY: Duration = Duration::from_secs(2);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a whole bar is.
-const WHOLE: u64 = 1_000;
+const PROGRESS_TOTAL: u64 = 1_000;
 
 /// Shown on stderr, so that stdout holds the result alone.
-pub(crate) struct Bar {
+pub(crate) struct RepairProgress {
     bar: Option<ProgressBar>,
-    silent: bool,
-    last_line: Instant,
+    is_quiet: bool,
+    last_printed: Instant,
 }
 
-impl Bar {
+impl RepairProgress {
     /// `silent`: no lines where there is no terminal.
-    fn new(silent: bool) -> Self {
-        let bar = std::io::stderr().is_terminal().then(bar);
-        Self { bar, silent, last_line: Instant::now() }
+    fn new(is_quiet: bool) -> Self {
+        let bar = std::io::stderr().is_terminal().then(progress_bar);
+        Self { bar, is_quiet, last_printed: Instant::now() }
     }
 
-    fn show(&mut self, session: &RepairSession) {
-        let position = share(session).map_or(0, |share| (share * WHOLE as f64) as u64);
-        self.say(position, text(session));
+    fn show_session(&mut self, session: &RepairSession) {
+        let position = fraction_done(session).map_or(0, |fraction| (fraction * PROGRESS_TOTAL as f64) as u64);
+        self.update(position, progress_message(session));
     }
 
     /// The node repairs with another first.
-    fn wait_for(&mut self, first: &str) {
-        let text = format!("waits until the session with {} has ended", output::sanitize(first));
-        self.say(0, text);
+    fn show_waiting(&mut self, other_peer: &str) {
+        let text = format!("waits until the session with {} has ended", output::sanitize(other_peer));
+        self.update(0, text);
     }
 
-    fn say(&mut self, position: u64, text: String) {
+    fn update(&mut self, position: u64, text: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(position);
             bar.set_message(text);
-        } else if !self.silent && self.last_line.elapsed() >= LINE_EVERY {
-            self.last_line = Instant::now();
+        } else if !self.is_quiet && self.last_printed.elapsed() >= PROGRESS_LINE_INTERVAL {
+            self.last_printed = Instant::now();
             output::print_stderr(&text);
         }
     }
@@ -160,15 +162,20 @@ impl Bar {
 }
 
 /// The remaining time is the node's own estimate, `-` while it has none.
-fn text(session: &RepairSession) -> String {
-    let moved = session.sent.saturating_add(session.received);
+fn progress_message(session: &RepairSession) -> String {
+    let transferred = session.sent.saturating_add(session.received);
     let rate = format_bytes(session.rate_bytes_per_second);
-    let found = session.found.max(session.estimate);
-    format!("{} of {found} keys by {}  {rate}/s  {} left", moved, method(session), left(session))
+    let total = session.found.max(session.estimate);
+    format!(
+        "{} of {total} keys by {}  {rate}/s  {} left",
+        transferred,
+        method_name(session),
+        format_remaining(session)
+    )
 }
 
-fn bar() -> ProgressBar {
-    let bar = ProgressBar::with_draw_target(Some(WHOLE), ProgressDrawTarget::stderr());
+fn progress_bar() -> ProgressBar {
+    let bar = ProgressBar::with_draw_target(Some(PROGRESS_TOTAL), ProgressDrawTarget::stderr());
     if let Ok(style) = ProgressStyle::with_template("{wide_bar} {msg}") {
         bar.set_style(style);
     }
@@ -178,7 +185,7 @@ fn bar() -> ProgressBar {
 // Which of a node's sessions do what was asked for, and what they came to.
 
 /// Follows one repair. A repair of many keys may take several sessions, one after the other.
-pub(crate) struct Follow {
+pub(crate) struct RepairTracker {
     peer: String,
     peer_id: NodeId,
     /// The node that was asked.
@@ -186,29 +193,29 @@ pub(crate) struct Follow {
     /// Sessions that begin at or after this are the asked for one, by the node's clock.
     since_ms: u64,
     /// A session that ran already when it was asked for does it, too.
-    running: BTreeSet<String>,
+    already_running: BTreeSet<String>,
     /// The sessions seen that do it, as seen last.
-    seen: BTreeMap<String, RepairSession>,
+    sessions: BTreeMap<String, RepairSession>,
 }
 
 /// How far it is.
-pub(crate) enum State {
+pub(crate) enum RepairState {
     /// No session runs that does it; one must come.
     Waiting {
         /// The node repairs with this one first.
-        first: Option<String>,
+        blocked_by: Option<String>,
     },
     /// A session runs.
     Running(Box<RepairSession>),
     /// It is over.
-    Ended(Box<Summary>),
+    Finished(Box<RepairSummary>),
     /// Who answers is not the node that was asked.
-    OtherNode,
+    WrongNode,
 }
 
 /// What a repair came to: all its sessions together. In JSON the sessions as the node tells them.
 #[derive(Debug, Serialize)]
-pub(crate) struct Summary {
+pub(crate) struct RepairSummary {
     peer: String,
     peer_id: String,
     outcome: Option<RepairOutcome>,
@@ -224,52 +231,55 @@ pub(crate) struct Summary {
     sessions: Vec<RepairSession>,
 }
 
-impl Follow {
-    fn new(begun: &RepairBegun, node_id: NodeId, running: BTreeSet<String>) -> Self {
+impl RepairTracker {
+    fn new(started: &RepairBegun, node_id: NodeId, already_running: BTreeSet<String>) -> Self {
         Self {
-            peer: begun.peer.clone(),
-            peer_id: begun.peer_id,
+            peer: started.peer.clone(),
+            peer_id: started.peer_id,
             node_id,
-            since_ms: begun.since_ms,
-            running,
-            seen: BTreeMap::new(),
+            since_ms: started.since_ms,
+            already_running,
+            sessions: BTreeMap::new(),
         }
     }
 
     /// Takes in what the node shows.
-    fn look(&mut self, view: &Repairs) -> State {
+    fn observe(&mut self, view: &Repairs) -> RepairState {
         if view.node_id != self.node_id {
-            return State::OtherNode;
+            return RepairState::WrongNode;
         }
         for session in view.repairs.iter().filter(|session| session.peer_id == self.peer_id) {
-            if session.started_ms >= self.since_ms || self.running.contains(&session.id) {
-                self.seen.insert(session.id.clone(), session.clone());
+            if session.started_ms >= self.since_ms || self.already_running.contains(&session.id) {
+                self.sessions.insert(session.id.clone(), session.clone());
             }
         }
-        let newest = self.seen.values().max_by_key(|session| (session.outcome.is_none(), session.started_ms));
+        let newest =
+            self.sessions.values().max_by_key(|session| (session.outcome.is_none(), session.started_ms));
         // A repair with another member may hold the permit that this one needs.
-        let first = view.repairs.iter().find(|session| session.outcome.is_none());
-        let waiting = || State::Waiting { first: first.map(|session| session.peer.clone()) };
+        let active = view.repairs.iter().find(|session| session.outcome.is_none());
+        let waiting = || RepairState::Waiting { blocked_by: active.map(|session| session.peer.clone()) };
         match newest {
             None => waiting(),
             Some(session) => match session.outcome {
-                None => State::Running(Box::new(session.clone())),
+                None => RepairState::Running(Box::new(session.clone())),
                 // The next one begins by itself.
                 Some(RepairOutcome::More | RepairOutcome::Busy) => waiting(),
-                Some(RepairOutcome::Identical) => State::Ended(Box::new(self.summary(session, None))),
+                Some(RepairOutcome::Identical) => {
+                    RepairState::Finished(Box::new(self.summarize(session, None)))
+                }
                 Some(RepairOutcome::Aborted | RepairOutcome::Failed | RepairOutcome::Unknown) => {
-                    let why = session.failure.clone().unwrap_or_else(|| "it does not say why".to_owned());
-                    State::Ended(Box::new(self.summary(session, Some(why))))
+                    let reason = session.failure.clone().unwrap_or_else(|| "it does not say why".to_owned());
+                    RepairState::Finished(Box::new(self.summarize(session, Some(reason))))
                 }
             },
         }
     }
 
-    fn summary(&self, last: &RepairSession, failure: Option<String>) -> Summary {
-        let mut sessions: Vec<RepairSession> = self.seen.values().cloned().collect();
+    fn summarize(&self, last: &RepairSession, failure: Option<String>) -> RepairSummary {
+        let mut sessions: Vec<RepairSession> = self.sessions.values().cloned().collect();
         sessions.sort_by_key(|session| session.started_ms);
-        let sum = |of: fn(&RepairSession) -> u64| sessions.iter().map(of).fold(0, u64::saturating_add);
-        Summary {
+        let sum = |field: fn(&RepairSession) -> u64| sessions.iter().map(field).fold(0, u64::saturating_add);
+        RepairSummary {
             peer: self.peer.clone(),
             peer_id: self.peer_id.to_string(),
             outcome: last.outcome,
@@ -286,48 +296,52 @@ impl Follow {
     }
 }
 
-impl Summary {
+impl RepairSummary {
     /// All of it in one line.
-    fn sentence(&self) -> String {
+    fn describe(&self) -> String {
         let peer = sanitize(&self.peer);
         let bytes = self.bytes_sent.saturating_add(self.bytes_received);
         let overhead = match self.bytes_ideal {
             0 => String::new(),
             ideal => format!(", {:.2} times what was missing", bytes as f64 / ideal as f64),
         };
-        let moved = format!(
+        let totals = format!(
             "{} keys differed, {} sent, {} received, {} over the wire{overhead}",
             self.found,
             self.sent,
             self.received,
             format_bytes(bytes),
         );
-        let took = seconds(self.elapsed_ms);
+        let elapsed = format_duration_ms(self.elapsed_ms);
         match &self.failure {
-            Some(why) => {
-                let why = sanitize(why);
+            Some(reason) => {
+                let reason = sanitize(reason);
                 format!(
-                    "the repair with {peer} failed after {took}: {why}; so far {moved}; run it again to go on"
+                    "the repair with {peer} failed after {elapsed}: {reason}; so far {totals}; run it again to go on"
                 )
             }
             None if self.found == 0 => {
                 format!(
-                    "nothing differs from {peer}: proven identical in {took}, {} over the wire",
+                    "nothing differs from {peer}: proven identical in {elapsed}, {} over the wire",
                     format_bytes(bytes)
                 )
             }
             None if self.sent == 0 && self.received == 0 => {
                 format!(
                     "nothing was left to repair with {peer}: {} keys differed, and others have brought them meanwhile; proven identical \
-                     in {took}, {} over the wire",
+                     in {elapsed}, {} over the wire",
                     self.found,
                     format_bytes(bytes)
                 )
             }
             None => {
-                let by =
-                    self.sessions.iter().rev().find(|session| session.method.is_some()).map_or("-", method);
-                format!("repaired with {peer} in {took} by {by}: {moved}; proven identical")
+                let used_method = self
+                    .sessions
+                    .iter()
+                    .rev()
+                    .find(|session| session.method.is_some())
+                    .map_or("-", method_name);
+                format!("repaired with {peer} in {elapsed} by {used_method}: {totals}; proven identical")
             }
         }
     }
@@ -338,73 +352,76 @@ mod tests {
     use client::RepairPhase;
 
     use super::*;
-    use crate::cli::repairs::tests::{ended, running, view};
+    use crate::cli::repairs::tests::{finished_session, repairs_view, running_session};
 
-    const SINCE: u64 = 1_700_000_000_000;
+    const SINCE_MS: u64 = 1_700_000_000_000;
 
-    fn follow(running: &[&str]) -> Follow {
-        let begun = RepairBegun { peer: "n2".into(), peer_id: NodeId(2), since_ms: SINCE };
-        Follow::new(&begun, NodeId(1), running.iter().map(|id| (*id).to_owned()).collect())
+    fn new_tracker(running: &[&str]) -> RepairTracker {
+        let started = RepairBegun { peer: "n2".into(), peer_id: NodeId(2), since_ms: SINCE_MS };
+        RepairTracker::new(&started, NodeId(1), running.iter().map(|id| (*id).to_owned()).collect())
     }
 
     fn session(id: &str, started_ms: u64, outcome: Option<RepairOutcome>) -> RepairSession {
         let phase = if outcome.is_some() { RepairPhase::Ended } else { RepairPhase::Exchanging };
-        RepairSession { id: id.into(), started_ms, outcome, phase, ..running() }
+        RepairSession { id: id.into(), started_ms, outcome, phase, ..running_session() }
     }
 
-    fn ended_as(state: State) -> String {
+    fn describe_state(state: RepairState) -> String {
         match state {
-            State::Ended(summary) => summary.sentence(),
-            State::Waiting { first: None } => "waiting".into(),
-            State::Waiting { first: Some(first) } => format!("waiting for {first}"),
-            State::Running(session) => format!("running {}", session.id),
-            State::OtherNode => "another node".into(),
+            RepairState::Finished(summary) => summary.describe(),
+            RepairState::Waiting { blocked_by: None } => "waiting".into(),
+            RepairState::Waiting { blocked_by: Some(other_peer) } => format!("waiting for {other_peer}"),
+            RepairState::Running(session) => format!("running {}", session.id),
+            RepairState::WrongNode => "another node".into(),
         }
     }
 
     #[test]
-    fn sessions_with_others_and_of_before_are_not_the_one_asked_for() {
-        let mut follow = follow(&["old"]);
-        let before = session("before", SINCE - 1, Some(RepairOutcome::Identical));
-        assert_eq!(ended_as(follow.look(&view(vec![before.clone()]))), "waiting");
+    fn ignores_earlier_sessions_and_other_peers() {
+        let mut tracker = new_tracker(&["old"]);
+        let before = session("before", SINCE_MS - 1, Some(RepairOutcome::Identical));
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![before.clone()]))), "waiting");
         let other =
-            RepairSession { peer_id: NodeId(3), peer: "n3".into(), ..session("other", SINCE + 1, None) };
-        assert_eq!(ended_as(follow.look(&view(vec![other, before.clone()]))), "waiting for n3");
+            RepairSession { peer_id: NodeId(3), peer: "n3".into(), ..session("other", SINCE_MS + 1, None) };
+        assert_eq!(
+            describe_state(tracker.observe(&repairs_view(vec![other, before.clone()]))),
+            "waiting for n3"
+        );
         // One that ran already is.
-        let old = session("old", SINCE - 1, None);
-        assert_eq!(ended_as(follow.look(&view(vec![old, before]))), "running old");
-        let elsewhere = client::Repairs { node_id: NodeId(9), ..view(Vec::new()) };
-        assert_eq!(ended_as(follow.look(&elsewhere)), "another node");
+        let old = session("old", SINCE_MS - 1, None);
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![old, before]))), "running old");
+        let wrong_node = client::Repairs { node_id: NodeId(9), ..repairs_view(Vec::new()) };
+        assert_eq!(describe_state(tracker.observe(&wrong_node)), "another node");
     }
 
     #[test]
-    fn a_repair_in_several_sessions_is_one() {
-        let mut follow = follow(&[]);
-        let first = session("1", SINCE + 1, Some(RepairOutcome::More));
-        assert_eq!(ended_as(follow.look(&view(vec![first.clone()]))), "waiting");
-        let second = session("2", SINCE + 2, None);
-        assert_eq!(ended_as(follow.look(&view(vec![second, first]))), "running 2");
+    fn sums_consecutive_sessions_into_one_summary() {
+        let mut tracker = new_tracker(&[]);
+        let first = session("1", SINCE_MS + 1, Some(RepairOutcome::More));
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![first.clone()]))), "waiting");
+        let second = session("2", SINCE_MS + 2, None);
+        assert_eq!(describe_state(tracker.observe(&repairs_view(vec![second, first]))), "running 2");
         // The first has been forgotten by the node meanwhile.
-        let second = session("2", SINCE + 2, Some(RepairOutcome::Identical));
-        insta::assert_snapshot!(ended_as(follow.look(&view(vec![second]))), @"repaired with n2 in 1.0 s by sketch: 1760 keys differed, 410 sent, 40 received, 105.5 KiB over the wire, 1.80 times what was missing; proven identical");
+        let second = session("2", SINCE_MS + 2, Some(RepairOutcome::Identical));
+        insta::assert_snapshot!(describe_state(tracker.observe(&repairs_view(vec![second]))), @"repaired with n2 in 1.0 s by sketch: 1760 keys differed, 410 sent, 40 received, 105.5 KiB over the wire, 1.80 times what was missing; proven identical");
     }
 
     #[test]
-    fn what_failed_and_what_found_nothing_is_said() {
+    fn describes_failed_and_empty_repairs() {
         let failed = RepairSession {
             failure: Some("the peer went away".into()),
-            ..session("1", SINCE, Some(RepairOutcome::Failed))
+            ..session("1", SINCE_MS, Some(RepairOutcome::Failed))
         };
-        insta::assert_snapshot!(ended_as(follow(&[]).look(&view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times what was missing; run it again to go on");
-        let brought = RepairSession {
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![failed]))), @"the repair with n2 failed after 500 ms: the peer went away; so far 880 keys differed, 205 sent, 20 received, 52.7 KiB over the wire, 1.80 times what was missing; run it again to go on");
+        let repaired_by_others = RepairSession {
             sent: 0,
             received: 0,
             bytes_ideal: 0,
-            ..session("1", SINCE, Some(RepairOutcome::Identical))
+            ..session("1", SINCE_MS, Some(RepairOutcome::Identical))
         };
-        insta::assert_snapshot!(ended_as(follow(&[]).look(&view(vec![brought]))), @"nothing was left to repair with n2: 880 keys differed, and others have brought them meanwhile; proven identical in 500 ms, 52.7 KiB over the wire");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![repaired_by_others]))), @"nothing was left to repair with n2: 880 keys differed, and others have brought them meanwhile; proven identical in 500 ms, 52.7 KiB over the wire");
         let equal = RepairSession {
-            started_ms: SINCE,
+            started_ms: SINCE_MS,
             found: 0,
             sent: 0,
             received: 0,
@@ -413,8 +430,8 @@ mod tests {
             bytes_ideal: 0,
             elapsed_ms: 2,
             method: None,
-            ..ended()
+            ..finished_session()
         };
-        insta::assert_snapshot!(ended_as(follow(&[]).look(&view(vec![equal]))), @"nothing differs from n2: proven identical in 2 ms, 150 B over the wire");
+        insta::assert_snapshot!(describe_state(new_tracker(&[]).observe(&repairs_view(vec![equal]))), @"nothing differs from n2: proven identical in 2 ms, 150 B over the wire");
     }
 }

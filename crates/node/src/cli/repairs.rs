@@ -10,21 +10,21 @@ use client::{
 use command::explain;
 use jiff::Timestamp;
 
-use super::endpoint::{Endpoints, Remote};
+use super::endpoint::{EndpointArgs, RemoteClient};
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, format_bytes, sanitize};
 
 /// Between two looks at the node.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Clears the screen, and puts the cursor where the next picture begins.
-const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
+const CLEAR_SCREEN: &str = "\u{1b}[2J\u{1b}[H";
 
 /// Show what repair does on one node
 ///
 /// Sessions that run, and the last ones that ended.
 #[derive(Debug, Args)]
-pub(crate) struct Repairs {
+pub(crate) struct RepairsArgs {
     /// Print one JSON document; with --watch one a line, for each change
     #[arg(long)]
     json: bool,
@@ -34,44 +34,44 @@ pub(crate) struct Repairs {
     watch: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
-pub(crate) async fn run(arguments: Repairs) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: RepairsArgs) -> Result<(), CliError> {
     let remote = arguments.endpoints.connect()?;
     let screen = Screen::stdout();
     let view = remote.client.repairs().await?;
     match (arguments.watch, arguments.json) {
         (false, true) => output::print_json(&view),
-        (false, false) => output::print(picture(screen, &view)),
-        (true, false) if screen.is_terminal => pictures(&remote, screen, view).await,
-        (true, json) => lines(&remote, view, json).await,
+        (false, false) => output::print(render(screen, &view)),
+        (true, false) if screen.is_terminal => watch_terminal(&remote, screen, view).await,
+        (true, json) => watch_lines(&remote, view, json).await,
     }
 }
 
 /// A picture after the other. A node that does not answer for a while is said and asked again.
-async fn pictures(remote: &Remote, screen: Screen, first: View) -> Result<(), CliError> {
-    let mut text = picture(screen, &first);
+async fn watch_terminal(remote: &RemoteClient, screen: Screen, initial: View) -> Result<(), CliError> {
+    let mut text = render(screen, &initial);
     loop {
-        output::print(format!("{CLEAR}{text}"))?;
-        tokio::time::sleep(LOOK_EVERY).await;
+        output::print(format!("{CLEAR_SCREEN}{text}"))?;
+        tokio::time::sleep(POLL_INTERVAL).await;
         text = match remote.client.repairs().await {
-            Ok(view) => picture(screen, &view),
+            Ok(view) => render(screen, &view),
             Err(error) => screen.paint(Colour::Red, &explain::error_message(error, false)) + "\n",
         };
     }
 }
 
 /// A line for each change, until whoever reads them has seen enough.
-async fn lines(remote: &Remote, first: View, json: bool) -> Result<(), CliError> {
-    let mut changes = Changes::since(&first);
+async fn watch_lines(remote: &RemoteClient, initial: View, json: bool) -> Result<(), CliError> {
+    let mut tracker = ChangeTracker::new(&initial);
     if json {
-        output::print(output::json_line(&first)?)?;
+        output::print(output::json_line(&initial)?)?;
     } else {
-        output::print(running_lines(&first))?;
+        output::print(running_lines(&initial))?;
     }
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let view = match remote.client.repairs().await {
             Ok(view) => view,
             Err(error) => {
@@ -79,7 +79,7 @@ async fn lines(remote: &Remote, first: View, json: bool) -> Result<(), CliError>
                 continue;
             }
         };
-        let text = changes.next(&view);
+        let text = tracker.update(&view);
         if text.is_empty() {
             continue;
         }
@@ -90,45 +90,47 @@ async fn lines(remote: &Remote, first: View, json: bool) -> Result<(), CliError>
 // What `repairs` shows: sessions that run, sessions that ended, and how fast repair may go.
 
 /// How many cells a progress bar has.
-const BAR_CELLS: usize = 16;
+const BAR_WIDTH: usize = 16;
 
 /// How many sessions that ended are shown; `--json` has all that the node remembers.
-const RECENT_SHOWN: usize = 12;
+const RECENT_SESSIONS_MAX: usize = 12;
 
 /// What stands where nothing is known.
 const UNKNOWN: &str = "-";
 
 /// Both tables, and a sentence or two under them.
-fn picture(screen: Screen, view: &RepairsView) -> String {
-    let ended: Vec<_> = view.repairs.iter().filter(|session| session.outcome.is_some()).collect();
-    let mut text = running(screen, view);
+fn render(screen: Screen, view: &RepairsView) -> String {
+    let finished: Vec<_> = view.repairs.iter().filter(|session| session.outcome.is_some()).collect();
+    let mut text = render_running(screen, view);
     if !text.is_empty() {
         text.push('\n');
     }
-    if !ended.is_empty() {
+    if !finished.is_empty() {
         let header = [
             "recent", "begun by", "ended", "outcome", "by", "found", "sent", "received", "bytes", "overhead",
             "took", "why",
         ];
-        let rows = ended.iter().take(RECENT_SHOWN).map(|session| ended_cells(session, view)).collect();
+        let rows =
+            finished.iter().take(RECENT_SESSIONS_MAX).map(|session| finished_cells(session, view)).collect();
         text.push_str(&screen.table(&header, rows));
-        if let Some(more) = ended.len().checked_sub(RECENT_SHOWN).filter(|more| *more > 0) {
-            text.push_str(&screen.paint(Colour::Dim, &format!("and {more} more: see --json")));
+        if let Some(omitted) = finished.len().checked_sub(RECENT_SESSIONS_MAX).filter(|omitted| *omitted > 0)
+        {
+            text.push_str(&screen.paint(Colour::Dim, &format!("and {omitted} more: see --json")));
             text.push('\n');
         }
         text.push('\n');
     }
-    text.push_str(&screen.wrap(&sentence(view), usize::MAX));
+    text.push_str(&screen.wrap(&describe_totals(view), usize::MAX));
     text.push('\n');
-    text.push_str(&screen.paint(governor_colour(view), &screen.wrap(&governed(view), usize::MAX)));
+    text.push_str(&screen.paint(governor_colour(view), &screen.wrap(&describe_governor(view), usize::MAX)));
     text.push('\n');
     text
 }
 
 /// The sessions that run; nothing where none does.
-pub(crate) fn running(screen: Screen, view: &RepairsView) -> String {
-    let run = view.repairs.iter().filter(|session| session.outcome.is_none());
-    let rows: Vec<_> = run.map(|session| running_cells(session, &view.node)).collect();
+pub(crate) fn render_running(screen: Screen, view: &RepairsView) -> String {
+    let active = view.repairs.iter().filter(|session| session.outcome.is_none());
+    let rows: Vec<_> = active.map(|session| running_cells(session, &view.node)).collect();
     let header = [
         "running", "begun by", "phase", "by", "found", "sent", "received", "bytes", "rate", "done", "left",
         "why",
@@ -136,27 +138,31 @@ pub(crate) fn running(screen: Screen, view: &RepairsView) -> String {
     if rows.is_empty() { String::new() } else { screen.table(&header, rows) }
 }
 
-fn sentence(view: &RepairsView) -> String {
+fn describe_totals(view: &RepairsView) -> String {
     let node = sanitize(&view.node);
-    let checks = match (view.repairs.is_empty(), view.checks) {
+    let summary = match (view.repairs.is_empty(), view.checks) {
         (true, 0) => format!("{node} has had no session yet"),
         (true, checks) => format!("{node} had nothing to repair: {checks} sessions found equal roots"),
         (false, checks) => format!("besides, {checks} sessions of {node} found equal roots"),
     };
     let failures: Vec<String> =
         view.failures.iter().map(|(reason, count)| format!("{} ({count})", sanitize(reason))).collect();
-    if failures.is_empty() { checks } else { format!("{checks}; failed so far: {}", failures.join(", ")) }
+    if failures.is_empty() { summary } else { format!("{summary}; failed so far: {}", failures.join(", ")) }
 }
 
 /// How fast repair may go, as a sentence.
-fn governed(view: &RepairsView) -> String {
+fn describe_governor(view: &RepairsView) -> String {
     let Some(governor) = &view.governor else { return "not a member of a cluster yet".to_owned() };
     let reason = sanitize(&governor.reason);
     let latency = match (governor.p99_us, governor.baseline_p99_us) {
         (Some(p99), Some(baseline)) => {
-            format!("; p99 {} ms, without repair {} ms", millis(p99), millis(baseline))
+            format!(
+                "; p99 {} ms, without repair {} ms",
+                format_micros_as_ms(p99),
+                format_micros_as_ms(baseline)
+            )
         }
-        (Some(p99), None) => format!("; p99 {} ms", millis(p99)),
+        (Some(p99), None) => format!("; p99 {} ms", format_micros_as_ms(p99)),
         _ => String::new(),
     };
     match governor.limit_bytes_per_second {
@@ -172,48 +178,54 @@ fn governor_colour(view: &RepairsView) -> Colour {
     }
 }
 
-fn millis(micros: u64) -> String {
+fn format_micros_as_ms(micros: u64) -> String {
     format!("{:.1}", micros as f64 / 1_000.0)
 }
 
 fn running_cells(session: &RepairSession, node: &str) -> Vec<TableCell> {
-    let mut cells = vec![peer(session), TableCell::plain(begun_by(session, node))];
-    cells.push(TableCell::coloured(Colour::Green, phase(session.phase)));
-    cells.extend(counted(session));
+    let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, node))];
+    cells.push(TableCell::coloured(Colour::Green, phase_name(session.phase)));
+    cells.extend(transfer_cells(session));
     let rate = format!("{}/s", format_bytes(session.rate_bytes_per_second));
-    cells.extend([rate, bar(share(session)), left(session), why(session)].map(TableCell::plain));
+    cells.extend(
+        [rate, render_bar(fraction_done(session)), format_remaining(session), session_reason(session)]
+            .map(TableCell::plain),
+    );
     cells
 }
 
-fn ended_cells(session: &RepairSession, view: &RepairsView) -> Vec<TableCell> {
-    let ended = session.started_ms.saturating_add(session.elapsed_ms);
-    let ago = view.now_ms.saturating_sub(ended) / 1_000;
-    let mut cells = vec![peer(session), TableCell::plain(begun_by(session, &view.node))];
-    cells.push(TableCell::plain(ago_shown(ago)));
+fn finished_cells(session: &RepairSession, view: &RepairsView) -> Vec<TableCell> {
+    let finished_ms = session.started_ms.saturating_add(session.elapsed_ms);
+    let seconds_ago = view.now_ms.saturating_sub(finished_ms) / 1_000;
+    let mut cells = vec![peer_cell(session), TableCell::plain(initiator_name(session, &view.node))];
+    cells.push(TableCell::plain(format_ago(seconds_ago)));
     let colour = match session.outcome {
         Some(RepairOutcome::Identical) => Colour::Green,
         Some(RepairOutcome::More | RepairOutcome::Busy) => Colour::Yellow,
         _ => Colour::Red,
     };
-    cells.push(TableCell::coloured(colour, outcome(session)));
-    cells.extend(counted(session));
-    cells.extend([overhead(session), seconds(session.elapsed_ms), why(session)].map(TableCell::plain));
+    cells.push(TableCell::coloured(colour, outcome_name(session)));
+    cells.extend(transfer_cells(session));
+    cells.extend(
+        [format_overhead(session), format_duration_ms(session.elapsed_ms), session_reason(session)]
+            .map(TableCell::plain),
+    );
     cells
 }
 
-fn peer(session: &RepairSession) -> TableCell {
+fn peer_cell(session: &RepairSession) -> TableCell {
     TableCell::plain(sanitize(&session.peer))
 }
 
-fn begun_by(session: &RepairSession, node: &str) -> String {
+fn initiator_name(session: &RepairSession, node: &str) -> String {
     sanitize(if session.initiated { node } else { &session.peer })
 }
 
 /// Method, found, sent, received, bytes.
-fn counted(session: &RepairSession) -> [TableCell; 5] {
+fn transfer_cells(session: &RepairSession) -> [TableCell; 5] {
     let bytes = session.bytes_total();
     [
-        method(session).to_owned(),
+        method_name(session).to_owned(),
         session.found.to_string(),
         session.sent.to_string(),
         session.received.to_string(),
@@ -223,18 +235,18 @@ fn counted(session: &RepairSession) -> [TableCell; 5] {
 }
 
 /// How what differs is found.
-pub(crate) fn method(session: &RepairSession) -> &'static str {
+pub(crate) fn method_name(session: &RepairSession) -> &'static str {
     session.method.map_or(UNKNOWN, RepairMethod::name)
 }
 
 /// Why it was given up, or why it is done in this way.
-fn why(session: &RepairSession) -> String {
+fn session_reason(session: &RepairSession) -> String {
     let text = session.failure.as_deref().unwrap_or(&session.reason);
     if text.is_empty() { UNKNOWN.to_owned() } else { sanitize(text) }
 }
 
-fn phase(phase: RepairPhase) -> &'static str {
-    match phase {
+fn phase_name(phase_name: RepairPhase) -> &'static str {
+    match phase_name {
         RepairPhase::Opening => "opening",
         RepairPhase::Finding => "finding",
         RepairPhase::Exchanging => "exchanging",
@@ -244,7 +256,7 @@ fn phase(phase: RepairPhase) -> &'static str {
     }
 }
 
-fn outcome(session: &RepairSession) -> &'static str {
+fn outcome_name(session: &RepairSession) -> &'static str {
     match session.outcome {
         None => UNKNOWN,
         Some(RepairOutcome::Identical) => "identical",
@@ -257,7 +269,7 @@ fn outcome(session: &RepairSession) -> &'static str {
 }
 
 /// What went over the wire beside what had to: `1.2x`.
-fn overhead(session: &RepairSession) -> String {
+fn format_overhead(session: &RepairSession) -> String {
     let bytes = session.bytes_total();
     match session.bytes_ideal {
         0 => UNKNOWN.to_owned(),
@@ -268,41 +280,41 @@ fn overhead(session: &RepairSession) -> String {
 /// How much is done, 0 to 1; `None` while it is not known how much there is. Entries that went over the wire
 /// beside the keys that differ: a key that both sides changed counts twice, so the last hundredth is only given
 /// for the end.
-pub(crate) fn share(session: &RepairSession) -> Option<f64> {
-    let moved = session.sent.saturating_add(session.received);
-    let all = session.found.max(session.estimate);
+pub(crate) fn fraction_done(session: &RepairSession) -> Option<f64> {
+    let transferred = session.sent.saturating_add(session.received);
+    let total = session.found.max(session.estimate);
     match session.phase {
         RepairPhase::Ended => Some(1.0),
         RepairPhase::Closing => Some(0.99),
-        RepairPhase::Exchanging if all > 0 => Some((moved as f64 / all as f64).min(0.99)),
+        RepairPhase::Exchanging if total > 0 => Some((transferred as f64 / total as f64).min(0.99)),
         _ => None,
     }
 }
 
-fn bar(share: Option<f64>) -> String {
-    let Some(share) = share else { return UNKNOWN.to_owned() };
-    let full = (share * BAR_CELLS as f64) as usize;
-    let empty = BAR_CELLS.saturating_sub(full);
-    format!("{}{} {:3.0} %", "█".repeat(full), "░".repeat(empty), share * 100.0)
+fn render_bar(fraction: Option<f64>) -> String {
+    let Some(fraction) = fraction else { return UNKNOWN.to_owned() };
+    let filled = (fraction * BAR_WIDTH as f64) as usize;
+    let empty = BAR_WIDTH.saturating_sub(filled);
+    format!("{}{} {:3.0} %", "█".repeat(filled), "░".repeat(empty), fraction * 100.0)
 }
 
 /// The remaining time.
-pub(crate) fn left(session: &RepairSession) -> String {
-    session.remaining_ms.map_or_else(|| UNKNOWN.to_owned(), seconds)
+pub(crate) fn format_remaining(session: &RepairSession) -> String {
+    session.remaining_ms.map_or_else(|| UNKNOWN.to_owned(), format_duration_ms)
 }
 
 /// A span for people: `30 ms`, `1.5 s`, `12 s`, `3 min 20 s`.
-pub(crate) fn seconds(millis: u64) -> String {
-    let whole = millis / 1_000;
-    match whole {
+pub(crate) fn format_duration_ms(millis: u64) -> String {
+    let seconds = millis / 1_000;
+    match seconds {
         0 => format!("{millis} ms"),
         1..10 => format!("{:.1} s", millis as f64 / 1_000.0),
-        10..120 => format!("{whole} s"),
-        _ => format!("{} min {} s", whole / 60, whole % 60),
+        10..120 => format!("{seconds} s"),
+        _ => format!("{} min {} s", seconds / 60, seconds % 60),
     }
 }
 
-fn ago_shown(seconds: u64) -> String {
+fn format_ago(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s ago"),
         120..7_200 => format!("{} min ago", seconds / 60),
@@ -313,70 +325,76 @@ fn ago_shown(seconds: u64) -> String {
 // What has changed between two looks at a node's sessions, a line each: for logs and pipes.
 
 /// What was shown last.
-struct Changes {
+struct ChangeTracker {
     sessions: BTreeMap<String, RepairSession>,
-    governed: String,
+    governor_reason: String,
 }
 
-impl Changes {
+impl ChangeTracker {
     /// Nothing has changed since this.
-    fn since(view: &RepairsView) -> Self {
+    fn new(view: &RepairsView) -> Self {
         let sessions = view.repairs.iter().map(|session| (session.id.clone(), session.clone())).collect();
-        Self { sessions, governed: brake(view) }
+        Self { sessions, governor_reason: governor_reason(view) }
     }
 
     /// A line for each session that came, went on or ended since the last look, and one where something else
     /// holds repair back. Empty when nothing has changed.
-    fn next(&mut self, view: &RepairsView) -> String {
+    fn update(&mut self, view: &RepairsView) -> String {
         let changed = |session: &&RepairSession| {
-            self.sessions.get(&session.id).is_none_or(|before| moved(before) != moved(session))
+            self.sessions
+                .get(&session.id)
+                .is_none_or(|previous| progress_key(previous) != progress_key(session))
         };
         // They come the newest first; lines are read downwards.
         let mut lines: Vec<String> =
-            view.repairs.iter().filter(changed).map(|session| line(view.now_ms, session)).collect();
+            view.repairs.iter().filter(changed).map(|session| session_line(view.now_ms, session)).collect();
         lines.reverse();
-        if brake(view) != self.governed {
-            lines.push(format!("{} {}\n", time(view.now_ms), governed(view)));
+        if governor_reason(view) != self.governor_reason {
+            lines.push(format!("{} {}\n", format_timestamp(view.now_ms), describe_governor(view)));
         }
-        *self = Self::since(view);
+        *self = Self::new(view);
         lines.concat()
     }
 }
 
 /// A line for each session that runs.
 fn running_lines(view: &RepairsView) -> String {
-    view.repairs.iter().filter(|s| s.outcome.is_none()).map(|s| line(view.now_ms, s)).collect()
+    view.repairs
+        .iter()
+        .filter(|session| session.outcome.is_none())
+        .map(|session| session_line(view.now_ms, session))
+        .collect()
 }
 
 /// What makes a line worth reading; time alone does not.
-fn moved(session: &RepairSession) -> impl PartialEq + use<> {
+fn progress_key(session: &RepairSession) -> impl PartialEq + use<> {
     let (sent, received) = (session.sent, session.received);
     (session.phase, session.outcome, session.method, session.found, sent, received)
 }
 
-fn brake(view: &RepairsView) -> String {
+fn governor_reason(view: &RepairsView) -> String {
     view.governor.as_ref().map(|governor| governor.reason.clone()).unwrap_or_default()
 }
 
-fn time(millis: u64) -> String {
+fn format_timestamp(millis: u64) -> String {
     let at = i64::try_from(millis).ok().and_then(|millis| Timestamp::from_millisecond(millis).ok());
     at.map_or_else(|| millis.to_string(), |at| format!("{at:.3}"))
 }
 
-fn line(now_ms: u64, session: &RepairSession) -> String {
-    let end = match session.outcome {
-        Some(_) => format!("{} overhead={}", outcome(session), overhead(session)),
+fn session_line(now_ms: u64, session: &RepairSession) -> String {
+    let status = match session.outcome {
+        Some(_) => format!("{} overhead={}", outcome_name(session), format_overhead(session)),
         None => {
-            let left = session.remaining_ms.map_or_else(|| "-".to_owned(), |millis| millis.to_string());
-            format!("{} left_ms={left}", phase(session.phase))
+            let remaining = session.remaining_ms.map_or_else(|| "-".to_owned(), |millis| millis.to_string());
+            format!("{} left_ms={remaining}", phase_name(session.phase))
         }
     };
-    let failure = session.failure.as_deref().map(|why| format!(" failure={}", sanitize(why)));
+    let failure = session.failure.as_deref().map(|reason| format!(" failure={}", sanitize(reason)));
     format!(
-        "{} {} {end} by={} found={} sent={} received={} bytes={} ms={}{}\n",
-        time(now_ms),
+        "{} {} {status} by={} found={} sent={} received={} bytes={} ms={}{}\n",
+        format_timestamp(now_ms),
         sanitize(&session.peer),
-        method(session),
+        method_name(session),
         session.found,
         session.sent,
         session.received,
@@ -393,7 +411,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    pub(crate) fn running() -> RepairSession {
+    pub(crate) fn running_session() -> RepairSession {
         RepairSession {
             id: "0000000000000001-9".into(),
             peer: "n2".into(),
@@ -423,7 +441,7 @@ pub(crate) mod tests {
         }
     }
 
-    pub(crate) fn ended() -> RepairSession {
+    pub(crate) fn finished_session() -> RepairSession {
         RepairSession {
             id: "0000000000000002-4".into(),
             initiated: false,
@@ -432,11 +450,11 @@ pub(crate) mod tests {
             phase: RepairPhase::Ended,
             outcome: Some(RepairOutcome::Identical),
             remaining_ms: None,
-            ..running()
+            ..running_session()
         }
     }
 
-    pub(crate) fn view(repairs: Vec<RepairSession>) -> RepairsView {
+    pub(crate) fn repairs_view(repairs: Vec<RepairSession>) -> RepairsView {
         let governor = Governor {
             limit_bytes_per_second: None,
             brake: Brake::None,
@@ -459,7 +477,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn running_and_recent_sessions_are_told_apart() {
+    fn renders_running_and_recent_sessions_separately() {
         let finding = RepairSession {
             peer: "n3".into(),
             phase: RepairPhase::Finding,
@@ -470,15 +488,18 @@ pub(crate) mod tests {
             received: 0,
             rate_bytes_per_second: 0,
             remaining_ms: None,
-            ..running()
+            ..running_session()
         };
-        let broken = RepairSession {
+        let failed = RepairSession {
             outcome: Some(RepairOutcome::Failed),
             failure: Some("the peer went away".into()),
             bytes_ideal: 0,
-            ..ended()
+            ..finished_session()
         };
-        let text = picture(Screen::PLAIN, &view(vec![running(), finding, ended(), broken]));
+        let text = render(
+            Screen::PLAIN,
+            &repairs_view(vec![running_session(), finding, finished_session(), failed]),
+        );
         insta::assert_snapshot!(text, @r"
         running  begun by  phase       by      found  sent  received  bytes     rate         done                    left   why
         n2       n1        exchanging  sketch  880    205   20        52.7 KiB  105.5 KiB/s  ████░░░░░░░░░░░░  25 %  1.5 s  about 900 keys differ: cheapest by sketch
@@ -494,9 +515,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn all_of_it_fits_a_terminal_of_120_characters() {
-        let fitting = Screen { width: Some(120), ..Screen::PLAIN };
-        let text = picture(fitting, &view(vec![running(), ended()]));
+    fn fits_120_column_terminal() {
+        let screen = Screen { width: Some(120), ..Screen::PLAIN };
+        let text = render(screen, &repairs_view(vec![running_session(), finished_session()]));
         assert!(text.lines().all(|line| line.chars().count() <= 120), "{text}");
         assert_eq!(
             text.matches("\n    why: about 900 keys differ: cheapest by sketch\n").count(),
@@ -506,78 +527,94 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn only_the_latest_are_shown() {
-        let text = picture(Screen::PLAIN, &view(vec![ended(); 15]));
+    fn lists_only_most_recent_sessions() {
+        let text = render(Screen::PLAIN, &repairs_view(vec![finished_session(); 15]));
         assert_eq!(text.matches("identical").count(), 12);
         assert!(text.contains("\nand 3 more: see --json\n"), "{text}");
     }
 
     #[test]
-    fn a_node_without_sessions_says_so() {
-        insta::assert_snapshot!(picture(Screen::PLAIN, &view(Vec::new())), @r"
+    fn renders_node_without_sessions() {
+        insta::assert_snapshot!(render(Screen::PLAIN, &repairs_view(Vec::new())), @r"
         n1 had nothing to repair: 1204 sessions found equal roots; failed so far: timed out (2)
         repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms
         ");
-        let mut held = view(Vec::new());
-        held.checks = 0;
-        held.failures.clear();
-        held.governor = held.governor.map(|governor| Governor {
+        let mut throttled = repairs_view(Vec::new());
+        throttled.checks = 0;
+        throttled.failures.clear();
+        throttled.governor = throttled.governor.map(|governor| Governor {
             limit_bytes_per_second: Some(5 << 20),
             reason: "clients wait longer than they did lately".into(),
             baseline_p99_us: None,
             ..governor
         });
-        insta::assert_snapshot!(picture(Screen::PLAIN, &held), @r"
+        insta::assert_snapshot!(render(Screen::PLAIN, &throttled), @r"
         n1 has had no session yet
         repair is held to 5.0 MiB/s: clients wait longer than they did lately; p99 1.2 ms
         ");
-        held.governor = None;
-        assert!(picture(Screen::PLAIN, &held).ends_with("not a member of a cluster yet\n"));
+        throttled.governor = None;
+        assert!(render(Screen::PLAIN, &throttled).ends_with("not a member of a cluster yet\n"));
     }
 
     #[test]
-    fn a_share_is_given_only_where_it_is_known_and_is_whole_only_at_the_end() {
-        let at = |phase, found, moved| {
-            share(&RepairSession { phase, estimate: 0, found, sent: moved, received: 0, ..running() })
+    fn fraction_needs_total_and_reaches_one_only_at_end() {
+        let fraction_at = |phase, found, transferred| {
+            fraction_done(&RepairSession {
+                phase,
+                estimate: 0,
+                found,
+                sent: transferred,
+                received: 0,
+                ..running_session()
+            })
         };
-        assert_eq!(at(RepairPhase::Finding, 10, 0), None);
-        assert_eq!(at(RepairPhase::Exchanging, 0, 0), None);
-        assert_eq!(at(RepairPhase::Exchanging, 10, 5), Some(0.5));
-        assert_eq!(at(RepairPhase::Exchanging, 10, 20), Some(0.99));
-        assert_eq!(at(RepairPhase::Ended, 10, 10), Some(1.0));
-        assert_eq!(bar(Some(0.5)), "████████░░░░░░░░  50 %");
-        assert_eq!(bar(None), "-");
+        assert_eq!(fraction_at(RepairPhase::Finding, 10, 0), None);
+        assert_eq!(fraction_at(RepairPhase::Exchanging, 0, 0), None);
+        assert_eq!(fraction_at(RepairPhase::Exchanging, 10, 5), Some(0.5));
+        assert_eq!(fraction_at(RepairPhase::Exchanging, 10, 20), Some(0.99));
+        assert_eq!(fraction_at(RepairPhase::Ended, 10, 10), Some(1.0));
+        assert_eq!(render_bar(Some(0.5)), "████████░░░░░░░░  50 %");
+        assert_eq!(render_bar(None), "-");
         assert_eq!(
-            [seconds(0), seconds(9_940), seconds(61_000), seconds(200_000)],
+            [
+                format_duration_ms(0),
+                format_duration_ms(9_940),
+                format_duration_ms(61_000),
+                format_duration_ms(200_000)
+            ],
             ["0 ms", "9.9 s", "61 s", "3 min 20 s"]
         );
     }
 
     #[test]
-    fn only_what_moved_is_told() {
-        let first = view(vec![running(), ended()]);
-        let mut changes = Changes::since(&first);
-        assert_eq!(changes.next(&first), "");
-        let later = RepairSession { elapsed_ms: 1_000, remaining_ms: Some(900), ..running() };
-        assert_eq!(changes.next(&view(vec![later, ended()])), "", "time alone is no change");
+    fn reports_only_sessions_that_progressed() {
+        let initial = repairs_view(vec![running_session(), finished_session()]);
+        let mut tracker = ChangeTracker::new(&initial);
+        assert_eq!(tracker.update(&initial), "");
+        let later = RepairSession { elapsed_ms: 1_000, remaining_ms: Some(900), ..running_session() };
+        assert_eq!(
+            tracker.update(&repairs_view(vec![later, finished_session()])),
+            "",
+            "time alone is no change"
+        );
         let done = RepairSession {
             phase: RepairPhase::Ended,
             outcome: Some(RepairOutcome::Identical),
             sent: 450,
             received: 430,
             elapsed_ms: 1_500,
-            ..running()
+            ..running_session()
         };
-        let came = RepairSession { id: "another".into(), peer: "n3".into(), ..running() };
-        let told = changes.next(&view(vec![came.clone(), done.clone(), ended()]));
-        insta::assert_snapshot!(told, @r"
+        let added = RepairSession { id: "another".into(), peer: "n3".into(), ..running_session() };
+        let printed = tracker.update(&repairs_view(vec![added.clone(), done.clone(), finished_session()]));
+        insta::assert_snapshot!(printed, @r"
         2023-11-14T22:14:02.000Z n2 identical overhead=1.80x by=sketch found=880 sent=450 received=430 bytes=54000 ms=1500
         2023-11-14T22:14:02.000Z n3 exchanging left_ms=1500 by=sketch found=880 sent=205 received=20 bytes=54000 ms=500
         ");
-        let mut held = view(vec![came, done, ended()]);
-        held.governor.as_mut().unwrap().reason = "clients wait longer".into();
-        let told = changes.next(&held);
-        insta::assert_snapshot!(told, @"2023-11-14T22:14:02.000Z repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms");
-        assert_eq!(running_lines(&first).lines().count(), 1);
+        let mut throttled = repairs_view(vec![added, done, finished_session()]);
+        throttled.governor.as_mut().unwrap().reason = "clients wait longer".into();
+        let printed = tracker.update(&throttled);
+        insta::assert_snapshot!(printed, @"2023-11-14T22:14:02.000Z repair may go as fast as it can; p99 1.2 ms, without repair 0.9 ms");
+        assert_eq!(running_lines(&initial).lines().count(), 1);
     }
 }

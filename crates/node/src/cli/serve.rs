@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 use super::error::CliError;
 use super::output::{self, Colour, Screen, TableCell, sanitize};
 use super::signals::StopSignals;
-use crate::exit::{EXIT_INTERRUPTED, Fatal};
+use crate::exit::{EXIT_INTERRUPTED, FatalError};
 use crate::settings::setting::Setting;
-use crate::settings::{self, Flags, Loaded, table};
+use crate::settings::{self, LoadedSettings, SettingFlags, table};
 use crate::{driver, logging};
 
 /// Run one node
@@ -22,7 +22,7 @@ use crate::{driver, logging};
 /// Each setting is a flag here, a variable (--data-dir is MANGROVE_DATA_DIR) and a key of the settings file (data_dir). A
 /// flag wins over its variable, that over the file.
 #[derive(Debug, Args)]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// A TOML file with settings; mangrove init writes one to begin with
     #[arg(long, value_name = "FILE", env = "MANGROVE_CONFIG", hide_env_values = true, value_hint = ValueHint::FilePath)]
     config: Option<PathBuf>,
@@ -36,30 +36,30 @@ pub(crate) struct Serve {
     json: bool,
 
     #[command(flatten)]
-    flags: Flags,
+    flags: SettingFlags,
 
     /// Stop when stdin ends: a node of `mangrove dev` does not outlive it
     #[arg(long, hide = true)]
     stop_with_stdin: bool,
 }
 
-pub(crate) async fn run(arguments: Serve) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: ServeArgs) -> Result<(), CliError> {
     let config = arguments.config.filter(|path| !path.as_os_str().is_empty());
     let loaded =
-        settings::load(&arguments.flags, std::env::vars_os(), config.as_deref()).map_err(Fatal::from)?;
+        settings::load(&arguments.flags, std::env::vars_os(), config.as_deref()).map_err(FatalError::from)?;
     if arguments.print_config {
         return print_config(&loaded, arguments.json);
     }
-    let Loaded { settings, warnings, .. } = loaded;
-    logging::start(&settings)?;
+    let LoadedSettings { settings, warnings, .. } = loaded;
+    logging::init(&settings)?;
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    raise_open_files();
+    raise_open_file_limit();
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
     if arguments.stop_with_stdin {
-        stop_with_stdin(shutdown.clone());
+        stop_on_stdin_eof(shutdown.clone());
     }
     driver::run(settings, shutdown).await?;
     Ok(())
@@ -67,7 +67,7 @@ pub(crate) async fn run(arguments: Serve) -> Result<(), CliError> {
 
 /// Raises the soft limit of open files to the hard limit. The soft limit is usually 1,024 for the sake of programs that call
 /// `select`, which a node does not.
-fn raise_open_files() {
+fn raise_open_file_limit() {
     // This is enough for the greatest `connections_max`. Some systems refuse an infinite soft limit.
     if let Err(error) = rlimit::increase_nofile_limit(1 << 21) {
         tracing::warn!(%error, "the limit of open files cannot be raised");
@@ -76,9 +76,10 @@ fn raise_open_files() {
 
 /// The first signal asks for a clean stop, as the end of its terminal does; a second one ends a stop that takes too long.
 fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| CliError::Failed(format!("signals cannot be listened for: {error}"));
-    let mut signals = StopSignals::listen().map_err(failed)?;
-    let mut hangups = Hangups::listen().map_err(failed)?;
+    let listen_error =
+        |error: std::io::Error| CliError::Failed(format!("signals cannot be listened for: {error}"));
+    let mut signals = StopSignals::listen().map_err(listen_error)?;
+    let mut hangups = HangupListener::listen().map_err(listen_error)?;
     tokio::spawn(async move {
         tokio::select! {
             () = signals.next() => {}
@@ -87,13 +88,13 @@ fn stop_on_signals(shutdown: CancellationToken) -> Result<(), CliError> {
         tracing::info!("stopping; once more to stop at once");
         shutdown.cancel();
         signals.next().await;
-        logging::finish();
+        logging::flush();
         std::process::exit(i32::from(EXIT_INTERRUPTED));
     });
     Ok(())
 }
 
-fn stop_with_stdin(shutdown: CancellationToken) {
+fn stop_on_stdin_eof(shutdown: CancellationToken) {
     // A thread of its own: a read of stdin blocks, and a blocked task of the runtime would hold up its end.
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
@@ -105,23 +106,23 @@ fn stop_with_stdin(shutdown: CancellationToken) {
 // terminal is closed: there the node stops, as people expect, unless it was started by `nohup`.
 
 /// SIGHUP, from the moment this is made on.
-struct Hangups {
+struct HangupListener {
     signals: Signal,
     /// Whether the node is to end with the terminal that it was started in.
-    ends_with_terminal: bool,
+    stop_on_terminal_close: bool,
 }
 
-impl Hangups {
+impl HangupListener {
     fn listen() -> io::Result<Self> {
         // Looked at first: listening ends the ignoring.
-        let ends_with_terminal = has_terminal() && !is_ignored();
-        Ok(Self { signals: signal(SignalKind::hangup())?, ends_with_terminal })
+        let stop_on_terminal_close = has_terminal() && !is_sighup_ignored();
+        Ok(Self { signals: signal(SignalKind::hangup())?, stop_on_terminal_close })
     }
 
     /// Comes back once the terminal is closed that the node is to end with.
     async fn terminal_closed(&mut self) {
         while self.signals.recv().await.is_some() {
-            if self.ends_with_terminal && !has_terminal() {
+            if self.stop_on_terminal_close && !has_terminal() {
                 return;
             }
             tracing::info!(
@@ -139,11 +140,13 @@ fn has_terminal() -> bool {
 }
 
 /// Whether whoever started the process has had it ignore SIGHUP. Where the system does not say, nobody has.
-fn is_ignored() -> bool {
-    const HANGUP: u64 = 1;
+fn is_sighup_ignored() -> bool {
+    const SIGHUP_MASK: u64 = 1;
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & HANGUP != 0)
+    ignored
+        .and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
+        .is_some_and(|mask| mask & SIGHUP_MASK != 0)
 }
 
 // `--print-config`: the settings that hold, and who said each.
@@ -159,35 +162,35 @@ struct SettingRow {
     /// The flag, the variable, or the file with line and column; null for a default.
     said_by: Option<String>,
     #[serde(skip)]
-    shown: String,
+    display_value: String,
 }
 
 impl SettingRow {
-    fn new(loaded: &Loaded, setting: &Setting) -> Self {
-        let by = loaded.said_by(setting);
-        let value = (setting.show)(&loaded.settings);
+    fn new(loaded: &LoadedSettings, setting: &Setting) -> Self {
+        let origin = loaded.source_of(setting);
+        let value = (setting.format)(&loaded.settings);
         Self {
             key: setting.key,
-            shown: value.clone().unwrap_or_else(|| format!("({})", setting.default_shown())),
+            display_value: value.clone().unwrap_or_else(|| format!("({})", setting.describe_default())),
             value,
-            source: by.map_or("default", |by| by.kind()),
-            said_by: by.map(ToString::to_string),
+            source: origin.map_or("default", |origin| origin.kind()),
+            said_by: origin.map(ToString::to_string),
         }
     }
 
     fn cells(&self) -> Vec<TableCell> {
-        let by = self.said_by.as_deref().map_or_else(|| "default".to_owned(), sanitize);
+        let origin = self.said_by.as_deref().map_or_else(|| "default".to_owned(), sanitize);
         let colour = if self.said_by.is_some() { Colour::Bold } else { Colour::Dim };
         vec![
             TableCell::plain(self.key),
-            TableCell::coloured(colour, sanitize(&self.shown)),
-            TableCell::plain(by),
+            TableCell::coloured(colour, sanitize(&self.display_value)),
+            TableCell::plain(origin),
         ]
     }
 }
 
 /// Shows what holds and who said it.
-fn print_config(loaded: &Loaded, json: bool) -> Result<(), CliError> {
+fn print_config(loaded: &LoadedSettings, json: bool) -> Result<(), CliError> {
     let rows: Vec<SettingRow> = table::all().map(|setting| SettingRow::new(loaded, setting)).collect();
     for warning in &loaded.warnings {
         output::print_stderr(&format!("mangrove: {}", sanitize(warning)));

@@ -7,37 +7,37 @@ use clap::{Args, Subcommand, ValueHint};
 use client::{AccessToken, AccessTokenOptions};
 use command::explain::explain_write;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::unusable;
+use super::keys::file_error;
 use super::output::{self, Screen, TableCell, sanitize};
 use crate::access_token::AccessToken as Token;
 use crate::secret::Secrets;
 
 /// Make, list and revoke access tokens, for nodes with --require-token
 #[derive(Debug, Args)]
-pub(crate) struct TokenCommand {
+pub(crate) struct TokenArgs {
     #[command(subcommand)]
-    what: What,
+    what: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum What {
-    New(New),
-    List(List),
-    Revoke(Revoke),
-    Operator(Operator),
+enum TokenCommand {
+    New(NewTokenArgs),
+    List(ListTokensArgs),
+    Revoke(RevokeTokenArgs),
+    Operator(OperatorTokenArgs),
 }
 
 /// Stands for a prefix that was left out. Nobody means a prefix by it: percent-encoded, it would be cut.
-const ALL: &str = "%";
+const ALL_KEYS: &str = "%";
 
 /// Reads a prefix. An empty one is most often a variable that was not set.
-fn prefix(text: &str) -> Result<String, String> {
+fn parse_prefix(text: &str) -> Result<String, String> {
     match text {
-        ALL => Ok(String::new()),
+        ALL_KEYS => Ok(String::new()),
         "" => Err("it is empty; leave it out for all keys".to_owned()),
-        some => Ok(some.to_owned()),
+        prefix => Ok(prefix.to_owned()),
     }
 }
 
@@ -46,16 +46,16 @@ fn prefix(text: &str) -> Result<String, String> {
 /// Every token can see the cluster and its metrics. --read and --write allow more: for keys that begin with a prefix, or for
 /// all. This one reads everything and writes under app/: mangrove token new web --read --write app/
 #[derive(Debug, Args)]
-struct New {
+struct NewTokenArgs {
     /// A name for it: letters, digits, '.', '_' and '-', not beginning with '.'
     name: String,
 
     /// Allow reading keys that begin with PREFIX, percent-encoded; without a PREFIX all keys. May be repeated
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL, value_parser = prefix)]
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL_KEYS, value_parser = parse_prefix)]
     read: Vec<String>,
 
     /// Allow writing and deleting keys that begin with PREFIX; without a PREFIX all keys. May be repeated
-    #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL, value_parser = prefix)]
+    #[arg(long, value_name = "PREFIX", num_args = 0..=1, default_missing_value = ALL_KEYS, value_parser = parse_prefix)]
     write: Vec<String>,
 
     /// Allow everything: members, repairs, exports, tokens
@@ -71,110 +71,119 @@ struct New {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// List valid access tokens
 #[derive(Debug, Args)]
-struct List {
+struct ListTokensArgs {
     /// Print one JSON document
     #[arg(long)]
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// Revoke an access token, at every member
 #[derive(Debug, Args)]
-struct Revoke {
+struct RevokeTokenArgs {
     /// Its name
     name: String,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// Print the operator's access token, which the cluster secret gives: it allows everything, and makes the other tokens
 ///
 /// It is valid as long as the secret: export MANGROVE_TOKEN=$(mangrove token operator /etc/mangrove/secret)
 #[derive(Debug, Args)]
-struct Operator {
+struct OperatorTokenArgs {
     /// The file with the cluster secret
     #[arg(value_name = "FILE", value_hint = ValueHint::FilePath)]
     secret_file: PathBuf,
 }
 
-pub(crate) async fn run(arguments: TokenCommand) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: TokenArgs) -> Result<(), CliError> {
     match arguments.what {
-        What::New(arguments) => new(arguments).await,
-        What::List(arguments) => list(arguments).await,
-        What::Revoke(Revoke { name, endpoints }) => {
+        TokenCommand::New(arguments) => create_access_token(arguments).await,
+        TokenCommand::List(arguments) => list_access_tokens(arguments).await,
+        TokenCommand::Revoke(RevokeTokenArgs { name, endpoints }) => {
             // Who has the token, and nothing else of it, means that one.
-            let name = Token::parse(&name).map_or(name, |token| token.name);
+            let name = Token::parse(&name).map_or(name, |access_token| access_token.name);
             endpoints.connect()?.client.revoke_token(&name).await.map_err(explain_write)?;
             output::print_stderr(&format!(
                 "revoked {name}; a node that does not answer now refuses it once it is back and repaired"
             ));
             Ok(())
         }
-        What::Operator(Operator { secret_file }) => operator(&secret_file),
+        TokenCommand::Operator(OperatorTokenArgs { secret_file }) => print_operator_token(&secret_file),
     }
 }
 
-async fn new(arguments: New) -> Result<(), CliError> {
-    let New { name, read, write, admin, ttl, json, endpoints } = arguments;
+async fn create_access_token(arguments: NewTokenArgs) -> Result<(), CliError> {
+    let NewTokenArgs { name, read, write, admin, ttl, json, endpoints } = arguments;
     let options = AccessTokenOptions { read, write, admin, ttl };
-    let made = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write)?;
+    let created = endpoints.connect()?.client.make_token(&name, &options).await.map_err(explain_write)?;
     if json {
-        return output::print_json(&made);
+        return output::print_json(&created);
     }
-    output::print(format!("{}\n", made.token))?;
+    output::print(format!("{}\n", created.token))?;
     output::print_stderr(&format!(
         "{name} may {}; this is the only time that its token is shown",
-        allows(&made.view)
+        describe_permissions(&created.view)
     ));
     Ok(())
 }
 
-async fn list(arguments: List) -> Result<(), CliError> {
-    let tokens = arguments.endpoints.connect()?.client.tokens().await?;
+async fn list_access_tokens(arguments: ListTokensArgs) -> Result<(), CliError> {
+    let access_tokens = arguments.endpoints.connect()?.client.tokens().await?;
     if arguments.json {
-        return output::print_json(&tokens);
+        return output::print_json(&access_tokens);
     }
-    let row = |token: &AccessToken| {
-        let time = |time: &Option<String>, none: &str| time.clone().unwrap_or_else(|| none.to_owned());
-        let cells =
-            [token.name.clone(), allows(token), time(&token.made, "?"), time(&token.expires, "never")];
+    let row = |access_token: &AccessToken| {
+        let time =
+            |time: &Option<String>, fallback: &str| time.clone().unwrap_or_else(|| fallback.to_owned());
+        let cells = [
+            access_token.name.clone(),
+            describe_permissions(access_token),
+            time(&access_token.made, "?"),
+            time(&access_token.expires, "never"),
+        ];
         cells.iter().map(|text| TableCell::plain(sanitize(text))).collect()
     };
     let header = ["name", "may", "made", "ends"];
-    output::print(Screen::stdout().table(&header, tokens.iter().map(row).collect()))
+    output::print(Screen::stdout().table(&header, access_tokens.iter().map(row).collect()))
 }
 
 /// What a token allows, in words.
-fn allows(token: &AccessToken) -> String {
-    if token.admin {
+fn describe_permissions(access_token: &AccessToken) -> String {
+    if access_token.admin {
         return "do everything".to_owned();
     }
-    let keys = |verb: &str, prefixes: &[String]| {
+    let describe_grant = |verb: &str, prefixes: &[String]| {
         let prefixes: Vec<&str> = prefixes.iter().map(String::as_str).collect();
         match prefixes.as_slice() {
             [] => None,
-            some if some.contains(&"") => Some(format!("{verb} all keys")),
-            some => Some(format!("{verb} {}", some.join(", "))),
+            listed if listed.contains(&"") => Some(format!("{verb} all keys")),
+            listed => Some(format!("{verb} {}", listed.join(", "))),
         }
     };
     let parts: Vec<String> =
-        [keys("read", &token.read), keys("write", &token.write)].into_iter().flatten().collect();
+        [describe_grant("read", &access_token.read), describe_grant("write", &access_token.write)]
+            .into_iter()
+            .flatten()
+            .collect();
     if parts.is_empty() { "see the cluster and its metrics".to_owned() } else { parts.join("; ") }
 }
 
-fn operator(path: &Path) -> Result<(), CliError> {
-    let refused = |why: String| unusable("the file", path, &why);
-    let file = std::fs::read(path).map_err(|error| refused(format!("cannot be read: {error}")))?;
-    let text = model::text::decode_text(file).map_err(|error| refused(format!("cannot be used: {error}")))?;
-    let secrets = Secrets::parse(&text).map_err(|error| refused(format!("cannot be used: {error}")))?;
+fn print_operator_token(path: &Path) -> Result<(), CliError> {
+    let invalid_file = |reason: String| file_error("the file", path, &reason);
+    let file = std::fs::read(path).map_err(|error| invalid_file(format!("cannot be read: {error}")))?;
+    let text =
+        model::text::decode_text(file).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
+    let secrets = Secrets::parse(&text).map_err(|error| invalid_file(format!("cannot be used: {error}")))?;
     output::print(format!("{}\n", Token::operator(secrets.primary()).encode()))
 }
 
@@ -183,20 +192,30 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_that_is_left_out_is_all_keys_and_an_empty_one_is_a_mistake() {
-        assert_eq!((prefix(ALL), prefix("app/")), (Ok(String::new()), Ok("app/".to_owned())));
-        assert!(prefix("").is_err());
+    fn omitted_prefix_means_all_keys_and_empty_prefix_is_rejected() {
+        assert_eq!(
+            (parse_prefix(ALL_KEYS), parse_prefix("app/")),
+            (Ok(String::new()), Ok("app/".to_owned()))
+        );
+        assert!(parse_prefix("").is_err());
     }
 
     #[test]
-    fn what_a_token_allows_is_said_in_words() {
-        let token = |read: &[&str], write: &[&str], admin| {
-            let all = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
+    fn describes_token_permissions() {
+        let describe = |read: &[&str], write: &[&str], admin| {
+            let to_strings = |prefixes: &[&str]| prefixes.iter().map(|prefix| (*prefix).to_owned()).collect();
             let (name, made, expires) = ("a".to_owned(), None, None);
-            allows(&AccessToken { name, read: all(read), write: all(write), admin, made, expires })
+            describe_permissions(&AccessToken {
+                name,
+                read: to_strings(read),
+                write: to_strings(write),
+                admin,
+                made,
+                expires,
+            })
         };
-        assert_eq!(token(&["", "a/"], &["app/", "b/"], false), "read all keys; write app/, b/");
-        assert_eq!(token(&[], &[], false), "see the cluster and its metrics");
-        assert_eq!(token(&["a/"], &[], true), "do everything");
+        assert_eq!(describe(&["", "a/"], &["app/", "b/"], false), "read all keys; write app/, b/");
+        assert_eq!(describe(&[], &[], false), "see the cluster and its metrics");
+        assert_eq!(describe(&["a/"], &[], true), "do everything");
     }
 }

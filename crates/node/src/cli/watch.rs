@@ -8,9 +8,9 @@ use futures_util::StreamExt;
 use model::Key;
 use serde::Serialize;
 
-use super::endpoint::Endpoints;
+use super::endpoint::EndpointArgs;
 use super::error::CliError;
-use super::keys::{self, Text};
+use super::keys::{self, TextParser};
 use super::output::{self, Colour, Screen, escape, sanitize};
 use super::signals::StopSignals;
 
@@ -19,9 +19,9 @@ use super::signals::StopSignals;
 /// One line for each change: put or delete, the key, and for a put its size and time. If the connection ends, the command
 /// connects again, if necessary to another node, and continues. A line on stderr says when changes may be missing.
 #[derive(Debug, Args)]
-pub(crate) struct Watch {
+pub(crate) struct WatchArgs {
     /// Only keys that start with this; percent-encoded like keys
-    #[arg(value_name = "PREFIX", default_value = "", value_parser = Text, allow_hyphen_values = true)]
+    #[arg(value_name = "PREFIX", default_value = "", value_parser = TextParser, allow_hyphen_values = true)]
     prefix: OsString,
 
     /// Only this key, not others that begin with it
@@ -41,12 +41,12 @@ pub(crate) struct Watch {
     json: bool,
 
     #[command(flatten)]
-    endpoints: Endpoints,
+    endpoints: EndpointArgs,
 }
 
 /// One event.
 #[derive(Debug, Default, Serialize)]
-struct Row<'a> {
+struct EventRow<'a> {
     event: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     id: Option<&'a str>,
@@ -60,20 +60,20 @@ struct Row<'a> {
     reason: Option<&'a str>,
 }
 
-pub(crate) async fn run(arguments: Watch) -> Result<(), CliError> {
+pub(crate) async fn run(arguments: WatchArgs) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()
         .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
     tokio::select! {
-        outcome = follow(&arguments) => outcome,
+        result = print_events(&arguments) => result,
         () = signals.next() => Ok(()),
     }
 }
 
-async fn follow(arguments: &Watch) -> Result<(), CliError> {
-    let alone = arguments.key.as_deref().map(keys::key).transpose()?;
-    let prefix = match &alone {
+async fn print_events(arguments: &WatchArgs) -> Result<(), CliError> {
+    let only_key = arguments.key.as_deref().map(keys::parse_key).transpose()?;
+    let prefix = match &only_key {
         Some(key) => key.as_bytes().to_vec(),
-        None => keys::prefix(&arguments.prefix)?,
+        None => keys::parse_prefix(&arguments.prefix)?,
     };
     let options = WatchOptions { values: arguments.values, after: arguments.after.clone() };
     let mut events = arguments.endpoints.connect()?.client.watch(&prefix, options).await?;
@@ -84,33 +84,33 @@ async fn follow(arguments: &Watch) -> Result<(), CliError> {
     }
     while let Some(event) = events.next().await {
         let event = event?;
-        if !is_of(&event.change, alone.as_ref()) {
+        if !matches_key(&event.change, only_key.as_ref()) {
             continue;
         }
         if arguments.json {
-            output::print(document(&event)?)?;
+            output::print(json_event(&event)?)?;
             continue;
         }
-        match line(screen, &event.change) {
+        match format_change(screen, &event.change) {
             Ok(line) => output::print(line)?,
-            Err(said) => output::print_stderr(&said),
+            Err(notice) => output::print_stderr(&notice),
         }
     }
     Ok(())
 }
 
 /// Whether a change is of the one key that is followed, if only one is. What is said of the watch itself is of every key.
-fn is_of(change: &Change, alone: Option<&Key>) -> bool {
-    match (change, alone) {
-        (Change::Put { listed: Listed { key, .. }, .. } | Change::Delete { key }, Some(alone)) => {
-            key == alone
+fn matches_key(change: &Change, only_key: Option<&Key>) -> bool {
+    match (change, only_key) {
+        (Change::Put { listed: Listed { key, .. }, .. } | Change::Delete { key }, Some(only_key)) => {
+            key == only_key
         }
         _ => true,
     }
 }
 
 /// For people: a line of output, or what is to be said beside it.
-fn line(screen: Screen, change: &Change) -> Result<String, String> {
+fn format_change(screen: Screen, change: &Change) -> Result<String, String> {
     match change {
         Change::Put { listed, value } => {
             let mut line = format!("{}\t{}", screen.paint(Colour::Green, "put"), listed.key.to_percent());
@@ -132,8 +132,8 @@ fn line(screen: Screen, change: &Change) -> Result<String, String> {
 }
 
 /// For programs.
-fn document(event: &WatchEvent) -> Result<String, CliError> {
-    let mut row = Row { id: event.id.as_deref(), ..Row::default() };
+fn json_event(event: &WatchEvent) -> Result<String, CliError> {
+    let mut row = EventRow { id: event.id.as_deref(), ..EventRow::default() };
     match &event.change {
         Change::Put { listed, value } => {
             row.event = "put";
@@ -150,7 +150,7 @@ fn document(event: &WatchEvent) -> Result<String, CliError> {
 mod tests {
     use super::*;
 
-    fn put() -> Change {
+    fn put_change() -> Change {
         let listed = Listed {
             value: None,
             key: Key::new("a b").unwrap(),
@@ -166,21 +166,21 @@ mod tests {
     }
 
     #[test]
-    fn events_are_lines_for_people_and_for_programs() {
-        let shown = |change: &Change| line(Screen::PLAIN, change);
-        assert_eq!(shown(&put()).unwrap(), "put\ta%20b\t3\t2026-01-02T03:04:05.678Z\tx\\ny\n");
+    fn formats_events_as_text_and_json() {
+        let render = |change: &Change| format_change(Screen::PLAIN, change);
+        assert_eq!(render(&put_change()).unwrap(), "put\ta%20b\t3\t2026-01-02T03:04:05.678Z\tx\\ny\n");
         let delete = Change::Delete { key: Key::new("k").unwrap() };
-        assert_eq!(shown(&delete).unwrap(), "delete\tk\n");
+        assert_eq!(render(&delete).unwrap(), "delete\tk\n");
         assert!(
-            shown(&Change::Reset { reason: "too-old".into() }).unwrap_err().contains("list the keys again")
+            render(&Change::Reset { reason: "too-old".into() }).unwrap_err().contains("list the keys again")
         );
-        let told = |change| document(&WatchEvent { id: Some("i-1".into()), change }).unwrap();
+        let to_json = |change| json_event(&WatchEvent { id: Some("i-1".into()), change }).unwrap();
         assert_eq!(
-            told(put()),
+            to_json(put_change()),
             "{\"event\":\"put\",\"id\":\"i-1\",\"key\":\"a%20b\",\"size\":3,\"etag\":\"e\",\"content_type\":null,\
              \"dot\":\"1.0@01\",\"time\":\"2026-01-02T03:04:05.678Z\",\"siblings\":1,\"expires\":null,\
              \"value\":\"eAp5\"}\n"
         );
-        assert_eq!(told(delete), "{\"event\":\"delete\",\"id\":\"i-1\",\"key\":\"k\"}\n");
+        assert_eq!(to_json(delete), "{\"event\":\"delete\",\"id\":\"i-1\",\"key\":\"k\"}\n");
     }
 }

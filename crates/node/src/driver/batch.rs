@@ -12,213 +12,226 @@ use http_api::{
 use model::{Entry, Key};
 use storage::Seq;
 
-use super::listing::WRITES_AT_A_TIME;
-use super::member::ActiveMember;
+use super::listing::WRITES_PER_YIELD;
 use super::quorum::Quorum;
-use super::service::{NodeService, Taking, apply, failed, put, version};
+use super::service::{NodeService, ServingMember, apply_write, store_error, to_put_change, to_version};
+use super::state::ActiveMember;
 
 /// What the values read in one batch may weigh together, in bytes: one of the greatest size.
-const VALUES_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Batches that are done at a time, whether or not their clients are still there. Others wait.
-pub(super) const BATCHES_MAX: usize = 8;
+pub(super) const CONCURRENT_BATCHES_MAX: usize = 8;
 
 /// Keys of all batches that wait for other members at a time.
-pub(super) const COPIES_MAX: usize = 512;
+pub(super) const REPLICATIONS_MAX: usize = 512;
 /// ... and of one batch.
-const COPIES_OF_A_BATCH: usize = 128;
+const REPLICATIONS_PER_BATCH_MAX: usize = 128;
 
 /// How far a batch is.
 #[derive(Default)]
-struct Done {
+struct BatchProgress {
     outcomes: BatchOutcomes,
     /// The places of those that have written, or rest on what was written, and their keys.
-    writes: Vec<(usize, Key)>,
+    write_indexes: Vec<(usize, Key)>,
     /// What the last write of each key has made of its entry, and whether any has changed it.
-    written: BTreeMap<Key, (Entry, bool)>,
-    last: Option<Seq>,
-    values_bytes: usize,
+    written_entries: BTreeMap<Key, (Entry, bool)>,
+    last_seq: Option<Seq>,
+    response_bytes: usize,
 }
 
 /// Writes that nobody has been told of. What is left when this is dropped is news.
-struct Untold {
+struct UnannouncedWrites {
     member: Arc<ActiveMember>,
-    written: BTreeMap<Key, (Entry, bool)>,
+    written_entries: BTreeMap<Key, (Entry, bool)>,
 }
 
-pub(super) async fn batch(
+pub(super) async fn run_batch(
     service: &NodeService,
     request: BatchRequest,
 ) -> Result<BatchOutcomes, ServiceError> {
     let internal = |reason: String| ServiceError::Internal { reason };
     // Batches that wait for a hung disk keep their permits.
     if let Some(reason) =
-        service.node_state.watchdog.hung().filter(|_| service.batches.available_permits() == 0)
+        service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)
     {
         return Err(ServiceError::NotReady { reason });
     }
-    let place = Arc::clone(&service.batches).acquire_owned().await;
-    let place = place.map_err(|error| internal(error.to_string()))?;
-    let owned = service.clone();
+    let permit = Arc::clone(&service.batch_permits).acquire_owned().await;
+    let permit = permit.map_err(|error| internal(error.to_string()))?;
+    let task_service = service.clone();
     // A client that goes away must not leave it half done; nor may it leave more behind than there are places.
-    let done = tokio::spawn(async move {
-        let _place = place;
-        all_done(&owned, request).await
+    let task = tokio::spawn(async move {
+        let _permit = permit;
+        run_operations(&task_service, request).await
     });
-    let (mut done, copies) = done.await.map_err(|error| internal(error.to_string()))??;
-    if let Some((quorum, untold)) = copies {
-        done.copied(service, quorum, untold).await;
+    let (mut progress, replication) = task.await.map_err(|error| internal(error.to_string()))??;
+    if let Some((quorum, unannounced)) = replication {
+        progress.replicate(service, quorum, unannounced).await;
     }
-    Ok(done.outcomes)
+    Ok(progress.outcomes)
 }
 
 /// Does all operations. What others are to store, too, comes back with it.
-async fn all_done(
+async fn run_operations(
     service: &NodeService,
     request: BatchRequest,
-) -> Result<(Done, Option<(Quorum, Untold)>), ServiceError> {
+) -> Result<(BatchProgress, Option<(Quorum, UnannouncedWrites)>), ServiceError> {
     let BatchRequest { operations, w, timeout, trace } = request;
-    let mut done = Done::default();
+    let mut progress = BatchProgress::default();
     if operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
-        let member = service.serving()?;
+        let member = service.member_for_read()?;
         for operation in operations {
             if let BatchOperation::Get(key) = operation {
-                done.get(&member, &key).await;
+                progress.get(&member, &key).await;
                 tokio::task::yield_now().await;
             }
         }
-        return Ok((done, None));
+        return Ok((progress, None));
     }
-    let taker = service.taking()?;
-    let member = &taker.0;
-    let quorum = member.quorum(w, timeout, trace)?;
-    let _under_way = member.writes.enter().ok_or_else(|| service.not_ready())?;
-    for (operation, at) in operations.into_iter().zip(1..) {
+    let writer = service.member_for_write()?;
+    let member = &writer.0;
+    let quorum = member.resolve_quorum(w, timeout, trace)?;
+    let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
+    for (operation, count) in operations.into_iter().zip(1..) {
         match operation {
-            BatchOperation::Get(key) => done.get(member, &key).await,
+            BatchOperation::Get(key) => progress.get(member, &key).await,
             BatchOperation::Put(request) => {
-                match service.node_state.space.admit(request.key.as_bytes().len() + request.value.len()) {
-                    Ok(()) => done.write(&taker, BatchOperation::Put(request)).await,
-                    Err(full) => done.outcomes.push(Err(full)),
+                match service.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())
+                {
+                    Ok(()) => progress.write(&writer, BatchOperation::Put(request)).await,
+                    Err(error) => progress.outcomes.push(Err(error)),
                 }
             }
-            delete => done.write(&taker, delete).await,
+            delete => progress.write(&writer, delete).await,
         }
-        if at % WRITES_AT_A_TIME == 0 {
+        if count % WRITES_PER_YIELD == 0 {
             tokio::task::yield_now().await;
         }
     }
-    let untold = done.durable(member, quorum).await;
-    Ok((done, untold.filter(|_| !quorum.is_one()).map(|untold| (quorum, untold))))
+    let unannounced = progress.wait_durable(member, quorum).await;
+    Ok((progress, unannounced.filter(|_| !quorum.is_local_only()).map(|unannounced| (quorum, unannounced))))
 }
 
-impl Done {
+impl BatchProgress {
     async fn get(&mut self, member: &ActiveMember, key: &Key) {
-        let got = member.at_disk.run(|| got(member, key)).await.and_then(|got| {
-            let bytes = got.winner.as_ref().map_or(0, |winner| winner.value.len());
-            if self.values_bytes + bytes > VALUES_BYTES_MAX {
-                return Err(ServiceError::ResponseTooLarge { limit_bytes: VALUES_BYTES_MAX });
+        let read = member.blocking.run(|| read_key(member, key)).await.and_then(|read| {
+            let bytes = read.winner.as_ref().map_or(0, |winner| winner.value.len());
+            if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
+                return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
             }
-            self.values_bytes += bytes;
-            Ok(BatchOutcome::Get(got))
+            self.response_bytes += bytes;
+            Ok(BatchOutcome::Get(read))
         });
-        self.outcomes.push(got);
+        self.outcomes.push(read);
     }
 
-    async fn write(&mut self, taker: &Taking, operation: BatchOperation) {
+    async fn write(&mut self, writer: &ServingMember, operation: BatchOperation) {
         let outcome = match operation {
             BatchOperation::Put(request) => {
                 let (key, context) = (request.key.clone(), request.context.clone());
                 let conditions = request.options.conditions.clone();
-                let applied = apply(taker, &key, context.as_deref(), &conditions, &put(request)).await;
+                let applied =
+                    apply_write(writer, &key, context.as_deref(), &conditions, &to_put_change(request)).await;
                 applied.map(|(created, updated)| {
-                    let written = taker.0.written(&key, created, &updated.entry);
+                    let written = writer.0.put_response(&key, created, &updated.entry);
                     (key, updated, BatchOutcome::Put(written))
                 })
             }
             BatchOperation::Delete(DeleteRequest { key, context, options }) => {
                 let applied =
-                    apply(taker, &key, context.as_deref(), &options.conditions, &WriteOp::Delete).await;
+                    apply_write(writer, &key, context.as_deref(), &options.conditions, &WriteOp::Delete)
+                        .await;
                 applied.map(|(_, updated)| {
-                    let deleted = taker.0.deleted(&key, &updated.entry);
+                    let deleted = writer.0.delete_response(&key, &updated.entry);
                     (key, updated, BatchOutcome::Delete(deleted))
                 })
             }
-            BatchOperation::Get(key) => return self.get(&taker.0, &key).await,
+            BatchOperation::Get(key) => return self.get(&writer.0, &key).await,
         };
         let outcome = outcome.map(|(key, updated, outcome)| {
-            self.writes.push((self.outcomes.len(), key.clone()));
-            self.last = self.last.max(Some(updated.seq));
-            let changed_before = self.written.get(&key).is_some_and(|(_, changed)| *changed);
-            self.written.insert(key, (updated.entry, updated.changed || changed_before));
+            self.write_indexes.push((self.outcomes.len(), key.clone()));
+            self.last_seq = self.last_seq.max(Some(updated.seq));
+            let changed_before = self.written_entries.get(&key).is_some_and(|(_, changed)| *changed);
+            self.written_entries.insert(key, (updated.entry, updated.changed || changed_before));
             outcome
         });
         self.outcomes.push(outcome);
     }
 
     /// Waits once for all writes, and gives them to be told to others. Where it fails none of them is acknowledged.
-    async fn durable(&mut self, member: &Arc<ActiveMember>, quorum: Quorum) -> Option<Untold> {
-        let seq = self.last?;
-        let durable = match quorum.is_one() {
-            true => member.durable(seq).await,
+    async fn wait_durable(
+        &mut self,
+        member: &Arc<ActiveMember>,
+        quorum: Quorum,
+    ) -> Option<UnannouncedWrites> {
+        let seq = self.last_seq?;
+        let result = match quorum.is_local_only() {
+            true => member.wait_until_acknowledgeable(seq).await,
             // What is sent to others is on this node's disk, whenever its own clients are answered.
             false => member.flusher.wait_durable(seq).await,
         };
-        if let Err(error) = durable {
-            let error = member.write_failed(&error);
-            self.fail(|_| Some(error.clone()));
+        if let Err(error) = result {
+            let error = member.handle_write_error(&error);
+            self.fail_writes(|_| Some(error.clone()));
             return None;
         }
-        Some(Untold { member: Arc::clone(member), written: std::mem::take(&mut self.written) })
+        Some(UnannouncedWrites {
+            member: Arc::clone(member),
+            written_entries: std::mem::take(&mut self.written_entries),
+        })
     }
 
     /// Waits until so many members store each key's entry as the last write has left it, which has seen all before it.
-    async fn copied(&mut self, service: &NodeService, quorum: Quorum, mut untold: Untold) {
-        let member = Arc::clone(&untold.member);
+    async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unannounced: UnannouncedWrites) {
+        let member = Arc::clone(&unannounced.member);
         // There is nothing to store of a delete that found nothing.
-        let mut entries: Vec<(Key, Entry)> =
-            untold.written.iter().map(|(key, (entry, _))| (key.clone(), entry.clone())).collect();
+        let mut entries: Vec<(Key, Entry)> = unannounced
+            .written_entries
+            .iter()
+            .map(|(key, (entry, _))| (key.clone(), entry.clone()))
+            .collect();
         entries.retain(|(_, entry)| !entry.is_blank());
         let member = &member;
-        let stored = entries.into_iter().map(|(key, entry)| async move {
-            let _place = service.copies.acquire().await;
-            member.stored_by(quorum, key.clone(), entry).await.err().map(|error| (key, error))
+        let replications = entries.into_iter().map(|(key, entry)| async move {
+            let _permit = service.replication_permits.acquire().await;
+            member.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
         });
-        let failed = stream::iter(stored).buffer_unordered(COPIES_OF_A_BATCH);
-        let failed: BTreeMap<Key, ServiceError> = failed.filter_map(std::future::ready).collect().await;
+        let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_BATCH_MAX);
+        let failures: BTreeMap<Key, ServiceError> = results.filter_map(std::future::ready).collect().await;
         // They were told by that.
-        untold.written.clear();
-        self.fail(|key| failed.get(key).cloned());
+        unannounced.written_entries.clear();
+        self.fail_writes(|key| failures.get(key).cloned());
     }
 
     /// Says of writes that they have failed.
-    fn fail(&mut self, why: impl Fn(&Key) -> Option<ServiceError>) {
-        for (at, key) in &self.writes {
-            if let (Some(outcome), Some(error)) = (self.outcomes.get_mut(*at), why(key)) {
+    fn fail_writes(&mut self, error_for: impl Fn(&Key) -> Option<ServiceError>) {
+        for (index, key) in &self.write_indexes {
+            if let (Some(outcome), Some(error)) = (self.outcomes.get_mut(*index), error_for(key)) {
                 *outcome = Err(error);
             }
         }
     }
 }
 
-impl Drop for Untold {
+impl Drop for UnannouncedWrites {
     fn drop(&mut self) {
-        let written = std::mem::take(&mut self.written).into_iter();
-        written.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.news.tell(key));
+        let entries = std::mem::take(&mut self.written_entries).into_iter();
+        entries.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.written_keys.push(key));
     }
 }
 
-fn got(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
-    let Some(entry) = member.store.get(key).map_err(|error| failed(&error))? else {
+fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
+    let Some(entry) = member.store.get(key).map_err(|error| store_error(&error))? else {
         return Ok(BatchGetResponse::default());
     };
     let time = member.expiry_time();
-    let shown = coordinator::visible_siblings(&entry, time.now_ms);
+    let visible = coordinator::visible_siblings(&entry, time.now_ms);
     // No token covers what is not shown.
-    let is_whole = shown.len() == entry.siblings().len() && shown.len() < 2;
+    let is_complete = visible.len() == entry.siblings().len() && visible.len() < 2;
     Ok(BatchGetResponse {
-        winner: shown.last().map(|winner| version(winner, time)),
-        siblings: shown.len(),
-        context: is_whole.then(|| member.mint(key, &entry)),
+        winner: visible.last().map(|winner| to_version(winner, time)),
+        siblings: visible.len(),
+        context: is_complete.then(|| member.issue_context_token(key, &entry)),
     })
 }

@@ -16,38 +16,38 @@ use storage::small_file::{self, SmallFileError};
 use tokio::time::Instant;
 
 /// The version of the reservation's file.
-const FORM: u32 = 1;
+const FILE_VERSION: u32 = 1;
 /// How often the reservation is looked after while the clock is in use.
-const LOOKED_AFTER: Duration = Duration::from_millis(500);
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the log is told of a failure that lasts.
-const TOLD_EVERY: Duration = Duration::from_secs(600);
+const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Milliseconds since 1970 by this machine's clock; 0 for a clock before that.
 pub fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The protocol's time: an instant that was zero.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeline {
-    zero: Instant,
+    origin: Instant,
 }
 
 impl Timeline {
     /// Zero is now.
     pub fn start() -> Self {
-        Self { zero: Instant::now() }
+        Self { origin: Instant::now() }
     }
 
     /// This instant.
     pub fn now(&self) -> Now {
-        Now { mono: self.zero.elapsed(), wall_ms: wall_ms() }
+        Now { mono: self.origin.elapsed(), wall_ms: wall_ms() }
     }
 
     /// The instant of a time on the line.
-    pub fn instant(&self, at: Duration) -> Instant {
-        self.zero + at
+    pub fn to_instant(&self, offset: Duration) -> Instant {
+        self.origin + offset
     }
 }
 
@@ -59,7 +59,7 @@ pub struct SharedClock {
     file: Mutex<PathBuf>,
     used: AtomicBool,
     /// Looks after the reservation, and sleeps while the clock is not used.
-    keeper: OnceLock<Thread>,
+    renewal_thread: OnceLock<Thread>,
     /// Why the last reservation could not be written.
     failure: Mutex<Option<String>>,
 }
@@ -71,31 +71,32 @@ impl SharedClock {
     /// # Errors
     /// A file that cannot be read. Nothing is changed.
     pub fn open(file: PathBuf) -> Result<Arc<Self>, SmallFileError> {
-        let kept = small_file::load(&file)?;
-        let bits = kept.and_then(|kept| Some(u64::from_be_bytes(kept.bytes.try_into().ok()?))).unwrap_or(0);
+        let saved = small_file::load(&file)?;
+        let bits =
+            saved.and_then(|saved| Some(u64::from_be_bytes(saved.bytes.try_into().ok()?))).unwrap_or(0);
         let clock = Arc::new(Self {
             clock: Mutex::new(Clock::new(Hlc::from_u64(bits))),
             file: Mutex::new(file),
             used: AtomicBool::new(true),
-            keeper: OnceLock::new(),
+            renewal_thread: OnceLock::new(),
             failure: Mutex::default(),
         });
         let weak = Arc::downgrade(&clock);
         // Without the thread each write would wait for its own reservation: slower, nothing worse.
-        let _ = thread::Builder::new().name("clock".into()).spawn(move || look_after(&weak));
+        let _ = thread::Builder::new().name("clock".into()).spawn(move || run_renewal_loop(&weak));
         Ok(clock)
     }
 
     /// The first use after a while wakes the thread that renews the reservation.
-    fn note_use(&self) {
+    fn mark_used(&self) {
         if !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::AcqRel) {
-            self.wake_keeper();
+            self.wake_renewal_thread();
         }
     }
 
-    fn wake_keeper(&self) {
-        if let Some(keeper) = self.keeper.get() {
-            keeper.unpark();
+    fn wake_renewal_thread(&self) {
+        if let Some(renewal_thread) = self.renewal_thread.get() {
+            renewal_thread.unpark();
         }
     }
 
@@ -107,11 +108,11 @@ impl SharedClock {
     ///
     /// # Errors
     /// No reservation is left: call [`SharedClock::reserve`] and try again.
-    pub fn stamp(&self, seen: Hlc) -> Result<Hlc, ReservationRequired> {
+    pub fn stamp(&self, observed: Hlc) -> Result<Hlc, ReservationRequired> {
         let now = wall_ms();
-        self.note_use();
+        self.mark_used();
         let mut clock = self.lock();
-        clock.observe(seen, now);
+        clock.observe(observed, now);
         clock.tick(now)
     }
 
@@ -125,13 +126,13 @@ impl SharedClock {
         if clock.reservation() >= at_least {
             return Ok(());
         }
-        let upto = clock.next_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
+        let limit = clock.next_reservation(wall_ms()).unwrap_or(at_least).max(at_least);
         drop(clock);
-        let saved = small_file::save(&file, FORM, &upto.as_u64().to_be_bytes());
-        let why = saved.as_ref().err().map(ToString::to_string);
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
+        let saved = small_file::save(&file, FILE_VERSION, &limit.as_u64().to_be_bytes());
+        let failure = saved.as_ref().err().map(ToString::to_string);
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
         saved?;
-        self.lock().confirm_reservation(upto);
+        self.lock().confirm_reservation(limit);
         Ok(())
     }
 
@@ -145,19 +146,19 @@ impl SharedClock {
         loop {
             match self.stamp(Hlc::ZERO) {
                 Ok(stamp) => return Some(stamp),
-                Err(need) => self.reserve(need.at_least).ok()?,
+                Err(needed) => self.reserve(needed.at_least).ok()?,
             }
         }
     }
 
     /// Makes all later timestamps lie above one that an earlier incarnation of this node may have published.
-    pub fn start_above(&self, at: Hlc) {
-        self.lock().start_above(at);
+    pub fn start_above(&self, timestamp: Hlc) {
+        self.lock().start_above(timestamp);
     }
 
     fn renew(&self) -> Result<(), SmallFileError> {
-        let wanted = self.lock().next_reservation(wall_ms());
-        wanted.map_or(Ok(()), |upto| self.reserve(upto))
+        let next_limit = self.lock().next_reservation(wall_ms());
+        next_limit.map_or(Ok(()), |limit| self.reserve(limit))
     }
 }
 
@@ -170,7 +171,7 @@ pub struct IncarnationClock {
 
 impl IncarnationClock {
     /// An incarnation begins.
-    pub fn begin(clock: &Arc<SharedClock>) -> Self {
+    pub fn new(clock: &Arc<SharedClock>) -> Self {
         Self { clock: Arc::clone(clock), expiry: Mutex::default() }
     }
 }
@@ -188,16 +189,16 @@ impl TimeSource for IncarnationClock {
         self.clock.tick()
     }
 
-    fn stamp(&self, seen: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
-        self.clock.stamp(seen)
+    fn stamp(&self, observed: Hlc, _wall_ms: u64) -> Result<Hlc, ReservationRequired> {
+        self.clock.stamp(observed)
     }
 
     fn observe(&self, remote: Hlc, wall_ms: u64) -> Skew {
         self.lock().observe(remote, wall_ms)
     }
 
-    fn start_above(&self, at: Hlc) {
-        self.clock.start_above(at);
+    fn start_above(&self, timestamp: Hlc) {
+        self.clock.start_above(timestamp);
     }
 
     fn expiry_time(&self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
@@ -207,32 +208,34 @@ impl TimeSource for IncarnationClock {
 
 impl Drop for SharedClock {
     fn drop(&mut self) {
-        self.wake_keeper();
+        self.wake_renewal_thread();
     }
 }
 
 /// Renews the reservation ahead of use, for as long as the clock lives and is used.
-fn look_after(clock: &Weak<SharedClock>) {
+fn run_renewal_loop(clock: &Weak<SharedClock>) {
     if let Some(clock) = clock.upgrade() {
-        clock.keeper.get_or_init(thread::current);
+        clock.renewal_thread.get_or_init(thread::current);
     }
-    thread::sleep(LOOKED_AFTER);
-    let mut told: Option<Instant> = None;
+    thread::sleep(RENEWAL_INTERVAL);
+    let mut last_logged: Option<Instant> = None;
     while let Some(clock) = clock.upgrade() {
         let used = clock.used.swap(false, Ordering::AcqRel) || clock.failure().is_some();
         if used {
             match clock.renew() {
-                Err(error) if told.is_none_or(|at| at.elapsed() >= TOLD_EVERY) => {
+                Err(error) if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) => {
                     tracing::error!(%error, "the clock's reservation cannot be written: no write is taken until it can");
-                    told = Some(Instant::now());
+                    last_logged = Some(Instant::now());
                 }
-                Ok(()) if told.take().is_some() => tracing::info!("the clock's reservation is written again"),
+                Ok(()) if last_logged.take().is_some() => {
+                    tracing::info!("the clock's reservation is written again")
+                }
                 _ => {}
             }
         }
         drop(clock);
         if used {
-            thread::sleep(LOOKED_AFTER);
+            thread::sleep(RENEWAL_INTERVAL);
         } else {
             // A use or the clock's end since then has left word: this returns at once.
             thread::park();
@@ -246,17 +249,17 @@ mod tests {
 
     /// The keeper sleeps once the clock is not used, and the next use wakes it before the reservation is used up.
     #[test]
-    fn a_clock_used_after_a_rest_has_its_reservation_renewed() {
+    fn renews_reservation_when_used_after_idle_period() {
         let dir = tempfile::tempdir().unwrap();
         let clock = SharedClock::open(dir.path().join("clock")).unwrap();
         let weak = Arc::downgrade(&clock);
         clock.reserve(Hlc::new(wall_ms(), 0)).unwrap();
-        let first = clock.lock().reservation();
-        thread::sleep(3 * LOOKED_AFTER);
+        let initial_reservation = clock.lock().reservation();
+        thread::sleep(3 * RENEWAL_INTERVAL);
         assert!(!clock.used.load(Ordering::Relaxed), "it rests");
-        let began = std::time::Instant::now();
-        while clock.lock().reservation() <= first {
-            assert!(began.elapsed() < Duration::from_secs(30), "never renewed");
+        let start = std::time::Instant::now();
+        while clock.lock().reservation() <= initial_reservation {
+            assert!(start.elapsed() < Duration::from_secs(30), "never renewed");
             let _ = clock.stamp(Hlc::ZERO);
             thread::sleep(Duration::from_millis(20));
         }

@@ -17,56 +17,57 @@ use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
 use super::files::NodeFiles;
-use super::member::{ActiveMember, NodeState};
-use crate::exit::Fatal;
+use super::state::{ActiveMember, NodeState};
+use crate::exit::FatalError;
 
 /// What this node has lost.
 #[derive(Debug, Default)]
-pub struct Damage {
+pub struct DamageTracker {
     /// Since its process began.
-    found: Mutex<Option<Found>>,
+    report: Mutex<Option<DamageReport>>,
     /// Engine folders that were moved aside, whenever that was, until somebody has taken them away.
-    aside: Mutex<Arc<[DamagedDir]>>,
+    moved_aside: Mutex<Arc<[DamagedDir]>>,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Found {
+pub(crate) struct DamageReport {
     at_ms: u64,
     /// The last of it, in words.
-    what: String,
+    description: String,
     records: u64,
     /// Whose records they were, until that was looked into.
     keys: BTreeSet<Key>,
-    held_again: u64,
-    held_by_none: u64,
-    kept_in: Option<String>,
+    recovered: u64,
+    unrecovered: u64,
+    saved_path: Option<String>,
     /// Not single records were lost, but a folder or the newest part of one.
-    at_large: bool,
-    healed: bool,
+    is_bulk_loss: bool,
+    resolved: bool,
 }
 
-impl Damage {
-    fn lock(&self) -> MutexGuard<'_, Option<Found>> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
+impl DamageTracker {
+    fn lock(&self) -> MutexGuard<'_, Option<DamageReport>> {
+        self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, note: impl FnOnce(&mut Found)) {
-        let mut found = self.lock();
-        let found = found.get_or_insert_default();
-        (found.at_ms, found.healed) = (wall_ms(), false);
-        note(found);
+    fn update(&self, update: impl FnOnce(&mut DamageReport)) {
+        let mut report = self.lock();
+        let report = report.get_or_insert_default();
+        (report.at_ms, report.resolved) = (wall_ms(), false);
+        update(report);
     }
 
     /// A whole folder is gone, or an unknown part of what it held.
-    pub fn lost(&self, what: &str) {
-        tracing::error!(losses = %what, "records were lost");
-        let follows = self.lock().as_ref().is_some_and(|found| found.at_large && !found.healed);
-        self.note(|found| {
+    pub fn record_bulk_loss(&self, description: &str) {
+        tracing::error!(losses = %description, "records were lost");
+        let has_earlier_cause =
+            self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
+        self.update(|report| {
             // A folder that was mended has a gap, too: the first cause says more.
-            if !follows {
-                what.clone_into(&mut found.what);
+            if !has_earlier_cause {
+                description.clone_into(&mut report.description);
             }
-            found.at_large = true;
+            report.is_bulk_loss = true;
         });
     }
 
@@ -74,22 +75,23 @@ impl Damage {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn set_aside(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
-        let file = files.keep_damaged(&Timestamp::now().to_string(), records)?;
-        for DamagedRecord { engine_key: at, key, reason: why, .. } in records {
-            let key =
-                key.as_ref().map_or_else(|| format!("{} bytes that are no key", at.len()), Key::to_string);
-            tracing::error!(%key, %why, kept = %file.display(), "a record is damaged, and taken out of the store");
+    pub fn record_damaged(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
+        let file = files.save_damaged_records(&Timestamp::now().to_string(), records)?;
+        for DamagedRecord { engine_key: raw_key, key, reason, .. } in records {
+            let key = key
+                .as_ref()
+                .map_or_else(|| format!("{} bytes that are no key", raw_key.len()), Key::to_string);
+            tracing::error!(%key, why = %reason, kept = %file.display(), "a record is damaged, and taken out of the store");
         }
-        self.note(|found| {
-            found.records += records.len() as u64;
-            found.keys.extend(records.iter().filter_map(|record| record.key.clone()));
-            found.kept_in = Some(file.display().to_string());
-            if let Some(DamagedRecord { key, reason: why, .. }) = records.first() {
+        self.update(|report| {
+            report.records += records.len() as u64;
+            report.keys.extend(records.iter().filter_map(|record| record.key.clone()));
+            report.saved_path = Some(file.display().to_string());
+            if let Some(DamagedRecord { key, reason, .. }) = records.first() {
                 let key = key.as_ref().map_or("one of no key".to_owned(), Key::to_string);
-                found.what = match found.records {
-                    1 => format!("the record of {key} was damaged: {why}"),
-                    n => format!("{n} records were damaged, among them {key}: {why}"),
+                report.description = match report.records {
+                    1 => format!("the record of {key} was damaged: {reason}"),
+                    count => format!("{count} records were damaged, among them {key}: {reason}"),
                 };
             }
         });
@@ -97,70 +99,70 @@ impl Damage {
     }
 
     /// What was lost and is not healed yet, as a sentence's end.
-    pub fn unhealed(&self) -> Option<String> {
-        self.lock().as_ref().filter(|found| !found.healed).map(|found| found.what.clone())
+    pub fn unresolved_description(&self) -> Option<String> {
+        self.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
     }
 
     /// What people see.
     pub fn view(&self) -> Option<DamageView> {
-        self.lock().clone().map(|found| DamageView {
-            found_at: Some(UnixMillis(found.at_ms)),
-            what: found.what,
-            records: found.records,
-            held_again: found.held_again,
-            held_by_none: found.held_by_none,
-            healed: found.healed,
-            kept_in: found.kept_in,
+        self.lock().clone().map(|report| DamageView {
+            found_at: Some(UnixMillis(report.at_ms)),
+            what: report.description,
+            records: report.records,
+            held_again: report.recovered,
+            held_by_none: report.unrecovered,
+            healed: report.resolved,
+            kept_in: report.saved_path,
         })
     }
 
     /// Looks, once the member serves again, what has become of what was lost, and says so. Ends with the member.
-    pub fn follow(node_state: &Arc<NodeState>, member: &Arc<ActiveMember>) {
-        if node_state.damage.unhealed().is_none() {
+    pub fn spawn_recovery_check(node_state: &Arc<NodeState>, member: &Arc<ActiveMember>) {
+        if node_state.damage.unresolved_description().is_none() {
             return;
         }
         let (node_state, mut status, member) =
             (Arc::clone(node_state), member.status.clone(), Arc::downgrade(member));
         tokio::spawn(async move {
-            let serves = status.wait_for(|status| status.serving == ServingState::Ready).await.is_ok();
-            let Some(member) = member.upgrade().filter(|_| serves) else { return };
-            let looked = tokio::task::spawn_blocking(move || node_state.damage.look(&member)).await;
-            if let Err(error) = looked {
+            let is_serving = status.wait_for(|status| status.serving == ServingState::Ready).await.is_ok();
+            let Some(member) = member.upgrade().filter(|_| is_serving) else { return };
+            let result = tokio::task::spawn_blocking(move || node_state.damage.check_recovery(&member)).await;
+            if let Err(error) = result {
                 tracing::error!(%error, "what became of lost records could not be looked into");
             }
         });
     }
 
-    fn look(&self, member: &ActiveMember) {
-        let keys = self.lock().as_mut().map(|found| std::mem::take(&mut found.keys)).unwrap_or_default();
-        let (mut again, mut none) = (0, 0);
+    fn check_recovery(&self, member: &ActiveMember) {
+        let keys = self.lock().as_mut().map(|report| std::mem::take(&mut report.keys)).unwrap_or_default();
+        let (mut recovered, mut unrecovered) = (0, 0);
         for key in &keys {
             match member.store.get(key) {
-                Ok(Some(_)) => again += 1,
+                Ok(Some(_)) => recovered += 1,
                 Ok(None) => {
-                    none += 1;
+                    unrecovered += 1;
                     tracing::warn!(%key, "no other member holds anything under the key of a lost record");
                 }
                 // The store has stopped again, which another incarnation looks into.
-                Err(_) => return self.note(|found| found.keys.extend(keys.iter().cloned())),
+                Err(_) => return self.update(|report| report.keys.extend(keys.iter().cloned())),
             }
         }
-        let mut found = self.lock();
-        let Some(found) = found.as_mut() else { return };
-        found.held_again += again;
-        found.held_by_none += none;
+        let mut report = self.lock();
+        let Some(report) = report.as_mut() else { return };
+        report.recovered += recovered;
+        report.unrecovered += unrecovered;
         let status = member.status.borrow();
-        let alone = status.members.len() == 1;
+        let is_single_node = status.members.len() == 1;
         // Who has met nobody who held what was lost does not know what that was.
-        found.healed = !(status.recovered_from_all_behind || (alone && found.at_large));
-        let what = match (alone, status.recovered_from_all_behind) {
+        report.resolved = !(status.recovered_from_all_behind || (is_single_node && report.is_bulk_loss));
+        let outcome = match (is_single_node, status.recovered_from_all_behind) {
             (true, _) => "going on with what is left: there is no other member",
             (_, true) => {
                 "going on with what is left: every member has lost records, or was put back to a backup"
             }
             _ => "healed",
         };
-        tracing::warn!(found = %found.what, held_again = again, held_by_none = none, "{what}");
+        tracing::warn!(found = %report.description, held_again = recovered, held_by_none = unrecovered, "{outcome}");
     }
 }
 
@@ -168,37 +170,38 @@ impl NodeState {
     /// The engine folders beside this node's that were moved aside and that no person has taken away yet, the oldest first.
     /// As of the last look at the disk, some tenths of a second ago; it waits for none.
     pub fn moved_aside(&self) -> Arc<[DamagedDir]> {
-        Arc::clone(&self.damage.aside.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Takes in such a look, and says what is new: at each start all of them.
-    pub(super) fn set_moved_aside(&self, folders: Vec<DamagedDir>) {
-        let known = self.moved_aside();
-        for DamagedDir { path: folder, reason: why, .. } in folders.iter().filter(|one| !known.contains(one))
+    pub(super) fn set_moved_aside(&self, directories: Vec<DamagedDir>) {
+        let previous = self.moved_aside();
+        for DamagedDir { path: directory, reason, .. } in
+            directories.iter().filter(|moved| !previous.contains(moved))
         {
-            let why = why.as_deref().unwrap_or("not noted");
-            tracing::warn!(folder = %folder.display(), why, "an engine's folder was moved aside; look at it, then move or delete it");
+            let reason = reason.as_deref().unwrap_or("not noted");
+            tracing::warn!(folder = %directory.display(), why = reason, "an engine's folder was moved aside; look at it, then move or delete it");
         }
-        *self.damage.aside.lock().unwrap_or_else(PoisonError::into_inner) = folders.into();
+        *self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner) = directories.into();
     }
 }
 
 /// Waits until the store has stopped, and resolves if that was for damaged records alone. Otherwise the protocol learns
 /// of it, and this never ends.
-pub async fn until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
+pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let stopped = CancellationToken::new();
-    let tell = stopped.clone();
-    member.store.on_stop(Box::new(move || tell.cancel()));
+    let on_stop = stopped.clone();
+    member.store.on_stop(Box::new(move || on_stop.cancel()));
     stopped.cancelled().await;
     let store = Arc::clone(&member.store);
-    let given_up = move || {
+    let release_engine = move || {
         let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
         // What it was given before may still fail.
         let flushed =
             engine.flush().inspect_err(|error| tracing::error!(%error, "the engine has failed, too"));
         flushed.is_ok().then_some(engine)
     };
-    if let Ok(Some(engine)) = tokio::task::spawn_blocking(given_up).await {
+    if let Ok(Some(engine)) = tokio::task::spawn_blocking(release_engine).await {
         return engine;
     }
     let reason = member.store.stop_reason().unwrap_or_default();
@@ -213,29 +216,29 @@ const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// Where the scrub of a member has come, for people and for its thread.
 #[derive(Debug)]
-pub struct Scrubbing {
+pub struct Scrubber {
     bytes_per_second: u64,
     scrub: Option<Mutex<ScrubScheduler>>,
 }
 
-impl Scrubbing {
+impl Scrubber {
     /// None a second: off. `began_ms` is when the store began to be opened.
-    pub fn new(bytes_per_second: u64, store: &storage::Store, began_ms: u64) -> Scrubbing {
-        let proven_ms = store.open_report().verified.then_some(began_ms);
+    pub fn new(bytes_per_second: u64, store: &storage::Store, open_started_ms: u64) -> Scrubber {
+        let verified_ms = store.open_report().verified.then_some(open_started_ms);
         let scrub = NonZeroU64::new(bytes_per_second)
-            .map(|rate| Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), proven_ms)));
-        Scrubbing { bytes_per_second, scrub }
+            .map(|rate| Mutex::new(ScrubScheduler::new(rate, store.load_scrub_progress(), verified_ms)));
+        Scrubber { bytes_per_second, scrub }
     }
 
     /// Begins the thread, which ends with the member, or with its store.
     ///
     /// # Errors
     /// The system gives no thread.
-    pub fn begin(member: &Arc<ActiveMember>) -> Result<(), Fatal> {
-        if member.scrubbing.scrub.is_some() {
+    pub fn spawn(member: &Arc<ActiveMember>) -> Result<(), FatalError> {
+        if member.scrubber.scrub.is_some() {
             let weak = Arc::downgrade(member);
-            let begun = thread::Builder::new().name("scrub".into()).spawn(move || run(&weak));
-            begun.map_err(|error| Fatal::Failed(format!("no thread for the scrub: {error}")))?;
+            let spawned = thread::Builder::new().name("scrub".into()).spawn(move || run_scrub_loop(&weak));
+            spawned.map_err(|error| FatalError::Failed(format!("no thread for the scrub: {error}")))?;
         }
         Ok(())
     }
@@ -258,42 +261,42 @@ impl Scrubbing {
     }
 }
 
-fn run(member: &Weak<ActiveMember>) {
+fn run_scrub_loop(member: &Weak<ActiveMember>) {
     while let Some(member) = member.upgrade() {
-        let Some(rest) = step(&member) else { return };
+        let Some(delay) = scrub_step(&member) else { return };
         drop(member);
-        thread::sleep(rest.min(SLEEP_MAX));
+        thread::sleep(delay.min(SLEEP_MAX));
     }
 }
 
 /// Reads a little, and says how long to wait then. None: no more is to be read in this incarnation.
-fn step(member: &ActiveMember) -> Option<Duration> {
-    let scrub = member.scrubbing.scrub.as_ref()?;
+fn scrub_step(member: &ActiveMember) -> Option<Duration> {
+    let scrub = member.scrubber.scrub.as_ref()?;
     let lock = || scrub.lock().unwrap_or_else(PoisonError::into_inner);
     let next = lock().next_action(wall_ms());
     let (after, bytes_max) = match next {
-        ScrubAction::Sleep(time) => return Some(time),
+        ScrubAction::Sleep(delay) => return Some(delay),
         ScrubAction::Read { after, bytes_max } => (after, bytes_max),
     };
-    let read = member.store.scrub(after.as_ref(), bytes_max).and_then(|read| {
+    let result = member.store.scrub(after.as_ref(), bytes_max).and_then(|result| {
         let now = wall_ms();
         let mut scrub = lock();
-        scrub.record_batch(now, read);
-        let note = scrub.progress_to_save(now).cloned();
+        scrub.record_batch(now, result);
+        let checkpoint = scrub.progress_to_save(now).cloned();
         drop(scrub);
-        note.map_or(Ok(()), |progress| member.store.save_scrub_progress(&progress))
+        checkpoint.map_or(Ok(()), |progress| member.store.save_scrub_progress(&progress))
     });
-    match read {
+    match result {
         Ok(()) => Some(Duration::ZERO),
         Err(error) => {
-            tell(member, &error);
+            report_scrub_error(member, &error);
             None
         }
     }
 }
 
 /// Damage stops the store, as when a client's read meets it; the protocol must know.
-fn tell(member: &ActiveMember, error: &StoreError) {
+fn report_scrub_error(member: &ActiveMember, error: &StoreError) {
     tracing::error!(%error, "the scrub has ended");
     if let Some(reason) = member.store.stop_reason() {
         let _ = member.events.blocking_send(Event::StoreStopped { reason });

@@ -10,14 +10,14 @@ use transport::Transport;
 use super::clock::wall_ms;
 
 /// The drills of one node.
-pub struct Drills {
+pub struct DrillController {
     node: String,
     allowed: bool,
     transport: Transport,
     until_ms: Arc<Mutex<u64>>,
 }
 
-impl Drills {
+impl DrillController {
     /// Of the node of this name. None runs yet.
     pub fn new(node: String, allowed: bool, transport: Transport) -> Self {
         Self { node, allowed, transport, until_ms: Arc::default() }
@@ -27,32 +27,32 @@ impl Drills {
     ///
     /// # Errors
     /// Drills are not allowed, or not for this long. Nothing has changed.
-    pub fn isolate(&self, how_long: Duration) -> Result<api::Drills, ServiceError> {
+    pub fn isolate(&self, duration: Duration) -> Result<api::Drills, ServiceError> {
         if !self.allowed {
             return Err(ServiceError::DrillsNotAllowed);
         }
         // The API lets no other time through.
-        if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&how_long) {
-            return Err(ServiceError::Internal { reason: format!("no drill may last {how_long:?}") });
+        if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
+            return Err(ServiceError::Internal { reason: format!("no drill may last {duration:?}") });
         }
         let mut until_ms = self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
-        self.transport.isolate(Some(how_long));
-        *until_ms = wall_ms().saturating_add(u64::try_from(how_long.as_millis()).unwrap_or(u64::MAX));
+        self.transport.isolate(Some(duration));
+        *until_ms = wall_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         tracing::warn!(
-            seconds = how_long.as_secs_f64(),
+            seconds = duration.as_secs_f64(),
             "a drill: this node holds itself apart from all others"
         );
-        self.tell_end(how_long, *until_ms);
+        self.spawn_end_log(duration, *until_ms);
         drop(until_ms);
         Ok(self.view())
     }
 
     /// Says so in the log when this drill is over, if no other has taken its place.
-    fn tell_end(&self, how_long: Duration, this: u64) {
+    fn spawn_end_log(&self, duration: Duration, expected_until_ms: u64) {
         let until_ms = Arc::clone(&self.until_ms);
         tokio::spawn(async move {
-            tokio::time::sleep(how_long).await;
-            if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == this {
+            tokio::time::sleep(duration).await;
+            if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == expected_until_ms {
                 tracing::warn!("the drill is over: this node takes part again");
             }
         });
@@ -77,21 +77,21 @@ mod tests {
 
     use super::*;
 
-    async fn drills(allowed: bool) -> Drills {
-        let any = "127.0.0.1:0".parse().unwrap();
+    async fn new_controller(allowed: bool) -> DrillController {
+        let any_port = "127.0.0.1:0".parse().unwrap();
         let (transport, _inbox) =
-            Transport::start(any, Limits::default(), DurabilityGate::always_open(), None).await.unwrap();
-        Drills::new("n1".to_owned(), allowed, transport)
+            Transport::start(any_port, Limits::default(), DurabilityGate::always_open(), None).await.unwrap();
+        DrillController::new("n1".to_owned(), allowed, transport)
     }
 
     #[tokio::test]
-    async fn only_where_allowed_and_only_for_a_bounded_time() {
-        let refused = drills(false).await;
-        assert_eq!(refused.isolate(Duration::from_secs(5)), Err(ServiceError::DrillsNotAllowed));
-        assert!(!refused.view().allowed && !refused.transport.is_isolated());
-        let drills = drills(true).await;
-        for bad in [Duration::ZERO, Duration::from_millis(999), Duration::from_secs(601)] {
-            assert!(drills.isolate(bad).is_err());
+    async fn isolates_only_if_allowed_and_for_bounded_time() {
+        let disabled = new_controller(false).await;
+        assert_eq!(disabled.isolate(Duration::from_secs(5)), Err(ServiceError::DrillsNotAllowed));
+        assert!(!disabled.view().allowed && !disabled.transport.is_isolated());
+        let drills = new_controller(true).await;
+        for invalid_duration in [Duration::ZERO, Duration::from_millis(999), Duration::from_secs(601)] {
+            assert!(drills.isolate(invalid_duration).is_err());
         }
         assert_eq!(drills.view().isolated_until_ms, None);
         let until = drills.isolate(Duration::from_secs(600)).unwrap().isolated_until_ms.unwrap();

@@ -9,10 +9,10 @@ use http_api::{ClusterView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::wall_ms;
-use super::member::NodeState;
+use super::state::NodeState;
 
 /// How often members are checked between two samples, so that a short absence is recorded too.
-const CHECKS_A_SAMPLE: u32 = 10;
+const CHECKS_PER_SAMPLE: u32 = 10;
 
 /// The samples of a node.
 #[derive(Debug, Default)]
@@ -20,25 +20,27 @@ pub struct History(Mutex<VecDeque<SampleView>>);
 
 /// What only rises, as of a sample.
 #[derive(Clone, Copy, Debug, Default)]
-struct Counts {
+struct CumulativeCounters {
     requests: u64,
     repair_bytes: u64,
 }
 
 impl History {
     /// Takes samples until the node stops.
-    pub fn begin(node_state: &Arc<NodeState>, stop: CancellationToken) {
+    pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
         let node_state = Arc::clone(node_state);
         tokio::spawn(async move {
-            let mut before = Counts::default();
-            while let Some(away) = stop.run_until_cancelled(most_away(|| node_state.away())).await {
-                let now = node_state.counts();
-                let looking = Arc::clone(&node_state);
-                let looked = tokio::task::spawn_blocking(move || looking.cluster_view()).await;
-                let Ok(view) = looked else { continue };
-                let sample = sample(&view, away, before, now);
+            let mut previous = CumulativeCounters::default();
+            while let Some(down_count) =
+                stop.run_until_cancelled(peak_down_count(|| node_state.down_member_count())).await
+            {
+                let current = node_state.cumulative_counters();
+                let task_state = Arc::clone(&node_state);
+                let result = tokio::task::spawn_blocking(move || task_state.cluster_view()).await;
+                let Ok(view) = result else { continue };
+                let sample = build_sample(&view, down_count, previous, current);
                 node_state.history.push(sample);
-                before = now;
+                previous = current;
             }
         });
     }
@@ -63,46 +65,51 @@ impl History {
 }
 
 /// Waits until the next sample is due, and returns the most members that were away at once meanwhile.
-async fn most_away(mut away: impl FnMut() -> usize) -> usize {
-    let mut most = 0;
-    for _ in 0..CHECKS_A_SAMPLE {
-        tokio::time::sleep(SAMPLE_INTERVAL / CHECKS_A_SAMPLE).await;
-        most = most.max(away());
+async fn peak_down_count(mut count_down: impl FnMut() -> usize) -> usize {
+    let mut peak = 0;
+    for _ in 0..CHECKS_PER_SAMPLE {
+        tokio::time::sleep(SAMPLE_INTERVAL / CHECKS_PER_SAMPLE).await;
+        peak = peak.max(count_down());
     }
-    most
+    peak
 }
 
 impl NodeState {
-    fn away(&self) -> usize {
-        let down =
+    fn down_member_count(&self) -> usize {
+        let count_down =
             |status: &Status| status.members.iter().filter(|member| member.state == Liveness::Down).count();
-        self.member().map_or(0, |member| down(&member.status.borrow()))
+        self.member().map_or(0, |member| count_down(&member.status.borrow()))
     }
 
-    fn counts(&self) -> Counts {
-        let repair_bytes = self.member().map_or(0, |member| repair_bytes(&member.status.borrow()));
-        Counts { requests: self.requests.ended_so_far(), repair_bytes }
+    fn cumulative_counters(&self) -> CumulativeCounters {
+        let repair_bytes = self.member().map_or(0, |member| total_repair_bytes(&member.status.borrow()));
+        CumulativeCounters { requests: self.latency.total_requests(), repair_bytes }
     }
 }
 
 /// Of ended sessions and of those that run.
-fn repair_bytes(status: &Status) -> u64 {
+fn total_repair_bytes(status: &Status) -> u64 {
     let running = status.repairs.iter().filter(|report| report.outcome.is_none());
     let running: u64 = running.map(|report| report.bytes_sent + report.bytes_received).sum();
     status.totals.bytes_sent + status.totals.bytes_received + running
 }
 
-fn sample(view: &ClusterView, away: usize, before: Counts, now: Counts) -> SampleView {
+fn build_sample(
+    view: &ClusterView,
+    down_count: usize,
+    previous: CumulativeCounters,
+    current: CumulativeCounters,
+) -> SampleView {
     // A node that begins another incarnation counts from the start.
-    let rate = |before: u64, now: u64| now.saturating_sub(before) / SAMPLE_INTERVAL.as_secs();
+    let rate = |previous: u64, current: u64| current.saturating_sub(previous) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),
         member_count: view.members.len(),
         // The dashboard shows a node that does not serve like a member that is away.
-        unreachable: away + usize::from(view.node.ready != Some(true)),
+        unreachable: down_count + usize::from(view.node.ready != Some(true)),
         difference_age_ms: view.difference_age_ms,
-        requests_per_second: rate(before.requests, now.requests),
-        repair_bytes_per_second: rate(before.repair_bytes, now.repair_bytes),
+        requests_per_second: rate(previous.requests, current.requests),
+        repair_bytes_per_second: rate(previous.repair_bytes, current.repair_bytes),
     }
 }
 
@@ -111,14 +118,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_absence_between_two_samples_is_recorded() {
-        let began = tokio::time::Instant::now();
-        assert_eq!(most_away(|| usize::from((3..5).contains(&began.elapsed().as_secs()))).await, 1);
-        assert_eq!(began.elapsed(), SAMPLE_INTERVAL);
+    async fn records_outage_between_samples() {
+        let start = tokio::time::Instant::now();
+        assert_eq!(peak_down_count(|| usize::from((3..5).contains(&start.elapsed().as_secs()))).await, 1);
+        assert_eq!(start.elapsed(), SAMPLE_INTERVAL);
     }
 
     #[test]
-    fn an_hour_is_kept_and_no_more() {
+    fn retains_one_hour_of_samples() {
         let history = History::default();
         for at_ms in 0..1_000 {
             history.push(SampleView { at_ms, ..SampleView::default() });

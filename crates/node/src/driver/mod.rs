@@ -45,48 +45,48 @@
 //! | `watchdog` | detects disk operations that do not return |
 //! | `watches` | whoever follows keys is told what changes |
 
-mod arrivals;
-mod at_disk;
+mod access_tokens;
 mod batch;
+mod blocking_limiter;
 mod bootstrap;
 mod clock;
-mod copies;
+mod cluster_view;
+mod connection_limits;
+mod connectivity;
+mod credentials;
 mod damage;
+mod disk_space;
 mod drill;
+mod duplicate_node;
+mod export_import;
 mod files;
-mod ground;
 mod history;
+mod http_server;
 mod https;
-mod keys;
+mod inbound;
+mod latency;
 mod leave_evict;
-mod limits;
 mod listing;
-mod measures;
-mod member;
-mod merges;
-mod news;
-mod opening;
-mod patience;
+mod merge_pool;
+mod metrics;
+mod open_store;
+mod pending_requests;
 mod protocol;
 mod quorum;
 mod readiness;
+mod reload;
+mod repair_stall;
 mod repairs;
-mod replies;
-mod requests;
-mod reread;
+mod resources;
+mod retry;
 mod service;
-mod serving;
-mod shown;
-mod space;
-mod stalled;
+mod state;
 mod systemd;
-mod tokens;
 mod traces;
-mod transfer;
 mod tree;
-mod unmet;
 mod watchdog;
 mod watches;
+mod written_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -102,30 +102,30 @@ use gossip::governor::GovernorConfig;
 use gossip::meta::Meta;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
-use member::{ActiveMember, NodeState, Writes, not_yet};
 use model::{ContextTokenKey, WriterId};
-use protocol::{Back, Protocol};
+use protocol::{ProtocolDriver, ProtocolOutput};
+use state::{ActiveMember, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
-use watchdog::Operation;
+use watchdog::DiskOperation;
 
-use crate::driver::ground::Ground;
-use crate::exit::Fatal;
-use crate::settings::{Durability, Found, Settings};
+use crate::driver::resources::NodeResources;
+use crate::exit::FatalError;
+use crate::settings::{Durability, FoundingPolicy, Settings};
 
 /// Events from requests and from the seed check that may wait for the protocol.
-const EVENTS_MAX: usize = 1_024;
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 /// How long frames that wait may take to leave at a stop.
-const LEAVE_TIME_MAX: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
 /// Why a member ended without an error.
-enum Ended {
+enum MemberExit {
     /// It was told to stop.
     Stopped,
     /// It has left its cluster.
@@ -143,25 +143,25 @@ pub(crate) struct Node {
     clock: Arc<SharedClock>,
     transport: Transport,
     node_state: Arc<NodeState>,
-    request: JoinRequest,
+    join_request: JoinRequest,
 }
 
 /// Runs a node until `shutdown`: then it stops accepting, says goodbye, makes everything durable and returns.
 ///
 /// # Errors
 /// Why it could not start, or could not go on.
-pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), Fatal> {
-    if !opening::until_there(&settings, &shutdown).await {
+pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
+    if !open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
     // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
-    let holder: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
-    let taking = Ground::take(&settings, ground::gate(Arc::clone(&holder)));
-    let Some(ground) = shutdown.run_until_cancelled(taking).await.transpose()? else { return Ok(()) };
-    let Ground { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
-        ground;
-    let http = listener.local_addr().unwrap_or(settings.http);
-    files.mark_beside(settings.require_data);
+    let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
+    let acquire = NodeResources::acquire(&settings, resources::durable_gate(Arc::clone(&node_state_cell)));
+    let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else { return Ok(()) };
+    let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
+        resources;
+    let http_bound = listener.local_addr().unwrap_or(settings.http);
+    files.write_volume_marker(settings.require_data);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
         tracing::warn!(%name, "this data directory belongs to a node of another name; keeping that");
@@ -172,208 +172,222 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         ..WriteLimits::default()
     };
     let draining = CancellationToken::new();
-    let https = https::begin(&settings, &draining).await?;
-    let certificate = https.as_ref().map(|https| Arc::clone(&https.shown));
+    let https = https::start(&settings, &draining).await?;
+    let certificate = https.as_ref().map(|https| Arc::clone(&https.resolver));
     let tls = https.map(|https| https.config);
-    let bound = transport.local_address();
-    let (gossip, http_address) = (settings.gossip_advertised(bound), settings.http_advertised(http, bound));
-    let drills = drill::Drills::new(name.clone(), settings.allow_drills, transport.clone());
-    let reached = (http_address.clone(), gossip.clone());
-    let measuring = measures::Measuring::new(&settings.data_dir, transport.clone(), certificate);
-    let (traces, sending) = traces::begin(&settings, &name)?.unzip();
-    let parts = (drills, measuring, transport.clone());
-    let node_state = NodeState::starting(node_id, name.clone(), reached, limits, parts, traces);
-    let node_state = Arc::clone(holder.get_or_init(|| Arc::new(node_state)));
-    transport.set_rpc_handler(quorum::answerer(&node_state));
-    let request = JoinRequest {
+    let gossip_bound = transport.local_address();
+    let (gossip, http_address) = (
+        settings.advertised_gossip_address(gossip_bound),
+        settings.advertised_http_address(http_bound, gossip_bound),
+    );
+    let drills = drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
+    let addresses = (http_address.clone(), gossip.clone());
+    let metrics = metrics::MetricsCollector::new(&settings.data_dir, transport.clone(), certificate);
+    let (tracer, exporter) = traces::start_exporter(&settings, &name)?.unzip();
+    let components = (drills, metrics, transport.clone());
+    let node_state = NodeState::new(node_id, name.clone(), addresses, limits, components, tracer);
+    let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
+    transport.set_rpc_handler(quorum::digest_request_handler(&node_state));
+    let join_request = JoinRequest {
         node: node_id,
         name,
         gossip,
         http: http_address,
         wire_versions: WireVersions { oldest: WIRE_VERSION, newest: WIRE_VERSION },
-        can_found: settings.found != Found::No,
+        can_found: settings.found != FoundingPolicy::Off,
         cluster: None,
     };
-    let node = Node { settings, files, clock, transport, node_state, request };
-    let data = crate::settings::values::whole(&node.settings.data_dir);
-    tracing::info!(name = %node.request.name, id = %node_id, http = %http, gossip = %node.transport.local_address(), data = %data.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
+    let node = Node { settings, files, clock, transport, node_state, join_request };
+    let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
+    tracing::info!(name = %node.join_request.name, id = %node_id, http = %http_bound, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
     // It also watches the last flush, which a stop waits for.
-    let _watching = node.node_state.watchdog.start(&node.settings.data_dir);
-    let server = node.serve(listener, tls, &draining);
-    readiness::told_again(meta.as_ref());
-    let live = async |stop: &CancellationToken| node.live(meta, &mut inbox, stop, &draining).await;
-    let ended = ground::run_while_in_place(&node.files, &shutdown, live).await;
+    let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
+    let server = node.spawn_http_server(listener, tls, &draining);
+    readiness::log_if_removed(meta.as_ref());
+    let run_node =
+        async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
+    let result = resources::run_with_data_dir_check(&node.files, &shutdown, run_node).await;
     draining.cancel();
     let _ = server.await;
-    tokio::join!(node.transport.shutdown(LEAVE_TIME_MAX), traces::finish(sending));
-    let Some(member) = node.node_state.member() else { return ended };
+    tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
+    let Some(member) = node.node_state.member() else { return result };
     // Nothing is written from here on.
     let flushed = tokio::task::spawn_blocking(move || member.store.record_clean_stop()).await;
-    ended.and(match flushed {
+    result.and(match flushed {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(Fatal::Failed(error.to_string())),
-        Err(error) => Err(Fatal::Failed(format!("the last flush did not end: {error}"))),
+        Ok(Err(error)) => Err(FatalError::Failed(error.to_string())),
+        Err(error) => Err(FatalError::Failed(format!("the last flush did not end: {error}"))),
     })
 }
 
 impl Node {
     /// Finds a cluster if there is none yet, and is a member of it, until it is told to stop.
-    async fn live(
+    async fn run_until_shutdown(
         &self,
         mut meta: Option<Meta>,
         inbox: &mut Inbox,
         shutdown: &CancellationToken,
         draining: &CancellationToken,
-    ) -> Result<(), Fatal> {
-        let (mut with_data, mut engine) = (meta.is_some(), None);
+    ) -> Result<(), FatalError> {
+        let (mut is_restart, mut engine) = (meta.is_some(), None);
         loop {
-            let record = match meta.take() {
-                Some(record) => record,
+            let member_meta = match meta.take() {
+                Some(member_meta) => member_meta,
                 None => {
-                    let found = tokio::select! {
+                    let new_meta = tokio::select! {
                         () = shutdown.cancelled() => return Ok(()),
-                        found = bootstrap::find_cluster(self, inbox) => found?,
+                        new_meta = bootstrap::find_cluster(self, inbox) => new_meta?,
                     };
-                    self.save(&found)?;
-                    found
+                    self.save_meta(&new_meta)?;
+                    new_meta
                 }
             };
-            match self.be_member(record, engine.take(), with_data, inbox, (shutdown, draining)).await? {
-                Ended::Stopped => return Ok(()),
-                Ended::Left => {
+            match self.run_member(member_meta, engine.take(), is_restart, inbox, (shutdown, draining)).await?
+            {
+                MemberExit::Stopped => return Ok(()),
+                MemberExit::Left => {
                     tracing::info!(
                         "this node has left its cluster, and ends; to join again it needs an empty data directory"
                     );
                     return Ok(());
                 }
-                Ended::Dissolved => self.files.forget_cluster()?,
-                Ended::Damaged(given_up) => (meta, engine) = (self.files.meta()?, Some(given_up)),
+                MemberExit::Dissolved => self.files.remove_cluster_data()?,
+                MemberExit::Damaged(released_engine) => {
+                    (meta, engine) = (self.files.load_meta()?, Some(released_engine))
+                }
             }
             // Which cluster it is of was settled at the start.
-            with_data = false;
+            is_restart = false;
         }
     }
 
-    fn save(&self, meta: &Meta) -> Result<(), Fatal> {
-        self.files.save_meta(meta).map_err(|error| self.files.unusable(error))
+    fn save_meta(&self, meta: &Meta) -> Result<(), FatalError> {
+        self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
     }
 
-    async fn be_member(
+    async fn run_member(
         &self,
         meta: Meta,
         engine: Option<Arc<dyn Engine>>,
-        with_data: bool,
+        is_restart: bool,
         inbox: &mut Inbox,
-        tokens: (&CancellationToken, &CancellationToken),
-    ) -> Result<Ended, Fatal> {
-        let Some(opened) = self.open_store(meta, engine, tokens.0).await? else { return Ok(Ended::Stopped) };
-        let opening::Opened { store, meta, began_ms } = opened;
-        space::limit_peers(&store, &self.files.engine(), self.settings.disk_kept_free);
-        let (clock, incarnation) = (IncarnationClock::begin(&self.clock), WriterId(rand::random()));
+        stop_signals: (&CancellationToken, &CancellationToken),
+    ) -> Result<MemberExit, FatalError> {
+        let Some(opened) = self.open_store(meta, engine, stop_signals.0).await? else {
+            return Ok(MemberExit::Stopped);
+        };
+        let open_store::OpenedStore { store, meta, open_started_ms } = opened;
+        disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
+        let (clock, incarnation) = (IncarnationClock::new(&self.clock), WriterId(rand::random()));
         let stamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
-            .ok_or_else(|| self.files.unusable("the clock's reservation cannot be written"))?;
-        let contact = self.request.contact(stamp);
-        self.identify(&meta, incarnation, &contact, with_data).await?;
-        let (events, mailbox) = mpsc::channel(EVENTS_MAX);
-        let (status, seen) = watch::channel(not_yet(&meta));
+            .ok_or_else(|| self.files.unusable_error("the clock's reservation cannot be written"))?;
+        let contact = self.join_request.contact(stamp);
+        self.set_identity(&meta, incarnation, &contact, is_restart).await?;
+        let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
+        let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
-            .map_err(|error| Fatal::Failed(format!("no thread for the flusher: {error}")))?;
-        let scrubbing = damage::Scrubbing::new(self.settings.scrub_bytes_per_second, &store, began_ms);
+            .map_err(|error| FatalError::Failed(format!("no thread for the flusher: {error}")))?;
+        let scrubber = damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
         let member = Arc::new(ActiveMember {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
-            token_key: ContextTokenKey::derive(&meta.digest_key),
+            context_token_key: ContextTokenKey::derive(&meta.digest_key),
             incarnation,
             limits: self.node_state.limits,
             store,
-            at_disk: at_disk::AtDisk::here(),
+            blocking: blocking_limiter::BlockingLimiter::for_current_runtime(),
             flusher,
             acknowledge_early: self.settings.durability == Durability::Interval,
             clock: Arc::new(clock),
             transport: self.transport.clone(),
-            events,
-            news: news::SharedNews::default(),
-            line: Timeline::start(),
-            status: seen,
-            writes: Writes::default(),
-            replies: Default::default(),
-            scrubbing,
-            watches: watches::Watches::new(incarnation, limits::of(&self.settings).watches),
-            refusals: Default::default(),
+            events: events_tx,
+            written_keys: written_keys::WrittenKeyQueue::default(),
+            timeline: Timeline::start(),
+            status: status_rx,
+            write_gate: WriteGate::default(),
+            pending_requests: Default::default(),
+            scrubber,
+            watches: watches::Watches::new(
+                incarnation,
+                connection_limits::from_settings(&self.settings).watches,
+            ),
+            peer_refusals: Default::default(),
             foreign_seeds: Default::default(),
-            reserving: self.node_state.watchdog.operation(Operation::Reservation),
+            reservation_tracker: self.node_state.watchdog.tracker(DiskOperation::Reservation),
             files: Arc::clone(&self.files),
         });
-        damage::Scrubbing::begin(&member)?;
+        damage::Scrubber::spawn(&member)?;
         self.node_state
-            .measuring
-            .hear_flushes(&member.store, self.node_state.watchdog.operation(Operation::Flush));
-        watches::begin(&member, tokens.1.clone());
-        let env = Env { now: member.line.now(), store: &member.store, clock: &*member.clock };
-        let (core, first) = Core::start(self.core_config(), meta, contact, rand::random(), env);
-        let protocol = Protocol {
+            .metrics
+            .observe_flushes(&member.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
+        watches::spawn_dispatcher(&member, stop_signals.1.clone());
+        let env = Env { now: member.timeline.now(), store: &member.store, clock: &*member.clock };
+        let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
+        let protocol = ProtocolDriver {
             core,
             member: Arc::clone(&member),
             node_state: Arc::clone(&self.node_state),
             transport: self.transport.clone(),
             files: Arc::clone(&self.files),
-            status,
-            replies: BTreeMap::new(),
-            traced: traces::Questions::default(),
-            left: false,
+            status: status_tx,
+            join_replies: BTreeMap::new(),
+            replica_spans: traces::ReplicaSpans::default(),
+            has_left: false,
         };
-        self.run_protocol(protocol, first, inbox, mailbox, with_data, tokens).await
+        self.run_protocol(protocol, initial_actions, inbox, events_rx, is_restart, stop_signals).await
     }
 
     /// The protocol on its thread, and the seed check beside it, until one of them or `shutdown` ends it.
     async fn run_protocol(
         &self,
-        protocol: Protocol,
-        first: Vec<gossip::core::Action>,
+        protocol: ProtocolDriver,
+        initial_actions: Vec<gossip::core::Action>,
         inbox: &mut Inbox,
-        mailbox: mpsc::Receiver<gossip::core::Event>,
-        with_data: bool,
+        events_rx: mpsc::Receiver<gossip::core::Event>,
+        is_restart: bool,
         (shutdown, draining): (&CancellationToken, &CancellationToken),
-    ) -> Result<Ended, Fatal> {
+    ) -> Result<MemberExit, FatalError> {
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
-        damage::Damage::follow(&self.node_state, &member);
-        if let Some(traces) = &self.node_state.traces {
-            traces::follow(traces, &member);
+        damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
+        if let Some(tracer) = &self.node_state.tracer {
+            traces::spawn_repair_tracing(tracer, &member);
         }
         let stop = CancellationToken::new();
-        let taken = std::mem::replace(inbox, Inbox::closed());
-        let (tell, mut told) = oneshot::channel();
-        let stopping = stop.clone();
+        let owned_inbox = std::mem::replace(inbox, Inbox::closed());
+        let (result_tx, mut result_rx) = oneshot::channel();
+        let protocol_stop = stop.clone();
         std::thread::Builder::new()
             .name("protocol".into())
             .spawn(move || {
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                let ended = match runtime {
-                    Ok(runtime) => runtime.block_on(protocol.run(first, taken, mailbox, stopping)),
+                let result = match runtime {
+                    Ok(runtime) => {
+                        runtime.block_on(protocol.run(initial_actions, owned_inbox, events_rx, protocol_stop))
+                    }
                     Err(error) => Err(error.to_string()),
                 };
-                let _ = tell.send(ended);
+                let _ = result_tx.send(result);
             })
-            .map_err(|error| Fatal::Failed(format!("no thread for the protocol: {error}")))?;
-        let ended = tokio::select! {
-            () = shutdown.cancelled() => Ok(Ended::Stopped),
-            engine = damage::until_damaged(&member) => Ok(Ended::Damaged(engine)),
-            dissolved = bootstrap::until_dissolved(self, &member, with_data) => dissolved.map(|()| Ended::Dissolved),
-            copy = self.until_copy(&member) => Err(copy),
-            ended = &mut told => return has_left(ended),
+            .map_err(|error| FatalError::Failed(format!("no thread for the protocol: {error}")))?;
+        let exit = tokio::select! {
+            () = shutdown.cancelled() => Ok(MemberExit::Stopped),
+            engine = damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
+            dissolved = bootstrap::wait_until_dissolved(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
+            duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
+            result = &mut result_rx => return to_member_exit(result),
         };
         // Clients' requests first: what they write is still told on.
-        if matches!(ended, Ok(Ended::Stopped)) {
+        if matches!(exit, Ok(MemberExit::Stopped)) {
             draining.cancel();
-            let _ = tokio::time::timeout(LEAVE_TIME_MAX, member.writes.close()).await;
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
         }
         stop.cancel();
-        match told.await {
-            Ok(Ok(back)) => *inbox = back.inbox,
-            other => return has_left(other),
+        match result_rx.await {
+            Ok(Ok(output)) => *inbox = output.inbox,
+            other => return to_member_exit(other),
         }
-        ended
+        exit
     }
 
     fn core_config(&self) -> CoreConfig {
@@ -389,23 +403,18 @@ impl Node {
             max_bytes_per_second: settings.repair_max_bytes_per_second,
             adaptive: settings.repair_governor,
         };
-        let (forgets_deletes, grace) = (settings.forget_deletes, settings.forget_grace);
-        CoreConfig {
-            fanout,
-            sessions,
-            governor,
-            gc_enabled: forgets_deletes,
-            purge_grace: grace,
-            ..CoreConfig::default()
-        }
+        let (gc_enabled, grace) = (settings.forget_deletes, settings.forget_grace);
+        CoreConfig { fanout, sessions, governor, gc_enabled, purge_grace: grace, ..CoreConfig::default() }
     }
 }
 
 /// The protocol has ended by itself: this node has left its cluster, or cannot go on.
-fn has_left(how: Result<Result<Back, String>, oneshot::error::RecvError>) -> Result<Ended, Fatal> {
-    match how {
-        Ok(Ok(Back { left: true, .. })) => Ok(Ended::Left),
-        Ok(Err(reason)) => Err(Fatal::Failed(reason)),
-        _ => Err(Fatal::Failed("the protocol's thread ended".into())),
+fn to_member_exit(
+    result: Result<Result<ProtocolOutput, String>, oneshot::error::RecvError>,
+) -> Result<MemberExit, FatalError> {
+    match result {
+        Ok(Ok(ProtocolOutput { has_left: true, .. })) => Ok(MemberExit::Left),
+        Ok(Err(reason)) => Err(FatalError::Failed(reason)),
+        _ => Err(FatalError::Failed("the protocol's thread ended".into())),
     }
 }

@@ -17,36 +17,36 @@ use storage::Seq;
 use tokio::sync::Notify;
 use transport::{RpcHandler, RpcReply};
 
-use super::member::{ActiveMember, NodeState};
-use super::replies::Unanswered;
-use super::traces::Question;
+use super::pending_requests::NoResponseError;
+use super::state::{ActiveMember, NodeState};
+use super::traces::ReplicaSpan;
 
 /// How long a request may wait for other members where it does not say.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The protocol answers in time itself; one that has stopped does not.
-const SPARE: Duration = Duration::from_secs(2);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
 /// How many members are to take part in a request, until when, and for which span.
 #[derive(Debug, Clone, Copy)]
 pub struct Quorum {
     /// How many, this node counted in: 1 or more.
-    pub members: usize,
+    pub required: usize,
     /// The same as the client said it, and the membership by which it was reckoned.
-    how_many: HowMany,
+    requested: HowMany,
     membership: MembershipVersion,
-    since: Instant,
+    started_at: Instant,
     timeout: Duration,
     trace: Option<SpanRef>,
 }
 
 impl Quorum {
     /// Whether this node alone is enough.
-    pub fn is_one(&self) -> bool {
-        self.members <= 1
+    pub fn is_local_only(&self) -> bool {
+        self.required <= 1
     }
 
-    fn left(&self) -> Duration {
-        self.timeout.saturating_sub(self.since.elapsed())
+    fn remaining(&self) -> Duration {
+        self.timeout.saturating_sub(self.started_at.elapsed())
     }
 }
 
@@ -55,157 +55,160 @@ impl ActiveMember {
     ///
     /// # Errors
     /// [`ServiceError::ClusterTooSmall`] and [`ServiceError::TooFewMembers`].
-    pub fn quorum(
+    pub fn resolve_quorum(
         &self,
-        how_many: HowMany,
+        requested: HowMany,
         timeout: Option<Duration>,
         trace: Option<SpanRef>,
     ) -> Result<Quorum, ServiceError> {
         let status = self.status.borrow();
         let membership = status.membership;
-        let timeout = timeout.unwrap_or(TIMEOUT);
-        let members = required_members(&status, how_many).map_err(
-            |TooFewMembers { required: wanted, live, members }| {
-                if wanted > members {
-                    ServiceError::ClusterTooSmall { required: wanted, members }
+        let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let required = required_members(&status, requested).map_err(
+            |TooFewMembers { required: needed, live, members }| {
+                if needed > members {
+                    ServiceError::ClusterTooSmall { required: needed, members }
                 } else {
-                    ServiceError::TooFewMembers { required: wanted, live, members }
+                    ServiceError::TooFewMembers { required: needed, live, members }
                 }
             },
         )?;
-        Ok(Quorum { members, how_many, membership, since: Instant::now(), timeout, trace })
+        Ok(Quorum { required, requested, membership, started_at: Instant::now(), timeout, trace })
     }
 
     /// Waits until so many members store what a write has made of an entry. They and the others are told of it by that.
     ///
     /// # Errors
     /// [`ServiceError::TooFewCopies`].
-    pub async fn stored_by(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
-        let (members, within, trace) = (quorum.how_many, quorum.left(), quorum.trace);
-        let known = key.clone();
+    pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
+        let (members, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
+        let announced_key = key.clone();
         let request = |reply| {
-            Event::QuorumWrite(Box::new(QuorumWrite {
-                reply,
-                key,
-                entry,
-                quorum: members,
-                timeout: within,
-                trace,
-            }))
+            Event::QuorumWrite(Box::new(QuorumWrite { reply, key, entry, quorum: members, timeout, trace }))
         };
-        let answered = self.replies.ask(&self.events, within + SPARE, request).await;
-        let stored = match answered {
+        let response = self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await;
+        let stored = match response {
             Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
             Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored)))) => stored,
             _ => {
                 // Nobody may have been told of it yet.
-                self.news.tell(known);
+                self.written_keys.push(announced_key);
                 1
             }
         };
-        Err(ServiceError::TooFewCopies { stored, required: quorum.members })
+        Err(ServiceError::TooFewCopies { stored, required: quorum.required })
     }
 
     /// What so many members hold of a key, of which this one holds `held`, with all that was seen. Most often they hold the same,
     /// and say so at once; only where one does not has the protocol something to do.
     ///
     /// # Errors
-    /// As [`ActiveMember::shown_by`].
-    pub async fn agreed_by(
+    /// As [`ActiveMember::full_quorum_read`].
+    pub async fn quorum_read(
         &self,
         quorum: Quorum,
         key: Key,
-        held: Option<Entry>,
-        seen: Option<ClientContext>,
+        local_entry: Option<Entry>,
+        client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let digest = entry_digest(&key, held.as_ref(), &self.digest_key);
-        let alike = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
-        let undecided = Notify::new();
-        let agreed = async {
-            let agreed = self.is_alike(quorum, alike, &undecided).await;
-            if !agreed {
-                undecided.notify_one();
+        let digest = entry_digest(&key, local_entry.as_ref(), &self.digest_key);
+        let digest_request = DigestCheck { key: key.clone(), digest, trace: quorum.trace };
+        let start_full_read = Notify::new();
+        let digest_read = async {
+            let matched = self.digests_match(quorum, digest_request, &start_full_read).await;
+            if !matched {
+                start_full_read.notify_one();
             }
-            agreed
+            matched
         };
-        let shown = async {
-            undecided.notified().await;
-            self.shown_by(quorum, key, seen).await
+        let full_read = async {
+            start_full_read.notified().await;
+            self.full_quorum_read(quorum, key, client_context).await
         };
         tokio::select! {
             biased;
             // On a long way that comes once the protocol has begun to ask, too.
-            true = agreed => Ok(held),
-            shown = shown => shown,
+            true = digest_read => Ok(local_entry),
+            result = full_read => result,
         }
     }
 
     /// Whether so many members hold the same of a key as this one. Not, too, where they cannot be asked in this way. Rings
     /// where that takes long.
-    async fn is_alike(&self, quorum: Quorum, alike: DigestCheck, late: &Notify) -> bool {
-        let others = quorum.members.saturating_sub(1);
-        let asked = {
+    async fn digests_match(
+        &self,
+        quorum: Quorum,
+        digest_request: DigestCheck,
+        slow_response: &Notify,
+    ) -> bool {
+        let peer_count = quorum.required.saturating_sub(1);
+        let peers = {
             let status = self.status.borrow();
-            let may = speaks_for_what_it_holds(&status);
-            let others_alive =
-                status.members.iter().filter(|of| of.state == LivenessState::Alive && of.id != status.node);
-            others_alive.map(|of| of.id).sample(&mut rand::rng(), if may { others } else { 0 })
+            let is_authoritative = can_answer_quorum_reads(&status);
+            let live_peers = status
+                .members
+                .iter()
+                .filter(|member| member.state == LivenessState::Alive && member.id != status.node);
+            live_peers
+                .map(|member| member.id)
+                .sample(&mut rand::rng(), if is_authoritative { peer_count } else { 0 })
         };
-        if asked.len() < others {
+        if peers.len() < peer_count {
             return false;
         }
-        let question = alike.encode();
+        let payload = digest_request.encode();
         // All are asked before the first is waited for.
-        let answers: Vec<_> = asked.iter().map(|id| self.transport.send_rpc(*id, question.clone())).collect();
-        for answer in answers {
-            let Some(answer) = answer else { return false };
-            let answer = match answer.await {
-                Ok(RpcReply::Response(answer)) => Ok(answer),
-                Ok(RpcReply::Pending(answer)) => {
-                    late.notify_one();
-                    answer.await
+        let responses: Vec<_> =
+            peers.iter().map(|id| self.transport.send_rpc(*id, payload.clone())).collect();
+        for response in responses {
+            let Some(response) = response else { return false };
+            let response = match response.await {
+                Ok(RpcReply::Response(response)) => Ok(response),
+                Ok(RpcReply::Pending(response)) => {
+                    slow_response.notify_one();
+                    response.await
                 }
-                Err(ended) => Err(ended),
+                Err(error) => Err(error),
             };
-            if !answer.is_ok_and(|answer| DigestCheck::decode_response(&answer)) {
+            if !response.is_ok_and(|response| DigestCheck::decode_response(&response)) {
                 return false;
             }
         }
         // Who has fallen behind since the client asked cannot know (H22), and who was removed counts for nothing (H13).
         let status = self.status.borrow();
-        speaks_for_what_it_holds(&status) && status.membership == quorum.membership
+        can_answer_quorum_reads(&status) && status.membership == quorum.membership
     }
 
     /// What is held of a key once so many members have said what they hold, and all that was seen is known.
     ///
     /// # Errors
     /// [`ServiceError::TooFewResponses`], [`ServiceError::ContextNotReplicated`] and [`ServiceError::NotReady`].
-    pub async fn shown_by(
+    pub async fn full_quorum_read(
         &self,
         quorum: Quorum,
         key: Key,
-        seen: Option<ClientContext>,
+        client_context: Option<ClientContext>,
     ) -> Result<Option<Entry>, ServiceError> {
-        let (members, within, trace) = (quorum.how_many, quorum.left(), quorum.trace);
+        let (members, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
         let request = |reply| {
             Event::QuorumRead(Box::new(QuorumRead {
                 reply,
                 key,
-                client_context: seen,
+                client_context,
                 quorum: members,
-                timeout: within,
+                timeout,
                 trace,
             }))
         };
-        match self.replies.ask(&self.events, within + SPARE, request).await {
+        match self.pending_requests.request(&self.events, timeout + TIMEOUT_MARGIN, request).await {
             Ok(CoreResponse::Read(Ok(entry))) => Ok(entry),
-            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(answered)))) => {
-                Err(ServiceError::TooFewResponses { responded: answered, required: quorum.members })
+            Ok(CoreResponse::Read(Err(QuorumError::TooFewResponses(responses)))) => {
+                Err(ServiceError::TooFewResponses { responded: responses, required: quorum.required })
             }
             Ok(CoreResponse::Read(Err(QuorumError::ContextNotReplicated))) => {
                 Err(ServiceError::ContextNotReplicated)
             }
-            Ok(_) | Err(Unanswered::NotAsked | Unanswered::Late) => {
+            Ok(_) | Err(NoResponseError::NotSubmitted | NoResponseError::TimedOut) => {
                 Err(ServiceError::NotReady { reason: QuorumError::Unavailable.to_string() })
             }
         }
@@ -213,34 +216,39 @@ impl ActiveMember {
 }
 
 /// Answers members that ask whether this node holds the same of a key, on the runtime from which this is called.
-pub fn answerer(node_state: &Arc<NodeState>) -> RpcHandler {
+pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     let node_state = Arc::downgrade(node_state);
-    RpcHandler::new(move |from, question| {
-        node_state.upgrade().and_then(|node_state| answer(&node_state, from, question))
+    RpcHandler::new(move |from, payload| {
+        node_state.upgrade().and_then(|node_state| handle_digest_request(&node_state, from, payload))
     })
 }
 
 /// None: whoever asks is no member, or asks something else.
-fn answer(node_state: &NodeState, from: NodeId, question: &[u8]) -> Option<(Bytes, Seq)> {
-    let since = Instant::now();
+fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -> Option<(Bytes, Seq)> {
+    let received_at = Instant::now();
     let member = node_state.member()?;
-    let alike = DigestCheck::decode(question)?;
-    let may = {
+    let digest_request = DigestCheck::decode(payload)?;
+    let is_authoritative = {
         let status = member.status.borrow();
         status.members.iter().find(|member| member.id == from)?;
-        speaks_for_what_it_holds(&status)
+        can_answer_quorum_reads(&status)
     };
     // A store that has stopped says so itself, and a no is never wrong: it only has more asked.
-    let is_held = || member.at_disk.run_now(|| alike.matches_store(&member.store, &member.digest_key).ok());
-    let held = may.then(is_held).flatten();
-    let (is_held, after) = held.unwrap_or((false, Seq::default()));
-    if let (Some(traces), Some(above)) = (&node_state.traces, alike.trace) {
-        traces.answered(Question { from, name: "replica read", above, since }, &member.flusher, after);
+    let compare =
+        || member.blocking.run_now(|| digest_request.matches_store(&member.store, &member.digest_key).ok());
+    let comparison = is_authoritative.then(compare).flatten();
+    let (is_match, after) = comparison.unwrap_or((false, Seq::default()));
+    if let (Some(tracer), Some(parent)) = (&node_state.tracer, digest_request.trace) {
+        tracer.record_when_durable(
+            ReplicaSpan { from, name: "replica read", parent, received_at },
+            &member.flusher,
+            after,
+        );
     }
-    Some((DigestCheck::encode_response(is_held), after))
+    Some((DigestCheck::encode_response(is_match), after))
 }
 
 /// Who is behind does not (H22), nor does one whose store has stopped, or who has lost records.
-fn speaks_for_what_it_holds(status: &Status) -> bool {
+fn can_answer_quorum_reads(status: &Status) -> bool {
     status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
 }

@@ -8,22 +8,22 @@ use gossip::stability::BehindReason;
 use http_api::{UnixMillis, Warning, to_sentence};
 use storage::DamagedDir;
 
-use super::leave_evict::waiting;
-use super::member::{ActiveMember, NodeState};
+use super::leave_evict::leave_progress;
+use super::state::{ActiveMember, NodeState};
 
 impl NodeState {
     /// Why clients are not served, as a sentence, or none when they are.
-    pub fn why_not(&self) -> Option<String> {
-        self.reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
+    pub fn not_ready_reason(&self) -> Option<String> {
+        self.find_not_ready_reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
     }
 
-    fn reason(&self) -> Option<String> {
-        let Some(member) = self.member() else { return Some(self.report()) };
+    fn find_not_ready_reason(&self) -> Option<String> {
+        let Some(member) = self.member() else { return Some(self.startup_status()) };
         // Before its store: whoever is removed must hear what is to become of what it holds.
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
-            let left = status.leaving.is_some();
-            return Some(if left { waiting(&status).1 } else { member.removed(&status) });
+            let has_left = status.leaving.is_some();
+            return Some(if has_left { leave_progress(&status).1 } else { member.removal_message(&status) });
         }
         if let Some(reason) = member.store.stop_reason() {
             return Some(format!("the store has stopped: {reason}"));
@@ -33,7 +33,7 @@ impl NodeState {
                 "no write can be taken: the clock's reservation cannot be written: {reason}"
             ));
         }
-        if let Some(reason) = self.watchdog.hung() {
+        if let Some(reason) = self.watchdog.hang_reason() {
             return Some(reason);
         }
         match &status.serving {
@@ -42,22 +42,22 @@ impl NodeState {
                 Some("starting: waiting up to 2 s for the first answer of another member".into())
             }
             ServingState::Behind => {
-                let why = why_behind(&status, self.damage.unhealed());
-                Some(match self.unmet() {
-                    Some(unmet) => format!("{why}. This node meets none: {}", unmet.why),
-                    None => why,
+                let behind_reason = describe_behind(&status, self.damage.unresolved_description());
+                Some(match self.isolation() {
+                    Some(isolation) => format!("{behind_reason}. This node meets none: {}", isolation.reason),
+                    None => behind_reason,
                 })
             }
-            ServingState::Leaving => Some(waiting(&status).1),
-            ServingState::Removed => Some(member.removed(&status)),
+            ServingState::Leaving => Some(leave_progress(&status).1),
+            ServingState::Removed => Some(member.removal_message(&status)),
             ServingState::Stopped(reason) => Some(format!("the store has stopped: {reason}")),
             ServingState::Stopping => Some("stopping".into()),
         }
     }
 }
 
-fn why_behind(status: &Status, damage: Option<String>) -> String {
-    let why = match (status.gc.behind_reason, damage) {
+fn describe_behind(status: &Status, damage: Option<String>) -> String {
+    let cause_text = match (status.gc.behind_reason, damage) {
         (None | Some(BehindReason::Joined), _) => "joined, and behind".to_owned(),
         (Some(BehindReason::LostRecords), Some(damage)) => {
             format!("behind ({}: {damage})", BehindReason::LostRecords)
@@ -66,17 +66,20 @@ fn why_behind(status: &Status, damage: Option<String>) -> String {
     };
     let awaited = || status.members.iter().filter(|member| status.gc.awaited_members.contains(&member.id));
     if awaited().next().is_none() {
-        return format!("{why}: waiting for a first completed session with a member that is not behind");
+        return format!(
+            "{cause_text}: waiting for a first completed session with a member that is not behind"
+        );
     }
     let is_down = |member: &&MemberStatus| member.state == LivenessState::Down;
-    let shown =
+    let label =
         |member| if is_down(&member) { format!("{} (down)", member.name) } else { member.name.clone() };
-    let names: Vec<String> = awaited().map(shown).collect();
-    let mut said = format!("{why}, as is every member that answers: waiting to meet {}", names.join(", "));
+    let names: Vec<String> = awaited().map(label).collect();
+    let mut message =
+        format!("{cause_text}, as is every member that answers: waiting to meet {}", names.join(", "));
     if awaited().any(|member| is_down(&member)) {
-        said += ". `mangrove evict NAME --force` gives up one that never returns, and what only it holds";
+        message += ". `mangrove evict NAME --force` gives up one that never returns, and what only it holds";
     }
-    said
+    message
 }
 
 // What somebody should look into although this node serves: made again at each request, so that each warning ends with its
@@ -85,36 +88,36 @@ fn why_behind(status: &Status, damage: Option<String>) -> String {
 impl NodeState {
     /// All of it, as it is now.
     pub(super) fn warnings(&self) -> Vec<Warning> {
-        let isolated = self.unmet().map(|unmet| Warning {
+        let isolated = self.isolation().map(|isolation| Warning {
             kind: WarningType::Isolated.name().to_owned(),
-            since: Some(UnixMillis(unmet.since_ms)),
-            detail: to_sentence(&unmet.said()),
+            since: Some(UnixMillis(isolation.since_ms)),
+            detail: to_sentence(&isolation.message()),
         });
-        let no_datagrams = self.no_datagrams().map(|why| Warning {
+        let heartbeats_blocked = self.blocked_heartbeats_message().map(|reason| Warning {
             kind: WarningType::NoDatagrams.name().to_owned(),
             since: None,
-            detail: to_sentence(&why),
+            detail: to_sentence(&reason),
         });
-        let aside = self.moved_aside();
+        let moved_aside = self.moved_aside();
         let stalled = self.repair_stall().map(|stall| Warning {
             kind: WarningType::RepairStalled.name().to_owned(),
             since: Some(UnixMillis(stall.since_ms)),
             detail: to_sentence(&stall.description),
         });
         let foreign_seeds = self.member().and_then(|member| member.foreign_seeds.warning());
-        let warnings = [isolated, stalled, no_datagrams, foreign_seeds].into_iter().flatten();
-        warnings.chain(aside.iter().map(moved_aside)).collect()
+        let warnings = [isolated, stalled, heartbeats_blocked, foreign_seeds].into_iter().flatten();
+        warnings.chain(moved_aside.iter().map(moved_aside_warning)).collect()
     }
 }
 
-fn moved_aside(DamagedDir { path: folder, moved_at_ms: at_ms, reason: why }: &DamagedDir) -> Warning {
-    let why = why.as_deref().unwrap_or("the reason is not noted there");
+fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms: at_ms, reason }: &DamagedDir) -> Warning {
+    let reason = reason.as_deref().unwrap_or("the reason is not noted there");
     Warning {
         kind: WarningType::StoreMovedAside.name().to_owned(),
         since: Some(UnixMillis(*at_ms)),
         detail: format!(
-            "The store could not be opened and is now {}: {why}. Once nothing is missed, move that folder away or delete it.",
-            folder.display()
+            "The store could not be opened and is now {}: {reason}. Once nothing is missed, move that folder away or delete it.",
+            directory.display()
         ),
     }
 }
@@ -124,13 +127,13 @@ fn moved_aside(DamagedDir { path: folder, moved_at_ms: at_ms, reason: why }: &Da
 
 impl ActiveMember {
     /// What became of a node that was removed by others.
-    pub(super) fn removed(&self, status: &Status) -> String {
-        removed(status, self.files.quarantine_bytes())
+    pub(super) fn removal_message(&self, status: &Status) -> String {
+        format_removal_message(status, self.files.quarantine_bytes())
     }
 }
 
 /// A node that starts on the data of one that was removed says so in its log: those that it meets need not say it again.
-pub(super) fn told_again(meta: Option<&Meta>) {
+pub(super) fn log_if_removed(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
         tracing::error!(
@@ -142,34 +145,36 @@ pub(super) fn told_again(meta: Option<&Meta>) {
     }
 }
 
-fn removed(status: &Status, quarantine_bytes: u64) -> String {
+fn format_removal_message(status: &Status, quarantine_bytes: u64) -> String {
     const REMOVED: &str = "this node was removed from the cluster, and serves nothing.";
     if status.quarantine_pending {
-        return format!("{REMOVED}{}", unsearched(status));
+        return format!("{REMOVED}{}", pending_quarantine_note(status));
     }
-    let kept = match quarantine_bytes {
+    let quarantine_note = match quarantine_bytes {
         0 => "",
         _ => {
             " Values that no other member is known to have are in its file quarantine (mangrove quarantine list)."
         }
     };
-    format!("{REMOVED} Its data directory is kept; start it with an empty one to join again.{kept}")
+    format!(
+        "{REMOVED} Its data directory is kept; start it with an empty one to join again.{quarantine_note}"
+    )
 }
 
 /// That not everything is in the file yet that belongs there, as sentences behind others; empty once it is.
-pub(super) fn unsearched(status: &Status) -> String {
+pub(super) fn pending_quarantine_note(status: &Status) -> String {
     if !status.quarantine_pending {
         return String::new();
     }
-    let more = " Values that no other member is known to have are not all in its file quarantine yet";
+    let prefix = " Values that no other member is known to have are not all in its file quarantine yet";
     match &status.store_error {
         None => {
             format!(
-                "{more}: it is still looking for them. Keep it running, and do not delete its data directory."
+                "{prefix}: it is still looking for them. Keep it running, and do not delete its data directory."
             )
         }
         Some(reason) => format!(
-            "{more}, and nothing more comes into it, since its store has stopped: {}. Make room on its disk, or mend what \
+            "{prefix}, and nothing more comes into it, since its store has stopped: {}. Make room on its disk, or mend what \
              is named here, and restart the node: it then goes on. Do not delete its data directory before.",
             reason.trim_end_matches('.')
         ),
@@ -180,22 +185,25 @@ pub(super) fn unsearched(status: &Status) -> String {
 mod tests {
 
     use super::*;
-    use crate::driver::member::status_of_nobody;
+    use crate::driver::state::test_status;
 
     #[test]
-    fn nobody_is_told_that_all_is_in_the_file_before_it_is() {
-        let mut status = Status { quarantine_pending: true, ..status_of_nobody() };
-        let text = removed(&status, 600);
+    fn removal_message_warns_until_quarantine_is_complete() {
+        let mut status = Status { quarantine_pending: true, ..test_status() };
+        let text = format_removal_message(&status, 600);
         assert!(text.contains("not all in its file quarantine yet: it is still looking"), "{text}");
         status.store_error = Some("No space left on device".into());
-        let text = removed(&status, 600);
+        let text = format_removal_message(&status, 600);
         assert!(
             text.contains("stopped: No space left on device. Make room on its disk")
                 && text.contains("Do not delete"),
             "{text}"
         );
         status.quarantine_pending = false;
-        assert!(removed(&status, 600).ends_with("are in its file quarantine (mangrove quarantine list)."));
-        assert!(removed(&status, 0).ends_with("start it with an empty one to join again."));
+        assert!(
+            format_removal_message(&status, 600)
+                .ends_with("are in its file quarantine (mangrove quarantine list).")
+        );
+        assert!(format_removal_message(&status, 0).ends_with("start it with an empty one to join again."));
     }
 }

@@ -9,9 +9,9 @@ use gossip::liveness::LivenessState;
 use http_api::ServiceError;
 
 use super::clock::wall_ms;
-use super::leave_evict::no_such_member;
-use super::member::{ActiveMember, NodeState};
-use crate::named::named;
+use super::leave_evict::no_such_member_error;
+use super::state::{ActiveMember, NodeState};
+use crate::node_lookup::find_node;
 
 impl NodeState {
     /// The sessions of this node; none before it is a member.
@@ -36,7 +36,7 @@ impl NodeState {
                 status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
             view.failures = status.session_failures.clone();
             view.totals = status.totals;
-            view.governor = Some(governor(&status.governor));
+            view.governor = Some(governor_view(&status.governor));
         }
         view
     }
@@ -44,25 +44,25 @@ impl NodeState {
 
 impl ActiveMember {
     /// Asks for a session with the member of this name or id.
-    pub async fn repair_with(&self, wanted: &str) -> Result<RepairBegun, ServiceError> {
-        let begun = self.peer_of(wanted)?;
+    pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
+        let started = self.find_live_peer(name_or_id)?;
         // The protocol takes what waits in its mailbox all the time: this is full under load, and for moments.
-        let asked = self.events.send(Event::RepairRequest { peer: begun.peer_id });
-        match tokio::time::timeout(Duration::from_secs(5), asked).await {
-            Ok(Ok(())) => Ok(begun),
+        let send = self.events.send(Event::RepairRequest { peer: started.peer_id });
+        match tokio::time::timeout(Duration::from_secs(5), send).await {
+            Ok(Ok(())) => Ok(started),
             Ok(Err(_)) => Err(ServiceError::NotReady { reason: "stopping".into() }),
             Err(_) => Err(ServiceError::NotReady { reason: "the node is busy".into() }),
         }
     }
 
     /// Another member of this name or id that answers.
-    pub fn peer_of(&self, wanted: &str) -> Result<RepairBegun, ServiceError> {
+    pub fn find_live_peer(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let status = self.status.borrow();
         if let ServingState::Stopped(reason) = &status.serving {
             return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
         }
-        let Some(member) = named(&status.members, wanted, |member| (member.id, &member.name)) else {
-            return Err(no_such_member(&status, wanted));
+        let Some(member) = find_node(&status.members, name_or_id, |member| (member.id, &member.name)) else {
+            return Err(no_such_member_error(&status, name_or_id));
         };
         let name = member.name.clone();
         if member.id == status.node {
@@ -75,7 +75,7 @@ impl ActiveMember {
     }
 }
 
-fn governor(status: &GovernorStatus) -> Governor {
+fn governor_view(status: &GovernorStatus) -> Governor {
     Governor {
         limit_bytes_per_second: status.limit_bytes_per_second,
         brake: status.brake,

@@ -16,8 +16,8 @@ use model::{Key, NodeId, ShownHash};
 use storage::{SnapshotId, Store};
 use tokio::sync::Semaphore;
 
-use super::member::ActiveMember;
-use super::service::failed;
+use super::service::store_error;
+use super::state::ActiveMember;
 
 /// Ranges that are read at once: the store has few frozen views, and sessions need them.
 pub const TREE_READS_MAX: usize = 2;
@@ -26,30 +26,30 @@ const ENTRIES_MAX: u64 = 1_024;
 const DIGIT_BITS: u8 = 4;
 
 /// How long another member may take to say what it holds.
-const PEER_WITHIN: Duration = Duration::from_secs(3);
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A frozen view that is given back however its reading ends.
-struct OpenView<'a> {
+struct SnapshotGuard<'a> {
     store: &'a Store,
     id: SnapshotId,
 }
 
-impl Drop for OpenView<'_> {
+impl Drop for SnapshotGuard<'_> {
     fn drop(&mut self) {
         self.store.release_snapshot(self.id);
     }
 }
 
 /// Reads one range.
-pub async fn tree(
+pub async fn read_tree_range(
     member: Arc<ActiveMember>,
     (node_id, node): (NodeId, String),
     path: TreePath,
-    places: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> Result<TreeRange, ServiceError> {
-    let (cluster, key) = (member.cluster, member.digest_key.clone());
+    let (cluster, digest_key) = (member.cluster, member.digest_key.clone());
     let (TreePart { count, hash }, parts, entries) =
-        shown(held(member, range(path)?, ENTRIES_MAX, places).await?, &key.0);
+        to_hashed_range(read_range(member, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
     Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
 }
 
@@ -58,91 +58,97 @@ pub async fn compare(
     member: Arc<ActiveMember>,
     peer: &str,
     path: TreePath,
-    places: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> Result<TreeComparison, ServiceError> {
-    let of = range(path)?;
-    let RepairBegun { peer, peer_id, .. } = member.peer_of(peer)?;
-    let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: of });
-    let answered = member.replies.ask(&member.events, PEER_WITHIN, request).await;
-    let Ok(CoreResponse::Range(Some(theirs))) = answered else {
+    let range = to_prefix(path)?;
+    let RepairBegun { peer, peer_id, .. } = member.find_live_peer(peer)?;
+    let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
+    let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
+    let Ok(CoreResponse::Range(Some(remote))) = response else {
         return Err(ServiceError::NotReady { reason: format!("{peer} does not say what it holds") });
     };
-    let own = held(member, of, LISTED_ENTRIES_MAX, places).await?;
-    Ok(compared(peer, path, own, *theirs))
+    let local = read_range(member, range, LISTED_ENTRIES_MAX, permits).await?;
+    Ok(build_comparison(peer, path, local, *remote))
 }
 
-fn compared(peer: String, path: TreePath, own: RangeSummary, theirs: RangeSummary) -> TreeComparison {
-    let parts = own.subranges.iter().zip(&theirs.subranges);
-    let part = |(own, theirs): (&RangeDigest, &RangeDigest)| RangeComparison {
-        local_entries: own.count,
-        remote_entries: theirs.count,
-        equal: own == theirs,
+fn build_comparison(
+    peer: String,
+    path: TreePath,
+    local: RangeSummary,
+    remote: RangeSummary,
+) -> TreeComparison {
+    let parts = local.subranges.iter().zip(&remote.subranges);
+    let compare_part = |(local, remote): (&RangeDigest, &RangeDigest)| RangeComparison {
+        local_entries: local.count,
+        remote_entries: remote.count,
+        equal: local == remote,
     };
-    let all = part((&own.total, &theirs.total));
-    let parts = parts.map(part).collect();
-    let differ = own.entries.zip(theirs.entries).map(|(own, theirs)| {
-        let (own, theirs): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
-            (own.into_iter().collect(), theirs.into_iter().collect());
-        let keys: BTreeSet<&Key> = own.keys().chain(theirs.keys()).collect();
-        let differs = keys.into_iter().filter(|key| own.get(*key) != theirs.get(*key));
-        let of = |key: &Key| KeyDifference {
+    let total = compare_part((&local.total, &remote.total));
+    let parts = parts.map(compare_part).collect();
+    let differences = local.entries.zip(remote.entries).map(|(local, remote)| {
+        let (local, remote): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
+            (local.into_iter().collect(), remote.into_iter().collect());
+        let keys: BTreeSet<&Key> = local.keys().chain(remote.keys()).collect();
+        let differing_keys = keys.into_iter().filter(|key| local.get(*key) != remote.get(*key));
+        let to_difference = |key: &Key| KeyDifference {
             key: key.clone(),
-            on_local: own.contains_key(key),
-            on_remote: theirs.contains_key(key),
+            on_local: local.contains_key(key),
+            on_remote: remote.contains_key(key),
         };
-        differs.map(of).collect()
+        differing_keys.map(to_difference).collect()
     });
-    TreeComparison { peer, path, total: all, parts, differing_keys: differ }
+    TreeComparison { peer, path, total, parts, differing_keys: differences }
 }
 
-fn range(path: TreePath) -> Result<TokenPrefix, ServiceError> {
+fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
     let range = TokenPrefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
     range.ok_or_else(|| ServiceError::Internal { reason: format!("no range is {path:?}") })
 }
 
 /// Reads a range of this node's store, off the runtime's threads.
-async fn held(
+async fn read_range(
     member: Arc<ActiveMember>,
     range: TokenPrefix,
-    most: u64,
-    places: &Arc<Semaphore>,
+    entries_max: u64,
+    permits: &Arc<Semaphore>,
 ) -> Result<RangeSummary, ServiceError> {
-    let place = Arc::clone(places).acquire_owned().await;
-    let place = place.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
-    let read = tokio::task::spawn_blocking(move || {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let permit = permit.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+    let task = tokio::task::spawn_blocking(move || {
         // It goes on although its client has gone away.
-        let _place = place;
-        let (id, _) = member.store.take_snapshot().map_err(|error| failed(&error))?;
-        let open = OpenView { store: &member.store, id };
-        let names_max = ranges::entry_limit(&member.store, range, most);
-        ranges::summarize(&open.store.snapshot(id), range, names_max).map_err(|lost| lost_view(&lost))
+        let _permit = permit;
+        let (id, _) = member.store.take_snapshot().map_err(|error| store_error(&error))?;
+        let snapshot = SnapshotGuard { store: &member.store, id };
+        let keys_max = ranges::entry_limit(&member.store, range, entries_max);
+        ranges::summarize(&snapshot.store.snapshot(id), range, keys_max)
+            .map_err(|error| snapshot_error(&error))
     });
-    read.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
+    task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
 }
 
-fn lost_view(lost: &SnapshotError) -> ServiceError {
-    match lost {
+fn snapshot_error(error: &SnapshotError) -> ServiceError {
+    match error {
         SnapshotError::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
         SnapshotError::Overflowed => {
             ServiceError::NotReady { reason: "more is written just now than can be looked at".to_owned() }
         }
-        _ => ServiceError::Internal { reason: lost.to_string() },
+        _ => ServiceError::Internal { reason: error.to_string() },
     }
 }
 
-type Read = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
+type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
 /// As people are shown it.
-fn shown(held: RangeSummary, key: &[u8; 32]) -> Read {
-    let range = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(key) };
-    let entry = |(name, digest)| TreeEntry { key: name, hash: shown_hash(digest, key) };
-    let entries = held.entries.map(|entries| entries.into_iter().map(entry).collect());
-    (range(held.total), held.subranges.into_iter().map(range).collect(), entries)
+fn to_hashed_range(contents: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
+    let to_part = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
+    let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };
+    let entries = contents.entries.map(|entries| entries.into_iter().map(to_entry).collect());
+    (to_part(contents.total), contents.subranges.into_iter().map(to_part).collect(), entries)
 }
 
 /// What people are shown of one entry's digest: what they would be of a range that holds it alone.
-pub fn shown_hash(digest: u128, with: &[u8; 32]) -> ShownHash {
-    RangeDigest::from_entry(digest).root_hash(with)
+pub fn entry_hash(digest: u128, digest_key: &[u8; 32]) -> ShownHash {
+    RangeDigest::from_entry(digest).root_hash(digest_key)
 }
 
 #[cfg(test)]
@@ -152,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    const KEY: DigestKey = DigestKey([3; 32]);
+    const DIGEST_KEY: DigestKey = DigestKey([3; 32]);
 
     fn entry(number: u64) -> Entry {
         let (dot, mut entry) = (Dot { hlc: Hlc::new(number + 1, 0), writer: WriterId(1) }, Entry::default());
@@ -163,7 +169,7 @@ mod tests {
 
     fn store(keys: u64) -> Store {
         let engine = Arc::new(MemoryEngine::new());
-        let store = Store::open(engine, KEY, GcBounds::default(), &mut |_| {}).unwrap();
+        let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
         for number in 0..keys {
             let key = Key::new(format!("k{number}")).unwrap();
             store.update(&key, |_| Ok::<_, ()>(Some(entry(number)))).unwrap();
@@ -171,34 +177,37 @@ mod tests {
         store
     }
 
-    fn at(store: &Store, digits: u8, value: u64) -> Read {
+    fn read_at(store: &Store, digits: u8, value: u64) -> HashedRange {
         let (id, _) = store.take_snapshot().unwrap();
-        let open = OpenView { store, id };
+        let snapshot = SnapshotGuard { store, id };
         let range = TokenPrefix::new(digits * 4, value).unwrap();
-        shown(ranges::summarize(&open.store.snapshot(id), range, ENTRIES_MAX).unwrap(), &KEY.0)
+        to_hashed_range(
+            ranges::summarize(&snapshot.store.snapshot(id), range, ENTRIES_MAX).unwrap(),
+            &DIGEST_KEY.0,
+        )
     }
 
     /// Down to single tokens, far below the leaves: each part is told as its parent told it, and the entries add up.
     #[test]
-    fn every_range_is_told_alike_from_above_and_by_itself() {
+    fn subranges_match_the_parts_reported_by_their_parent() {
         let store = store(3_000);
-        let (all, parts, entries) = at(&store, 0, 0);
-        assert_eq!((all.hash, all.count), (store.root().root_hash(&KEY.0), 3_000));
+        let (total, parts, entries) = read_at(&store, 0, 0);
+        assert_eq!((total.hash, total.count), (store.root().root_hash(&DIGEST_KEY.0), 3_000));
         assert!(entries.is_none() && parts.len() == 16);
         let token = Key::new("k7").unwrap().token().0;
         let mut parts = parts;
         for digits in 1..=16 {
-            let (all, next, entries) = at(&store, digits, token >> (64 - 4 * u32::from(digits)));
+            let (total, children, entries) = read_at(&store, digits, token >> (64 - 4 * u32::from(digits)));
             let digit = (token >> (64 - 4 * u32::from(digits))) & 0xf;
-            assert_eq!(parts[digit as usize], all, "{digits}");
+            assert_eq!(parts[digit as usize], total, "{digits}");
             assert_eq!(
-                next.iter().map(|part| part.count).sum::<u64>(),
-                if digits == 16 { 0 } else { all.count }
+                children.iter().map(|part| part.count).sum::<u64>(),
+                if digits == 16 { 0 } else { total.count }
             );
             let entries = entries.unwrap();
-            assert_eq!(entries.len() as u64, all.count);
+            assert_eq!(entries.len() as u64, total.count);
             assert!(entries.iter().any(|entry| entry.key.as_bytes() == b"k7"));
-            parts = next;
+            parts = children;
         }
         assert!(
             (0..40).all(|_| store.take_snapshot().map(|(id, _)| store.release_snapshot(id)).is_ok()),

@@ -10,105 +10,105 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An operation hangs once so many checks in a row have seen it. Counting checks ignores time in which the process was suspended.
-const CHECKS_MAX: u32 = 10;
+const HANG_THRESHOLD_CHECKS: u32 = 10;
 
 /// What the node waits for at its disk.
 #[derive(Clone, Copy, Debug)]
-pub enum Operation {
+pub enum DiskOperation {
     Flush,
     Reservation,
     Protocol,
-    Start,
+    Startup,
 }
 
-impl Operation {
-    const ALL: [Self; 4] = [Self::Flush, Self::Reservation, Self::Protocol, Self::Start];
+impl DiskOperation {
+    const ALL: [Self; 4] = [Self::Flush, Self::Reservation, Self::Protocol, Self::Startup];
 
     fn description(self) -> &'static str {
         match self {
             Self::Flush => "a sync of the store",
             Self::Reservation => "a write of the file clock",
             Self::Protocol => "a read or write for replication",
-            Self::Start => "the opening of the data directory",
+            Self::Startup => "the opening of the data directory",
         }
     }
 }
 
 /// Counts the operations of one kind that have begun and ended.
 #[derive(Clone, Debug, Default)]
-pub struct Tracker(Arc<Counts>);
+pub struct OperationTracker(Arc<OperationCounters>);
 
 #[derive(Debug, Default)]
-struct Counts {
-    begun: AtomicU64,
-    ended: AtomicU64,
+struct OperationCounters {
+    started: AtomicU64,
+    finished: AtomicU64,
 }
 
-impl Tracker {
-    pub fn begin(&self) {
-        self.0.begun.fetch_add(1, Ordering::SeqCst);
+impl OperationTracker {
+    pub fn start(&self) {
+        self.0.started.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub fn end(&self) {
-        self.0.ended.fetch_add(1, Ordering::SeqCst);
+    pub fn finish(&self) {
+        self.0.finished.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Runs an operation that may block on the disk.
     pub fn track<T>(&self, operation: impl FnOnce() -> T) -> T {
-        self.begin();
+        self.start();
         let result = operation();
-        self.end();
+        self.finish();
         result
     }
 
     /// The number of ended operations, if one is running. It stays the same for as long as that one hangs.
-    fn running(&self) -> Option<u64> {
-        let ended = self.0.ended.load(Ordering::SeqCst);
-        (self.0.begun.load(Ordering::SeqCst) > ended).then_some(ended)
+    fn running_id(&self) -> Option<u64> {
+        let finished = self.0.finished.load(Ordering::SeqCst);
+        (self.0.started.load(Ordering::SeqCst) > finished).then_some(finished)
     }
 }
 
 /// Watches the node's disk operations.
 #[derive(Debug, Default)]
 pub struct Watchdog {
-    trackers: [Tracker; Operation::ALL.len()],
+    trackers: [OperationTracker; DiskOperation::ALL.len()],
     /// Why the disk counts as hung, while it does.
-    hung: watch::Sender<Option<String>>,
+    hang_reason: watch::Sender<Option<String>>,
 }
 
 /// For each kind of operation: the one that the last check saw, and how many checks have seen it since the first.
-type Sightings = [(Option<u64>, u32); Operation::ALL.len()];
+type Observations = [(Option<u64>, u32); DiskOperation::ALL.len()];
 
 impl Watchdog {
     /// The tracker for operations of this kind.
-    pub fn operation(&self, operation: Operation) -> Tracker {
-        self.trackers.get(operation as usize).cloned().unwrap_or_default()
+    pub fn tracker(&self, tracker: DiskOperation) -> OperationTracker {
+        self.trackers.get(tracker as usize).cloned().unwrap_or_default()
     }
 
     /// Names the disk and the operation while the disk hangs.
-    pub fn hung(&self) -> Option<String> {
-        self.hung.borrow().clone()
+    pub fn hang_reason(&self) -> Option<String> {
+        self.hang_reason.borrow().clone()
     }
 
     /// Waits until the disk hangs, and returns the reason.
-    pub async fn until_hung(&self) -> String {
-        let mut hung = self.hung.subscribe();
+    pub async fn wait_until_hung(&self) -> String {
+        let mut receiver = self.hang_reason.subscribe();
         // The sender lives in `self`, so the wait cannot fail.
-        hung.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
+        receiver.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
     /// Checks the operations on the disk of `data_dir` until the result is dropped.
     pub fn start(self: &Arc<Self>, data_dir: &Path) -> DropGuard {
         let (watchdog, stop) = (Arc::clone(self), CancellationToken::new());
-        let data_dir = crate::settings::values::whole(data_dir);
+        let data_dir = crate::settings::values::absolute_path(data_dir);
         tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-            let (mut sightings, mut last_healthy) = (Sightings::default(), Instant::now());
+            let (mut observations, mut last_healthy) = (Observations::default(), Instant::now());
             loop {
-                tokio::time::sleep(CHECK_EVERY).await;
-                let reason = watchdog.check(&mut sightings, &data_dir);
-                match (watchdog.hung(), &reason) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                let reason = watchdog.check(&mut observations, &data_dir);
+                match (watchdog.hang_reason(), &reason) {
                     (None, None) => last_healthy = Instant::now(),
                     (None, Some(reason)) => tracing::error!("{reason}; writes are refused until it returns"),
                     (Some(_), None) => {
@@ -119,23 +119,27 @@ impl Watchdog {
                     }
                     (Some(_), Some(_)) => {}
                 }
-                watchdog.hung.send_if_modified(|hung| std::mem::replace(hung, reason.clone()) != reason);
+                watchdog
+                    .hang_reason
+                    .send_if_modified(|current| std::mem::replace(current, reason.clone()) != reason);
             }
         }));
         stop.drop_guard()
     }
 
-    fn check(&self, sightings: &mut Sightings, data_dir: &Path) -> Option<String> {
-        for (tracker, (seen, checks)) in self.trackers.iter().zip(sightings.iter_mut()) {
-            let running = tracker.running();
-            *checks = if running.is_some() && running == *seen { checks.saturating_add(1) } else { 0 };
-            *seen = running;
+    fn check(&self, observations: &mut Observations, data_dir: &Path) -> Option<String> {
+        for (tracker, (last_seen, checks)) in self.trackers.iter().zip(observations.iter_mut()) {
+            let running = tracker.running_id();
+            *checks = if running.is_some() && running == *last_seen { checks.saturating_add(1) } else { 0 };
+            *last_seen = running;
         }
-        let (operation, _) =
-            Operation::ALL.iter().zip(sightings).find(|(_, (_, checks))| *checks >= CHECKS_MAX)?;
-        let (path, what, seconds) =
-            (data_dir.display(), operation.description(), (CHECK_EVERY * CHECKS_MAX).as_secs());
-        Some(format!("the disk of {path} hangs: {what} has not returned for more than {seconds} s"))
+        let (operation, _) = DiskOperation::ALL
+            .iter()
+            .zip(observations)
+            .find(|(_, (_, checks))| *checks >= HANG_THRESHOLD_CHECKS)?;
+        let (path, description, seconds) =
+            (data_dir.display(), operation.description(), (CHECK_INTERVAL * HANG_THRESHOLD_CHECKS).as_secs());
+        Some(format!("the disk of {path} hangs: {description} has not returned for more than {seconds} s"))
     }
 }
 
@@ -144,17 +148,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_long_operation_hangs_and_many_short_ones_do_not() {
-        let (watchdog, mut sightings) = (Watchdog::default(), Sightings::default());
-        let mut check = || watchdog.check(&mut sightings, Path::new("/data"));
-        let flushes = watchdog.operation(Operation::Flush);
-        for _ in 0..3 * CHECKS_MAX {
+    fn detects_one_long_operation_but_not_many_short_ones() {
+        let (watchdog, mut observations) = (Watchdog::default(), Observations::default());
+        let mut check = || watchdog.check(&mut observations, Path::new("/data"));
+        let flushes = watchdog.tracker(DiskOperation::Flush);
+        for _ in 0..3 * HANG_THRESHOLD_CHECKS {
             assert_eq!(flushes.track(&mut check), None);
         }
-        flushes.begin();
-        assert!((0..CHECKS_MAX).all(|_| check().is_none()));
+        flushes.start();
+        assert!((0..HANG_THRESHOLD_CHECKS).all(|_| check().is_none()));
         assert!(check().unwrap().starts_with("the disk of /data hangs: a sync of the store"));
-        flushes.end();
+        flushes.finish();
         assert_eq!(check(), None);
     }
 }

@@ -13,13 +13,13 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueHint}
 use model::text::BOM;
 use toml::de::{DeInteger, DeTable, DeValue};
 
-use super::setting::{Group, PREFIX, Setting};
-use super::values::{has_variable, nearest};
+use super::setting::{ENV_PREFIX, Setting, SettingGroup};
+use super::values::{closest_match, has_unexpanded_variable};
 use super::{Settings, SettingsError, table};
 use crate::secret;
 
 /// Variables with that start that are no settings of a node.
-const NO_SETTINGS: [&str; 7] = [
+const NON_SETTING_VARIABLES: [&str; 7] = [
     "MANGROVE_CA",
     // Cargo gives it to what it runs, for the build wants it.
     "MANGROVE_COMMIT",
@@ -31,62 +31,62 @@ const NO_SETTINGS: [&str; 7] = [
 ];
 
 /// How many foreign variables are named in a warning.
-const FOREIGN_NAMED_MAX: usize = 8;
+const UNKNOWN_LISTED_MAX: usize = 8;
 
 /// A setting's value as it was written, whatever its type there: units are read later, so that flags, environment and
 /// file take the same spellings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Said {
+pub(crate) struct RawValue {
     pub(crate) text: String,
-    pub(crate) by: By,
+    pub(crate) source: SettingSource,
 }
 
 /// Who said it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum By {
+pub(crate) enum SettingSource {
     /// The name of the flag.
     Flag(String),
     /// The name of the variable.
-    Variable(String),
+    Environment(String),
     /// Path, line and column.
     File(String),
 }
 
-impl By {
+impl SettingSource {
     /// The name for programs.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Flag(_) => "flag",
-            Self::Variable(_) => "environment",
+            Self::Environment(_) => "environment",
             Self::File(_) => "file",
         }
     }
 }
 
-impl fmt::Display for By {
+impl fmt::Display for SettingSource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::Flag(name) | Self::Variable(name) | Self::File(name)) = self;
+        let (Self::Flag(name) | Self::Environment(name) | Self::File(name)) = self;
         formatter.write_str(name)
     }
 }
 
 /// What was said, by setting.
-pub(crate) type Layer = BTreeMap<&'static str, Said>;
+pub(crate) type Layer = BTreeMap<&'static str, RawValue>;
 
 /// The settings of a node, and how they came about.
 #[derive(Debug)]
-pub struct Loaded {
+pub struct LoadedSettings {
     /// What holds.
     pub settings: Settings,
     /// What is worth a log line.
     pub warnings: Vec<String>,
-    said: Layer,
+    raw_values: Layer,
 }
 
-impl Loaded {
+impl LoadedSettings {
     /// Who said what holds; `None` where it is the default.
-    pub(crate) fn said_by(&self, setting: &Setting) -> Option<&By> {
-        self.said.get(setting.key).map(|said| &said.by)
+    pub(crate) fn source_of(&self, setting: &Setting) -> Option<&SettingSource> {
+        self.raw_values.get(setting.key).map(|raw| &raw.source)
     }
 }
 
@@ -96,67 +96,80 @@ impl Loaded {
 /// # Errors
 /// One sentence that names the value, where it came from and what to write instead.
 pub fn load(
-    flags: &Flags,
+    flags: &SettingFlags,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config: Option<&Path>,
-) -> Result<Loaded, SettingsError> {
-    let (mut said, warnings) = written(environment, config)?;
-    said.extend(flags.layer());
-    let settings = read(&said, table::all())?;
-    super::fitting(&settings, &|key| who(&said, key))?;
-    Ok(Loaded { settings, warnings, said })
+) -> Result<LoadedSettings, SettingsError> {
+    let (mut raw_values, warnings) = merge_file_and_environment(environment, config)?;
+    raw_values.extend(flags.to_layer());
+    let settings = parse_settings(&raw_values, table::all())?;
+    super::validate(&settings, &|key| describe_source(&raw_values, key))?;
+    Ok(LoadedSettings { settings, warnings, raw_values })
 }
 
 /// Where a node with these variables and this file serves HTTP, and by which certificate: all else is as by default.
 ///
 /// # Errors
 /// As [`load`].
-pub(crate) fn nearby(
+pub(crate) fn load_http_settings(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config: Option<&Path>,
 ) -> Result<Settings, SettingsError> {
-    read(&written(environment, config)?.0, ["http", "http_cert"].into_iter().filter_map(Setting::find))
+    parse_settings(
+        &merge_file_and_environment(environment, config)?.0,
+        ["http", "http_cert"].into_iter().filter_map(Setting::find),
+    )
 }
 
 /// What the file says, and the environment over it, with the warnings of that.
-fn written(
+fn merge_file_and_environment(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config: Option<&Path>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
-    let mut said = config.map(file_layer).transpose()?.unwrap_or_default();
+    let mut raw_values = config.map(file_layer).transpose()?.unwrap_or_default();
     let (variables, warnings) = environment_layer(environment)?;
-    said.extend(variables);
-    Ok((said, warnings))
+    raw_values.extend(variables);
+    Ok((raw_values, warnings))
 }
 
 /// The defaults, and over them what was said of these settings.
-fn read(said: &Layer, which: impl Iterator<Item = &'static Setting>) -> Result<Settings, SettingsError> {
+fn parse_settings(
+    raw_values: &Layer,
+    selected: impl Iterator<Item = &'static Setting>,
+) -> Result<Settings, SettingsError> {
     let mut settings = Settings::default();
-    for setting in which {
-        let Some(Said { text, by }) = said.get(setting.key) else { continue };
+    for setting in selected {
+        let Some(RawValue { text, source }) = raw_values.get(setting.key) else { continue };
         // A flag has been read by a shell.
-        let is_unread = setting.is_path() && !matches!(by, By::Flag(_)) && has_variable(bare(text));
-        let taken = if is_unread { None } else { (setting.read)(&mut settings, bare(text)) };
-        taken.ok_or_else(|| {
-            let hidden = setting.is_secret() || secret::contains_secret(text);
-            let shown = if hidden { "something else".to_owned() } else { format!("{text:?}") };
-            SettingsError(format!("{} is {shown}, but it wants {}", who(said, setting.key), setting.wanted()))
+        let has_unexpanded_variable = setting.is_path()
+            && !matches!(source, SettingSource::Flag(_))
+            && has_unexpanded_variable(trim_value(text));
+        let parsed =
+            if has_unexpanded_variable { None } else { (setting.parse)(&mut settings, trim_value(text)) };
+        parsed.ok_or_else(|| {
+            let is_sensitive = setting.is_secret() || secret::contains_secret(text);
+            let displayed = if is_sensitive { "something else".to_owned() } else { format!("{text:?}") };
+            SettingsError(format!(
+                "{} is {displayed}, but it wants {}",
+                describe_source(raw_values, setting.key),
+                setting.describe_expected()
+            ))
         })?;
     }
     Ok(settings)
 }
 
 /// Without what an editor may have left around it.
-fn bare(text: &str) -> &str {
-    text.trim_matches(|letter: char| letter.is_whitespace() || BOM.contains(letter))
+fn trim_value(text: &str) -> &str {
+    text.trim_matches(|character: char| character.is_whitespace() || BOM.contains(character))
 }
 
 /// Who said the value of a setting, in the words in which it was said.
-fn who(said: &Layer, key: &str) -> String {
-    match said.get(key).map(|said| &said.by) {
+fn describe_source(raw_values: &Layer, key: &str) -> String {
+    match raw_values.get(key).map(|raw| &raw.source) {
         None => format!("the default of {key}"),
-        Some(By::File(place)) => format!("{key} in {place}"),
-        Some(by) => by.to_string(),
+        Some(SettingSource::File(location)) => format!("{key} in {location}"),
+        Some(source) => source.to_string(),
     }
 }
 
@@ -165,42 +178,43 @@ fn who(said: &Layer, key: &str) -> String {
 fn environment_layer(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
-    let (mut layer, mut warnings, mut foreign) = (Layer::new(), Vec::new(), Vec::new());
+    let (mut layer, mut warnings, mut unknown_variables) = (Layer::new(), Vec::new(), Vec::new());
     for (variable, value) in environment {
         let Ok(variable) = variable.into_string() else { continue };
         // The first one of a file that an editor has marked as UTF-8.
         let variable = variable.trim_start_matches(BOM).to_owned();
-        let Some(key) = variable.strip_prefix(PREFIX) else { continue };
-        if let Some(setting) = table::all().find(|setting| setting.variable() == variable) {
+        let Some(key) = variable.strip_prefix(ENV_PREFIX) else { continue };
+        if let Some(setting) = table::all().find(|setting| setting.env_var() == variable) {
             let text = value.into_string().map_err(|value| {
-                let shown = if setting.is_secret() { String::new() } else { format!("{value:?}, which is ") };
-                SettingsError(format!("{variable} is {shown}no text in UTF-8: correct it"))
+                let displayed =
+                    if setting.is_secret() { String::new() } else { format!("{value:?}, which is ") };
+                SettingsError(format!("{variable} is {displayed}no text in UTF-8: correct it"))
             })?;
-            layer.insert(setting.key, Said { text, by: By::Variable(variable) });
-        } else if !NO_SETTINGS.contains(&variable.as_str()) {
-            match nearest(&key.to_ascii_lowercase(), table::all().map(|setting| setting.key)) {
-                Some(known) => warnings.push(format!(
-                    "{variable} is not a setting and was ignored; did you mean {PREFIX}{}?",
-                    known.to_ascii_uppercase()
+            layer.insert(setting.key, RawValue { text, source: SettingSource::Environment(variable) });
+        } else if !NON_SETTING_VARIABLES.contains(&variable.as_str()) {
+            match closest_match(&key.to_ascii_lowercase(), table::all().map(|setting| setting.key)) {
+                Some(suggestion) => warnings.push(format!(
+                    "{variable} is not a setting and was ignored; did you mean {ENV_PREFIX}{}?",
+                    suggestion.to_ascii_uppercase()
                 )),
-                None => foreign.push(variable),
+                None => unknown_variables.push(variable),
             }
         }
     }
-    warnings.extend(told_foreign(foreign));
+    warnings.extend(unknown_variables_warning(unknown_variables));
     Ok((layer, warnings))
 }
 
 /// One warning for all of them: a platform that names variables after a service makes seven at once.
-fn told_foreign(mut foreign: Vec<String>) -> Option<String> {
-    foreign.sort();
-    let more = foreign.len().saturating_sub(FOREIGN_NAMED_MAX);
-    foreign.truncate(FOREIGN_NAMED_MAX);
-    let names = foreign.join(", ");
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+fn unknown_variables_warning(mut unknown_variables: Vec<String>) -> Option<String> {
+    unknown_variables.sort();
+    let omitted = unknown_variables.len().saturating_sub(UNKNOWN_LISTED_MAX);
+    unknown_variables.truncate(UNKNOWN_LISTED_MAX);
+    let names = unknown_variables.join(", ");
+    let suffix = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
     (!names.is_empty()).then(|| {
         format!(
-            "not a setting, and ignored: {names}{more} (container platforms make variables that begin with the name of a \
+            "not a setting, and ignored: {names}{suffix} (container platforms make variables that begin with the name of a \
              service)"
         )
     })
@@ -210,30 +224,30 @@ fn told_foreign(mut foreign: Vec<String>) -> Option<String> {
 
 /// The settings that were said by flags, as they were written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Flags(BTreeMap<&'static str, String>);
+pub struct SettingFlags(BTreeMap<&'static str, String>);
 
-impl Flags {
-    fn layer(&self) -> Layer {
-        let said = |setting: &'static Setting| {
+impl SettingFlags {
+    fn to_layer(&self) -> Layer {
+        let entry_for = |setting: &'static Setting| {
             let text = self.0.get(setting.key)?.clone();
-            Some((setting.key, Said { text, by: By::Flag(setting.flag()) }))
+            Some((setting.key, RawValue { text, source: SettingSource::Flag(setting.flag()) }))
         };
-        table::all().filter_map(said).collect()
+        table::all().filter_map(entry_for).collect()
     }
 
     #[cfg(test)]
-    pub(crate) fn of(said: &[(&'static str, &str)]) -> Self {
-        Self(said.iter().map(|(key, text)| (*key, (*text).to_owned())).collect())
+    pub(crate) fn from_pairs(pairs: &[(&'static str, &str)]) -> Self {
+        Self(pairs.iter().map(|(key, text)| (*key, (*text).to_owned())).collect())
     }
 }
 
-impl FromArgMatches for Flags {
+impl FromArgMatches for SettingFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, Error> {
-        let said = |setting: &'static Setting| {
+        let entry_for = |setting: &'static Setting| {
             let values = matches.try_get_many::<String>(setting.key).ok().flatten()?;
             Some((setting.key, values.cloned().collect::<Vec<_>>().join(",")))
         };
-        Ok(Self(table::all().filter_map(said).collect()))
+        Ok(Self(table::all().filter_map(entry_for).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), Error> {
@@ -242,9 +256,9 @@ impl FromArgMatches for Flags {
     }
 }
 
-impl Args for Flags {
+impl Args for SettingFlags {
     fn augment_args(command: Command) -> Command {
-        command.args(table::all().filter(|setting| !setting.is_secret()).map(argument))
+        command.args(table::all().filter(|setting| !setting.is_secret()).map(build_argument))
     }
 
     fn augment_args_for_update(command: Command) -> Command {
@@ -252,32 +266,32 @@ impl Args for Flags {
     }
 }
 
-fn argument(setting: &'static Setting) -> Arg {
-    let default = match setting.default_shown() {
+fn build_argument(setting: &'static Setting) -> Arg {
+    let default = match setting.describe_default() {
         // The two words that every switch takes are said by its default, too.
-        _ if setting.stands_alone() => String::new(),
+        _ if setting.allows_bare_flag() => String::new(),
         default => format!(" [default: {default}]"),
     };
     // Where the words stand in the value's name they need not be said again.
-    let takes = setting.takes().filter(|_| setting.words().is_empty());
-    let takes = takes.map(|takes| format!(". {takes}")).unwrap_or_default();
+    let accepted = setting.accepted_values_help().filter(|_| setting.choices().is_empty());
+    let accepted = accepted.map(|accepted| format!(". {accepted}")).unwrap_or_default();
     let argument = Arg::new(setting.key)
         .long(setting.key.replace('_', "-"))
-        .value_name(setting.value)
-        .help(format!("{}{default}", setting.brief))
-        .long_help(format!("{}{takes}{default}", setting.brief))
-        .value_parser(ValueParser::new(EnumValues(setting)))
+        .value_name(setting.value_name)
+        .help(format!("{}{default}", setting.summary))
+        .long_help(format!("{}{accepted}{default}", setting.summary))
+        .value_parser(ValueParser::new(SettingValueParser(setting)))
         // They stand in the value's name already.
         .hide_possible_values(true)
         .action(if setting.is_list() { ArgAction::Append } else { ArgAction::Set });
     let argument = match setting.group {
-        Group::Node => argument,
+        SettingGroup::Node => argument,
         group => argument.help_heading(group.title()),
     };
-    if setting.stands_alone() {
+    if setting.allows_bare_flag() {
         return argument.num_args(0..=1).require_equals(true).default_missing_value("on");
     }
-    match setting.value {
+    match setting.value_name {
         "DIR" => argument.value_hint(ValueHint::DirPath),
         "FILE" => argument.value_hint(ValueHint::FilePath),
         _ => argument,
@@ -287,9 +301,9 @@ fn argument(setting: &'static Setting) -> Arg {
 /// Takes any text, and tells a shell's completion which words the setting takes. Which of them are right is said later,
 /// in the same words as for the environment and the file.
 #[derive(Clone)]
-struct EnumValues(&'static Setting);
+struct SettingValueParser(&'static Setting);
 
-impl TypedValueParser for EnumValues {
+impl TypedValueParser for SettingValueParser {
     type Value = String;
 
     fn parse_ref(
@@ -302,8 +316,8 @@ impl TypedValueParser for EnumValues {
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        let words = self.0.words();
-        (!words.is_empty()).then(|| Box::new(words.into_iter().map(PossibleValue::new)) as _)
+        let choices = self.0.choices();
+        (!choices.is_empty()).then(|| Box::new(choices.into_iter().map(PossibleValue::new)) as _)
     }
 }
 
@@ -314,49 +328,49 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// All that the file says.
 fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
-    let shown = short(path);
-    let text = text(path).map_err(|why| {
+    let display_path = relative_path(path);
+    let text = read_text(path).map_err(|reason| {
         SettingsError(format!(
-            "the settings file {} cannot be read: {why}; correct --config or MANGROVE_CONFIG, or write one with: \
+            "the settings file {} cannot be read: {reason}; correct --config or MANGROVE_CONFIG, or write one with: \
              mangrove init",
-            shown.display()
+            display_path.display()
         ))
     })?;
-    let place = |offset: usize| place(&shown, &text, offset);
+    let locate = |offset: usize| format_location(&display_path, &text, offset);
     let table = DeTable::parse(&text).map_err(|error| {
-        let at = place(error.span().map_or(0, |span| span.start));
+        let location = locate(error.span().map_or(0, |span| span.start));
         let message: Vec<&str> = error.message().split_whitespace().collect();
-        SettingsError(format!("{at} is not valid TOML: {}", message.join(" ")))
+        SettingsError(format!("{location} is not valid TOML: {}", message.join(" ")))
     })?;
     // In the order of the file, so that the first mistake is told first.
-    let mut rows: Vec<_> = table.get_ref().iter().collect();
-    rows.sort_by_key(|(key, _)| key.span().start);
+    let mut entries: Vec<_> = table.get_ref().iter().collect();
+    entries.sort_by_key(|(key, _)| key.span().start);
     let mut layer = Layer::new();
-    for (key, value) in rows {
-        let at = place(key.span().start);
+    for (key, value) in entries {
+        let location = locate(key.span().start);
         let (key, value) = (key.get_ref().as_ref(), value.get_ref());
-        let setting = Setting::find(key).ok_or_else(|| unknown(key, value, &at))?;
+        let setting = Setting::find(key).ok_or_else(|| unknown_key_error(key, value, &location))?;
         if setting.is_secret() {
             return Err(SettingsError(format!(
-                "{key} in {at} is a secret, and every reader of the settings can see it: take it out, put it into a file of its own, and \
+                "{key} in {location} is a secret, and every reader of the settings can see it: take it out, put it into a file of its own, and \
                  name that one by {key}_file"
             )));
         }
-        let text = as_flag(setting, value).ok_or_else(|| {
-            let wanted = if setting.is_list() { "a list, or one text with commas" } else { "one value" };
-            SettingsError(format!("{key} in {at} has the wrong shape: it wants {wanted}"))
+        let text = to_flag_value(setting, value).ok_or_else(|| {
+            let expected = if setting.is_list() { "a list, or one text with commas" } else { "one value" };
+            SettingsError(format!("{key} in {location} has the wrong shape: it wants {expected}"))
         })?;
-        layer.insert(setting.key, Said { text, by: By::File(at) });
+        layer.insert(setting.key, RawValue { text, source: SettingSource::File(location) });
     }
     Ok(layer)
 }
 
-fn text(path: &Path) -> Result<String, String> {
-    model::text::decode_text(file_bytes(path)?).map_err(|error| error.to_string())
+fn read_text(path: &Path) -> Result<String, String> {
+    model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())
 }
 
 /// The bytes of a small file that a person has written.
-pub(crate) fn file_bytes(path: &Path) -> Result<Vec<u8>, String> {
+pub(crate) fn read_small_file(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| error.to_string())?;
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
@@ -366,44 +380,47 @@ pub(crate) fn file_bytes(path: &Path) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-fn unknown(key: &str, value: &DeValue<'_>, at: &str) -> SettingsError {
+fn unknown_key_error(key: &str, value: &DeValue<'_>, location: &str) -> SettingsError {
     if matches!(value, DeValue::Table(_)) {
-        return SettingsError(format!("{key:?} in {at} is a table, but settings stand in none: take it out"));
+        return SettingsError(format!(
+            "{key:?} in {location} is a table, but settings stand in none: take it out"
+        ));
     }
     let keys = || table::all().map(|setting| setting.key);
-    let hint = match nearest(key, keys()) {
-        Some(known) => format!("did you mean {known:?}?"),
+    let hint = match closest_match(key, keys()) {
+        Some(suggestion) => format!("did you mean {suggestion:?}?"),
         None => format!("the settings are {}", keys().collect::<Vec<_>>().join(", ")),
     };
-    SettingsError(format!("{key:?} in {at} is not a setting; {hint}"))
+    SettingsError(format!("{key:?} in {location} is not a setting; {hint}"))
 }
 
 /// The value as a flag would say it.
-fn as_flag(setting: &Setting, value: &DeValue<'_>) -> Option<String> {
+fn to_flag_value(setting: &Setting, value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
-        DeValue::Integer(number) => Some(decimal(number)),
+        DeValue::Integer(number) => Some(to_decimal(number)),
         DeValue::Float(number) => Some(number.as_str().to_owned()),
         DeValue::Boolean(on) => Some(on.to_string()),
-        DeValue::Array(parts) if setting.is_list() => {
-            let part = |part: &DeValue<'_>| match part {
+        DeValue::Array(elements) if setting.is_list() => {
+            let as_string = |as_string: &DeValue<'_>| match as_string {
                 DeValue::String(text) => Some(text.to_string()),
                 _ => None,
             };
-            let parts: Option<Vec<String>> = parts.iter().map(|one| part(one.get_ref())).collect();
-            parts.map(|parts| parts.join(","))
+            let elements: Option<Vec<String>> =
+                elements.iter().map(|element| as_string(element.get_ref())).collect();
+            elements.map(|elements| elements.join(","))
         }
         _ => None,
     }
 }
 
-fn decimal(number: &DeInteger<'_>) -> String {
-    let whole = i128::from_str_radix(number.as_str(), number.radix());
-    whole.map_or_else(|_| number.to_string(), |whole| whole.to_string())
+fn to_decimal(number: &DeInteger<'_>) -> String {
+    let parsed = i128::from_str_radix(number.as_str(), number.radix());
+    parsed.map_or_else(|_| number.to_string(), |parsed| parsed.to_string())
 }
 
 /// `path:line:column`, as editors take it.
-fn place(path: &Path, text: &str, offset: usize) -> String {
+fn format_location(path: &Path, text: &str, offset: usize) -> String {
     let before = text.get(..offset).unwrap_or(text);
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
@@ -411,7 +428,7 @@ fn place(path: &Path, text: &str, offset: usize) -> String {
 }
 
 /// The path as people would write it: relative where it lies under the working directory.
-fn short(path: &Path) -> PathBuf {
-    let here = std::env::current_dir().unwrap_or_default();
-    path.strip_prefix(&here).unwrap_or(path).to_path_buf()
+fn relative_path(path: &Path) -> PathBuf {
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    path.strip_prefix(&current_dir).unwrap_or(path).to_path_buf()
 }

@@ -6,69 +6,69 @@ use std::sync::LazyLock;
 use super::{Settings, table};
 
 /// The start of the name of every environment variable that Mangrove reads.
-pub(crate) const PREFIX: &str = "MANGROVE_";
+pub(crate) const ENV_PREFIX: &str = "MANGROVE_";
 
 /// One setting.
 #[derive(Debug)]
 pub(crate) struct Setting {
     /// Its name, as the TOML file spells it.
     pub(crate) key: &'static str,
-    pub(crate) group: Group,
+    pub(crate) group: SettingGroup,
     /// What stands for the value in help texts. Words with a `|` between them are all that it takes.
-    pub(crate) value: &'static str,
+    pub(crate) value_name: &'static str,
     /// What it does, in one line for help texts.
-    pub(crate) brief: &'static str,
+    pub(crate) summary: &'static str,
     /// What else there is to know: whole sentences, for the reference.
-    pub(crate) more: &'static str,
+    pub(crate) details: &'static str,
     /// What it takes, with unit and range, as the end of "it wants ..."; empty for words.
-    pub(crate) wants: &'static str,
+    pub(crate) expected: &'static str,
     /// For a setting whose default is no value to write down.
-    pub(crate) unsaid: Option<Unsaid>,
+    pub(crate) implicit_default: Option<ImplicitDefault>,
     /// Reads what was written; `None` where it is not what the setting takes. Settings are read in the order of the
     /// table.
-    pub(crate) read: fn(&mut Settings, &str) -> Option<()>,
+    pub(crate) parse: fn(&mut Settings, &str) -> Option<()>,
     /// What holds, so that `read` would take it again; `None` for no value.
-    pub(crate) show: fn(&Settings) -> Option<String>,
+    pub(crate) format: fn(&Settings) -> Option<String>,
 }
 
 /// What a default is that no value stands for.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Unsaid {
-    pub(crate) means: &'static str,
+pub(crate) struct ImplicitDefault {
+    pub(crate) description: &'static str,
     /// A value that could be written.
     pub(crate) example: &'static str,
 }
 
 /// Settings that belong together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Group {
+pub(crate) enum SettingGroup {
     Node,
-    Proof,
+    Security,
     Limits,
     Tuning,
-    Tests,
+    Testing,
 }
 
-impl Group {
-    pub(crate) const ALL: [Self; 5] = [Self::Node, Self::Proof, Self::Limits, Self::Tuning, Self::Tests];
+impl SettingGroup {
+    pub(crate) const ALL: [Self; 5] = [Self::Node, Self::Security, Self::Limits, Self::Tuning, Self::Testing];
 
     pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Node => "The node",
-            Self::Proof => "Who may come in",
+            Self::Security => "Who may come in",
             Self::Limits => "Limits",
             Self::Tuning => "Tuning",
-            Self::Tests => "Tests and benchmarks",
+            Self::Testing => "Tests and benchmarks",
         }
     }
 }
 
 /// What a switch takes. Some take further words behind these.
-pub(crate) const SWITCH: &str = "on|off";
+pub(crate) const SWITCH_VALUE_NAME: &str = "on|off";
 
 /// What a setting takes that nobody may see: it can be said by its variable alone, since others on the machine read flags,
 /// and settings files lie about.
-pub(crate) const SECRET: &str = "SECRET";
+pub(crate) const SECRET_VALUE_NAME: &str = "SECRET";
 
 static DEFAULTS: LazyLock<Settings> = LazyLock::new(Settings::default);
 
@@ -84,66 +84,67 @@ impl Setting {
     }
 
     /// `MANGROVE_DATA_DIR`.
-    pub(crate) fn variable(&self) -> String {
-        format!("{}{}", PREFIX, self.key.to_ascii_uppercase())
+    pub(crate) fn env_var(&self) -> String {
+        format!("{}{}", ENV_PREFIX, self.key.to_ascii_uppercase())
     }
 
     /// Whether its value is never shown, and said by its variable alone.
     pub(crate) fn is_secret(&self) -> bool {
-        self.value == SECRET
+        self.value_name == SECRET_VALUE_NAME
     }
 
     /// Whether it takes a folder or a file, which may have any name.
     pub(crate) fn is_path(&self) -> bool {
-        matches!(self.value, "DIR" | "FILE")
+        matches!(self.value_name, "DIR" | "FILE")
     }
 
     /// All words that it takes, if it takes nothing else.
-    pub(crate) fn words(&self) -> Vec<&'static str> {
-        if self.value.contains('|') { self.value.split('|').collect() } else { Vec::new() }
+    pub(crate) fn choices(&self) -> Vec<&'static str> {
+        if self.value_name.contains('|') { self.value_name.split('|').collect() } else { Vec::new() }
     }
 
     /// What it takes, as the end of "it wants ...".
-    pub(crate) fn wanted(&self) -> String {
-        match self.words().as_slice() {
-            [] => self.wants.to_owned(),
-            [all @ .., last] => format!("{} or {last}", all.join(", ")),
+    pub(crate) fn describe_expected(&self) -> String {
+        match self.choices().as_slice() {
+            [] => self.expected.to_owned(),
+            [others @ .., last] => format!("{} or {last}", others.join(", ")),
         }
     }
 
     /// What it takes as a sentence, where its name and default do not show that.
-    pub(crate) fn takes(&self) -> Option<String> {
-        (self.value != SWITCH && !self.is_path()).then(|| format!("Takes {}.", self.wanted()))
+    pub(crate) fn accepted_values_help(&self) -> Option<String> {
+        (self.value_name != SWITCH_VALUE_NAME && !self.is_path())
+            .then(|| format!("Takes {}.", self.describe_expected()))
     }
 
     /// The value that holds where nobody says another; `None` where that is none, or differs between machines.
     pub(crate) fn default_value(&self) -> Option<String> {
-        if self.unsaid.is_some() { None } else { (self.show)(&DEFAULTS) }
+        if self.implicit_default.is_some() { None } else { (self.format)(&DEFAULTS) }
     }
 
     /// What holds where nobody says anything, for people.
-    pub(crate) fn default_shown(&self) -> String {
-        let words = self.unsaid.map(|unsaid| unsaid.means.to_owned());
-        words.or_else(|| self.default_value()).unwrap_or_default()
+    pub(crate) fn describe_default(&self) -> String {
+        let description = self.implicit_default.map(|implicit| implicit.description.to_owned());
+        description.or_else(|| self.default_value()).unwrap_or_default()
     }
 
     /// Whether the flag alone, without a value, says `on`: for switches that are off by default.
-    pub(crate) fn stands_alone(&self) -> bool {
-        self.value.starts_with(SWITCH) && self.default_value().as_deref() == Some("off")
+    pub(crate) fn allows_bare_flag(&self) -> bool {
+        self.value_name.starts_with(SWITCH_VALUE_NAME) && self.default_value().as_deref() == Some("off")
     }
 
     /// Whether it takes several values.
     pub(crate) fn is_list(&self) -> bool {
-        self.value.ends_with(",...")
+        self.value_name.ends_with(",...")
     }
 }
 
 // The settings file that `mangrove init` writes: every setting with what it does, at its default.
 
 /// The longest line, where a word does not need more.
-const LINE_CHARS: usize = 100;
+const LINE_WIDTH: usize = 100;
 
-const FILE_HEAD: &str = "\
+const FILE_HEADER: &str = "\
 # The settings of one Mangrove node, for: mangrove serve --config FILE
 #
 # Each stands at its default behind a '#'. Take that away to set one. A flag (--log-level) wins over a
@@ -152,29 +153,32 @@ const FILE_HEAD: &str = "\
 ";
 
 /// The whole file.
-pub(crate) fn commented_file() -> String {
-    let mut text = FILE_HEAD.to_owned();
-    for group in Group::ALL {
+pub(crate) fn sample_file() -> String {
+    let mut text = FILE_HEADER.to_owned();
+    for group in SettingGroup::ALL {
         text.push_str(&format!("\n\n# ---- {} ----\n", group.title()));
         for setting in table::all().filter(|setting| setting.group == group && !setting.is_secret()) {
-            text.push_str(&format!("\n{}#{}\n", comment(setting), file_line(setting)));
+            text.push_str(&format!("\n{}#{}\n", format_comment(setting), format_assignment(setting)));
         }
     }
     text
 }
 
-fn comment(setting: &Setting) -> String {
-    let default = setting.unsaid.map(|unsaid| format!(" Default: {}.", unsaid.means)).unwrap_or_default();
-    let more = if setting.more.is_empty() { String::new() } else { format!(" {}", setting.more) };
-    let takes = setting.takes().map(|takes| format!(" {takes}")).unwrap_or_default();
-    wrapped(&format!("{}.{more}{takes}{default}", setting.brief).replace('`', ""))
+fn format_comment(setting: &Setting) -> String {
+    let default = setting
+        .implicit_default
+        .map(|implicit| format!(" Default: {}.", implicit.description))
+        .unwrap_or_default();
+    let details = if setting.details.is_empty() { String::new() } else { format!(" {}", setting.details) };
+    let accepted = setting.accepted_values_help().map(|accepted| format!(" {accepted}")).unwrap_or_default();
+    wrap_comment(&format!("{}.{details}{accepted}{default}", setting.summary).replace('`', ""))
 }
 
-fn wrapped(text: &str) -> String {
+fn wrap_comment(text: &str) -> String {
     let mut lines = vec!["#".to_owned()];
     for word in text.split_whitespace() {
         match lines.last_mut() {
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= LINE_CHARS => {
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= LINE_WIDTH => {
                 line.push(' ');
                 line.push_str(word);
             }
@@ -185,19 +189,20 @@ fn wrapped(text: &str) -> String {
 }
 
 /// The setting as the file says it, with its default or, where that is no value, with one that could stand there.
-fn file_line(setting: &Setting) -> String {
-    let value = setting.default_value().or(setting.unsaid.map(|unsaid| unsaid.example.to_owned()));
-    format!("{} = {}", setting.key, literal(setting, &value.unwrap_or_default()))
+fn format_assignment(setting: &Setting) -> String {
+    let value =
+        setting.default_value().or(setting.implicit_default.map(|implicit| implicit.example.to_owned()));
+    format!("{} = {}", setting.key, toml_literal(setting, &value.unwrap_or_default()))
 }
 
-fn literal(setting: &Setting, value: &str) -> String {
+fn toml_literal(setting: &Setting, value: &str) -> String {
     if setting.is_list() {
-        let parts: Vec<String> = value.split(',').map(|part| format!("{part:?}")).collect();
-        return format!("[{}]", parts.join(", "));
+        let elements: Vec<String> = value.split(',').map(|element| format!("{element:?}")).collect();
+        return format!("[{}]", elements.join(", "));
     }
     match value {
-        "on" if setting.value.starts_with(SWITCH) => "true".to_owned(),
-        "off" if setting.value.starts_with(SWITCH) => "false".to_owned(),
+        "on" if setting.value_name.starts_with(SWITCH_VALUE_NAME) => "true".to_owned(),
+        "off" if setting.value_name.starts_with(SWITCH_VALUE_NAME) => "false".to_owned(),
         number if number.parse::<u64>().is_ok() => number.to_owned(),
         text => format!("{text:?}"),
     }

@@ -26,15 +26,15 @@ impl NodeName {
     /// A name, if it may be one.
     #[must_use]
     pub fn new(name: &str) -> Option<Self> {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-        let fits = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+        let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
         // One that reads as an id would be taken for it.
-        (fits && name.parse::<NodeId>().is_err()).then(|| Self(name.to_owned()))
+        (is_valid && name.parse::<NodeId>().is_err()).then(|| Self(name.to_owned()))
     }
 
     /// The name where none is given: the first label of this machine's host name, or `n1`.
     #[must_use]
-    pub fn of_this_machine() -> Self {
+    pub fn from_local_hostname() -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
             .or_else(|_| std::fs::read_to_string("/etc/hostname"))
             .ok()
@@ -65,7 +65,7 @@ impl fmt::Display for NodeName {
 }
 
 /// Reads a switch: on or off.
-pub(crate) fn switch(text: &str) -> Option<bool> {
+pub(crate) fn parse_switch(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" | "1" => Some(true),
         "off" | "false" | "no" | "0" => Some(false),
@@ -73,35 +73,35 @@ pub(crate) fn switch(text: &str) -> Option<bool> {
     }
 }
 
-pub(crate) fn switch_shown(on: bool) -> Option<String> {
+pub(crate) fn format_switch(on: bool) -> Option<String> {
     Some(if on { "on" } else { "off" }.to_owned())
 }
 
 /// Reads one of some words.
-pub(crate) fn word<T: Copy>(words: &[(&str, T)], text: &str) -> Option<T> {
-    words.iter().find(|(word, _)| *word == text).map(|(_, meant)| *meant)
+pub(crate) fn parse_choice<T: Copy>(choices: &[(&str, T)], text: &str) -> Option<T> {
+    choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value)
 }
 
-pub(crate) fn word_shown<T: PartialEq>(words: &[(&str, T)], meant: T) -> Option<String> {
-    words.iter().find(|(_, other)| *other == meant).map(|(word, _)| (*word).to_owned())
+pub(crate) fn format_choice<T: PartialEq>(choices: &[(&str, T)], value: T) -> Option<String> {
+    choices.iter().find(|(_, candidate)| *candidate == value).map(|(name, _)| (*name).to_owned())
 }
 
 /// The value, if it lies in the range.
-pub(crate) fn within<T: PartialOrd>(value: Option<T>, range: RangeInclusive<T>) -> Option<T> {
+pub(crate) fn in_range<T: PartialOrd>(value: Option<T>, range: RangeInclusive<T>) -> Option<T> {
     value.filter(|value| range.contains(value))
 }
 
 /// Reads a duration with its unit: `500ms`, `10s`, `2m`.
-pub(crate) fn duration(text: &str) -> Option<Duration> {
+pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(text).ok()
 }
 
 /// Reads a size in bytes: `65536`, `64KiB`, `1MiB`, also `kB`, `MB` and `GB` in thousands.
-pub(crate) fn bytes(text: &str) -> Option<u64> {
+pub(crate) fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
-    let digits = text.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at_checked(digits)?;
-    let unit: u64 = match unit.trim().to_ascii_lowercase().as_str() {
+    let digit_count = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
+    let (number, unit) = text.split_at_checked(digit_count)?;
+    let multiplier: u64 = match unit.trim().to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "kib" | "k" => 1 << 10,
         "mib" | "m" => 1 << 20,
@@ -111,11 +111,11 @@ pub(crate) fn bytes(text: &str) -> Option<u64> {
         "gb" => 1_000_000_000,
         _ => return None,
     };
-    number.parse::<u64>().ok()?.checked_mul(unit)
+    number.parse::<u64>().ok()?.checked_mul(multiplier)
 }
 
 /// A size in the largest unit in which it is whole.
-pub(crate) fn bytes_shown(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     for (unit, name) in [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
         if bytes > 0 && bytes.is_multiple_of(unit) {
             return format!("{}{name}", bytes / unit);
@@ -125,7 +125,7 @@ pub(crate) fn bytes_shown(bytes: u64) -> String {
 }
 
 /// Reads an address of this machine to bind: an IP address or `localhost`, and a port.
-pub(crate) fn bind_address(text: &str) -> Option<SocketAddr> {
+pub(crate) fn parse_bind_address(text: &str) -> Option<SocketAddr> {
     if let Some(port) = text.strip_prefix("localhost:") {
         return Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port.parse().ok()?));
     }
@@ -134,10 +134,10 @@ pub(crate) fn bind_address(text: &str) -> Option<SocketAddr> {
 
 /// Reads where a node is reached: a host name or IP address and a port; without a port, `default_port`.
 /// Gives back `host:port`.
-pub(crate) fn reachable(text: &str, default_port: u16) -> Option<String> {
+pub(crate) fn parse_peer_address(text: &str, default_port: u16) -> Option<String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
-        let refused = address.port() == 0 || address.ip().is_unspecified();
-        return (!refused).then(|| text.to_owned());
+        let is_unreachable = address.port() == 0 || address.ip().is_unspecified();
+        return (!is_unreachable).then(|| text.to_owned());
     }
     if let Ok(address) = text.parse::<IpAddr>() {
         return (!address.is_unspecified()).then(|| SocketAddr::new(address, default_port).to_string());
@@ -146,27 +146,27 @@ pub(crate) fn reachable(text: &str, default_port: u16) -> Option<String> {
         Some((host, port)) => (host, port.parse::<u16>().ok()?),
         None => (text, default_port),
     };
-    (port != 0 && is_host(host)).then(|| format!("{host}:{port}"))
+    (port != 0 && is_host_name(host)).then(|| format!("{host}:{port}"))
 }
 
-fn is_host(name: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    (1..=HOST_BYTES_MAX).contains(&name.len()) && name.bytes().all(allowed)
+fn is_host_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    (1..=HOST_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
 /// Reads host names with commas between, or `*`.
-pub(crate) fn host_names(text: &str) -> Option<Vec<String>> {
+pub(crate) fn parse_host_names(text: &str) -> Option<Vec<String>> {
     let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
-    names.map(|name| (name == "*" || is_host(name)).then(|| name.to_owned())).collect()
+    names.map(|name| (name == "*" || is_host_name(name)).then(|| name.to_owned())).collect()
 }
 
 /// Reads a part of one, as millionths of it.
-pub(crate) fn millionths(text: &str) -> Option<u32> {
-    let part: f64 = text.parse().ok()?;
-    (0.0..=1.0).contains(&part).then(|| (part * 1e6).round() as u32)
+pub(crate) fn parse_millionths(text: &str) -> Option<u32> {
+    let ratio: f64 = text.parse().ok()?;
+    (0.0..=1.0).contains(&ratio).then(|| (ratio * 1e6).round() as u32)
 }
 
-pub(crate) fn millionths_shown(millionths: u32) -> String {
+pub(crate) fn format_millionths(millionths: u32) -> String {
     (f64::from(millionths) / 1e6).to_string()
 }
 
@@ -174,21 +174,21 @@ pub(crate) fn millionths_shown(millionths: u32) -> String {
 // the `=` of a flag.
 
 /// What every setting wants that takes a path.
-pub(crate) const PATH: &str = "the path of a file or folder, written out: '~/' at its beginning and quotes around it are taken as \
+pub(crate) const PATH_EXPECTED: &str = "the path of a file or folder, written out: '~/' at its beginning and quotes around it are taken as \
                                a shell does, '~NAME', '$NAME' and a single quote are not";
 
 const QUOTES: [char; 2] = ['"', '\''];
 
 /// The path that is meant; `None` where nobody can tell. What there is under the very name is that.
-pub(crate) fn meant(text: &str) -> Option<PathBuf> {
+pub(crate) fn expand_path(text: &str) -> Option<PathBuf> {
     if text.is_empty() {
         return None;
     }
     if Path::new(text).exists() {
         return Some(PathBuf::from(text));
     }
-    let bare = QUOTES.into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
-    let text = bare.unwrap_or(text);
+    let unquoted = QUOTES.into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote));
+    let text = unquoted.unwrap_or(text);
     if text.is_empty() || text.starts_with(QUOTES) || text.ends_with(QUOTES) {
         return None;
     }
@@ -200,85 +200,88 @@ pub(crate) fn meant(text: &str) -> Option<PathBuf> {
 }
 
 /// Whether a path has a variable in it that a shell would have read. What there is under the very name has none.
-pub(crate) fn has_variable(text: &str) -> bool {
-    let begins =
+pub(crate) fn has_unexpanded_variable(text: &str) -> bool {
+    let starts_variable =
         |rest: &str| rest.starts_with(|next: char| next.is_ascii_alphabetic() || "_{(".contains(next));
-    text.split('$').skip(1).any(begins) && !Path::new(text).exists()
+    text.split('$').skip(1).any(starts_variable) && !Path::new(text).exists()
 }
 
 /// Reads the path of a file or folder on the command line, and in a variable that stands for an option.
 #[derive(Debug, Clone, Copy)]
-struct PathWord;
+struct PathArgParser;
 
-impl TypedValueParser for PathWord {
+impl TypedValueParser for PathArgParser {
     type Value = PathBuf;
 
-    fn parse_ref(&self, command: &Command, argument: Option<&Arg>, word: &OsStr) -> Result<PathBuf, Error> {
+    fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<PathBuf, Error> {
         // An empty variable says nothing. Quotes are left over in variables alone.
-        let by_variable = argument.is_some_and(|argument| argument.get_env().is_some());
-        if by_variable && word.is_empty() {
+        let has_env_var = argument.is_some_and(|argument| argument.get_env().is_some());
+        if has_env_var && value.is_empty() {
             return Ok(PathBuf::new());
         }
-        if !by_variable && word.to_str().is_some_and(|word| word.starts_with(QUOTES)) {
-            return PathBufValueParser::new().parse_ref(command, argument, word);
+        if !has_env_var && value.to_str().is_some_and(|text| text.starts_with(QUOTES)) {
+            return PathBufValueParser::new().parse_ref(command, argument, value);
         }
-        PathBufValueParser::new().try_map(typed).parse_ref(command, argument, word)
+        PathBufValueParser::new().try_map(expand_path_argument).parse_ref(command, argument, value)
     }
 }
 
-/// As [`meant`]. A shell has read most of these words before: what nobody can tell names itself, but for another's home.
-fn typed(path: PathBuf) -> Result<PathBuf, String> {
+/// As [`expand_path`]. A shell has read most of these words before: what nobody can tell names itself, but for another's home.
+fn expand_path_argument(path: PathBuf) -> Result<PathBuf, String> {
     let Some(text) = path.to_str() else { return Ok(path) };
-    match meant(text) {
-        Some(meant) => Ok(meant),
-        None if text.starts_with('~') && text.contains('/') => Err(format!("it wants {PATH}")),
+    match expand_path(text) {
+        Some(expanded) => Ok(expanded),
+        None if text.starts_with('~') && text.contains('/') => Err(format!("it wants {PATH_EXPECTED}")),
         None => Ok(path),
     }
 }
 
-/// Has every path that a command takes read by [`PathWord`], and so those of its subcommands.
-pub(crate) fn with_paths(command: Command) -> Command {
+/// Has every path that a command takes read by [`PathArgParser`], and so those of its subcommands.
+pub(crate) fn with_path_expansion(command: Command) -> Command {
     let path = ValueParser::path_buf();
-    let read = |argument: Arg| match argument.get_value_parser().type_id() == path.type_id() {
-        true => argument.value_parser(PathWord),
+    let set_parser = |argument: Arg| match argument.get_value_parser().type_id() == path.type_id() {
+        true => argument.value_parser(PathArgParser),
         false => argument,
     };
-    command.mut_args(read).mut_subcommands(with_paths)
+    command.mut_args(set_parser).mut_subcommands(with_path_expansion)
 }
 
 /// The path from the root on, for logs: where a relative one begins is known to the process alone.
-pub(crate) fn whole(path: &Path) -> PathBuf {
+pub(crate) fn absolute_path(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
 // The known word nearest to one that is not known, for "did you mean".
 
 /// The candidate with the fewest edits from `word`, where those are few enough to be a slip of the hand.
-pub(crate) fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let allowed = (word.chars().count() / 3).max(2);
+pub(crate) fn closest_match<'a>(
+    word: &str,
+    candidates: impl IntoIterator<Item = &'a str>,
+) -> Option<&'a str> {
+    let distance_max = (word.chars().count() / 3).max(2);
     candidates
         .into_iter()
-        .map(|candidate| (edits(word, candidate), candidate))
-        .filter(|(edits, _)| *edits <= allowed)
-        .min_by_key(|(edits, _)| *edits)
+        .map(|candidate| (edit_distance(word, candidate), candidate))
+        .filter(|(distance, _)| *distance <= distance_max)
+        .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }
 
 /// Insertions, removals and replacements that turn `from` into `to`.
-fn edits(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (line, letter) in from.chars().enumerate() {
-        let mut next = Vec::with_capacity(row.len());
-        let mut left = line + 1;
-        next.push(left);
-        for (above, other) in row.windows(2).zip(&to) {
-            let [diagonal, up] = above else { continue };
-            let replaced = diagonal + usize::from(letter != *other);
-            left = replaced.min(up + 1).min(left + 1);
-            next.push(left);
+    for (index, character) in from.chars().enumerate() {
+        let mut next_row = Vec::with_capacity(row.len());
+        let mut left = index + 1;
+        next_row.push(left);
+        for (previous, target) in row.windows(2).zip(&to) {
+            let [diagonal, up] = previous else { continue };
+            let substitution = diagonal + usize::from(character != *target);
+            left = substitution.min(up + 1).min(left + 1);
+            next_row.push(left);
         }
-        row = next;
+        row = next_row;
     }
     row.last().copied().unwrap_or_default()
 }
@@ -288,31 +291,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_carry_their_units() {
-        assert_eq!(bytes("65536"), Some(65_536));
-        assert_eq!(bytes("64KiB"), Some(65_536));
-        assert_eq!(bytes("16 MiB"), Some(16 << 20));
-        assert_eq!(bytes("1MB"), Some(1_000_000));
-        for bad in ["", "MiB", "1.5MiB", "-1", "1XB", "99999999999GiB"] {
-            assert!(bytes(bad).is_none(), "{bad}");
+    fn parses_sizes_with_units() {
+        assert_eq!(parse_size("65536"), Some(65_536));
+        assert_eq!(parse_size("64KiB"), Some(65_536));
+        assert_eq!(parse_size("16 MiB"), Some(16 << 20));
+        assert_eq!(parse_size("1MB"), Some(1_000_000));
+        for invalid in ["", "MiB", "1.5MiB", "-1", "1XB", "99999999999GiB"] {
+            assert!(parse_size(invalid).is_none(), "{invalid}");
         }
         for size in [0, 1, 1000, 1 << 10, 3 << 20, 1 << 30, (1 << 20) + 1, u64::MAX] {
-            assert_eq!(bytes(&bytes_shown(size)), Some(size));
+            assert_eq!(parse_size(&format_size(size)), Some(size));
         }
-        assert_eq!(bytes_shown(64 << 10), "64KiB");
+        assert_eq!(format_size(64 << 10), "64KiB");
     }
 
     #[test]
-    fn durations_need_a_unit() {
-        assert_eq!(duration("500ms"), Some(Duration::from_millis(500)));
-        assert!(duration("10").is_none());
+    fn durations_require_unit() {
+        assert_eq!(parse_duration("500ms"), Some(Duration::from_millis(500)));
+        assert!(parse_duration("10").is_none());
     }
 
     #[test]
-    fn names_are_checked_and_made_from_the_host() {
+    fn validates_node_names_and_derives_them_from_hostname() {
         assert!(NodeName::new("n-1.a_b").is_some());
-        for bad in ["", "a b", "ü", &"n".repeat(64)] {
-            assert!(NodeName::new(bad).is_none(), "{bad}");
+        for invalid in ["", "a b", "ü", &"n".repeat(64)] {
+            assert!(NodeName::new(invalid).is_none(), "{invalid}");
         }
         assert_eq!(NodeName::from_host("web-3.example.org\n").as_str(), "web-3");
         assert_eq!(NodeName::from_host("").as_str(), "n1");
@@ -323,38 +326,38 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_one_are_kept_to_the_millionth() {
-        for (text, part) in [("0", 0), ("1", 1_000_000), ("0.01", 10_000), ("1e-6", 1), (".5", 500_000)] {
-            assert_eq!(millionths(text), Some(part));
-            assert_eq!(millionths(&millionths_shown(part)), Some(part));
+    fn parses_ratios_as_millionths() {
+        for (text, expected) in [("0", 0), ("1", 1_000_000), ("0.01", 10_000), ("1e-6", 1), (".5", 500_000)] {
+            assert_eq!(parse_millionths(text), Some(expected));
+            assert_eq!(parse_millionths(&format_millionths(expected)), Some(expected));
         }
-        for bad in ["", "-0.1", "1.1", "10%", "NaN", "inf"] {
-            assert!(millionths(bad).is_none(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn names_of_hosts_have_no_port() {
-        assert_eq!(host_names("a.example, b"), Some(vec!["a.example".to_owned(), "b".to_owned()]));
-        assert_eq!(host_names("*"), Some(vec!["*".to_owned()]));
-        for bad in ["a.example:80", "http://a.example", "*.example"] {
-            assert!(host_names(bad).is_none(), "{bad}");
+        for invalid in ["", "-0.1", "1.1", "10%", "NaN", "inf"] {
+            assert!(parse_millionths(invalid).is_none(), "{invalid}");
         }
     }
 
     #[test]
-    fn places_to_reach_get_a_port() {
-        assert_eq!(reachable("n2", 7711).as_deref(), Some("n2:7711"));
-        assert_eq!(reachable("n2:9", 7711).as_deref(), Some("n2:9"));
-        assert_eq!(reachable("10.0.0.1", 7711).as_deref(), Some("10.0.0.1:7711"));
-        assert_eq!(reachable("[::1]:5", 7711).as_deref(), Some("[::1]:5"));
-        for bad in ["", ":7711", "a b:1", "n2:0", "0.0.0.0:7711", "n2:port", "http://n2:1"] {
-            assert!(reachable(bad, 7711).is_none(), "{bad}");
+    fn rejects_host_names_with_port() {
+        assert_eq!(parse_host_names("a.example, b"), Some(vec!["a.example".to_owned(), "b".to_owned()]));
+        assert_eq!(parse_host_names("*"), Some(vec!["*".to_owned()]));
+        for invalid in ["a.example:80", "http://a.example", "*.example"] {
+            assert!(parse_host_names(invalid).is_none(), "{invalid}");
         }
     }
 
     #[test]
-    fn quotes_and_the_home_folder_are_read_as_a_shell_does() {
+    fn peer_addresses_get_default_port() {
+        assert_eq!(parse_peer_address("n2", 7711).as_deref(), Some("n2:7711"));
+        assert_eq!(parse_peer_address("n2:9", 7711).as_deref(), Some("n2:9"));
+        assert_eq!(parse_peer_address("10.0.0.1", 7711).as_deref(), Some("10.0.0.1:7711"));
+        assert_eq!(parse_peer_address("[::1]:5", 7711).as_deref(), Some("[::1]:5"));
+        for invalid in ["", ":7711", "a b:1", "n2:0", "0.0.0.0:7711", "n2:port", "http://n2:1"] {
+            assert!(parse_peer_address(invalid, 7711).is_none(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn expands_quotes_and_tilde_like_shell() {
         let home = std::env::home_dir().unwrap();
         for (text, path) in [
             ("/srv/x", PathBuf::from("/srv/x")),
@@ -367,67 +370,67 @@ mod tests {
             ("./~x", "./~x".into()),
             ("/srv/a$1", "/srv/a$1".into()),
         ] {
-            assert_eq!(meant(text), Some(path), "{text}");
-            assert!(!has_variable(text), "{text}");
+            assert_eq!(expand_path(text), Some(path), "{text}");
+            assert!(!has_unexpanded_variable(text), "{text}");
         }
         for text in ["", "\"", "\"\"", "\"/srv/x", "/srv/x'", "~somebody/x"] {
-            assert_eq!(meant(text), None, "{text}");
+            assert_eq!(expand_path(text), None, "{text}");
         }
         for text in ["$HOME/x", "/srv/${NAME}/x", "$(pwd)"] {
-            assert!(has_variable(text), "{text}");
+            assert!(has_unexpanded_variable(text), "{text}");
         }
     }
 
     #[test]
-    fn what_is_there_under_the_very_name_is_meant() {
-        let home = tempfile::tempdir().unwrap();
+    fn existing_path_is_taken_literally() {
+        let temp_dir = tempfile::tempdir().unwrap();
         for name in ["\"a\"", "$HOME"] {
-            let path = home.path().join(name);
+            let path = temp_dir.path().join(name);
             std::fs::create_dir(&path).unwrap();
-            assert!(!has_variable(path.to_str().unwrap()));
-            assert_eq!(meant(path.to_str().unwrap()), Some(path));
+            assert!(!has_unexpanded_variable(path.to_str().unwrap()));
+            assert_eq!(expand_path(path.to_str().unwrap()), Some(path));
         }
     }
 
     #[test]
-    fn every_path_on_the_command_line_is_read_so_and_no_other_word() {
+    fn expands_only_path_arguments() {
         let file = Arg::new("file").value_parser(ValueParser::path_buf());
         let inner = Command::new("inner").arg(file.clone().long("file")).arg(Arg::new("key"));
-        let command = with_paths(Command::new("outer").subcommand(inner));
-        let read = |word: &str| {
-            let words = ["outer", "inner", &format!("--file={word}"), "~/key"];
-            let matches = command.clone().try_get_matches_from(words)?;
+        let command = with_path_expansion(Command::new("outer").subcommand(inner));
+        let parse = |value: &str| {
+            let arguments = ["outer", "inner", &format!("--file={value}"), "~/key"];
+            let matches = command.clone().try_get_matches_from(arguments)?;
             let (_, inner) = matches.subcommand().unwrap();
             assert_eq!(inner.get_one::<String>("key").unwrap(), "~/key");
             Ok::<_, Error>(inner.get_one::<PathBuf>("file").unwrap().clone())
         };
         let home = std::env::home_dir().unwrap();
-        for (word, path) in [
+        for (value, path) in [
             ("~/x", home.join("x")),
             ("a/~/x", "a/~/x".into()),
             ("~backup", "~backup".into()),
             ("5'", "5'".into()),
             ("-", "-".into()),
         ] {
-            assert_eq!(read(word).unwrap(), path, "{word}");
+            assert_eq!(parse(value).unwrap(), path, "{value}");
         }
-        assert!(read("~somebody/x").unwrap_err().to_string().contains("'~NAME'"));
-        assert!(read("").is_err());
+        assert!(parse("~somebody/x").unwrap_err().to_string().contains("'~NAME'"));
+        assert!(parse("").is_err());
     }
 
     #[test]
-    fn edits_counts_changes() {
-        assert_eq!(edits("", "abc"), 3);
-        assert_eq!(edits("abc", ""), 3);
-        assert_eq!(edits("kitten", "sitting"), 3);
-        assert_eq!(edits("same", "same"), 0);
+    fn computes_edit_distance() {
+        assert_eq!(edit_distance("", "abc"), 3);
+        assert_eq!(edit_distance("abc", ""), 3);
+        assert_eq!(edit_distance("kitten", "sitting"), 3);
+        assert_eq!(edit_distance("same", "same"), 0);
     }
 
     #[test]
-    fn a_slip_finds_its_word_and_a_stranger_none() {
+    fn suggests_only_close_matches() {
         let known = ["data_dir", "http", "gossip", "repair_interval"];
-        assert_eq!(nearest("data-dir", known), Some("data_dir"));
-        assert_eq!(nearest("repair_intervall", known), Some("repair_interval"));
-        assert_eq!(nearest("colour", known), None);
+        assert_eq!(closest_match("data-dir", known), Some("data_dir"));
+        assert_eq!(closest_match("repair_intervall", known), Some("repair_interval"));
+        assert_eq!(closest_match("colour", known), None);
     }
 }

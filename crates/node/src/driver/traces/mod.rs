@@ -4,8 +4,8 @@
 //! Members need say little to each other for that: a question carries its client's span, and the id of a session is known to both
 //! sides and names its trace.
 
+mod exporter;
 mod response;
-mod sending;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,33 +15,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use api::{RepairOutcome, RepairSession};
+pub use exporter::{shutdown_exporter, start_exporter};
 use gossip::core::Status as Node;
 use gossip::quorum::{KeyOperation, KeyRequest};
 use gossip::session::SessionId;
 use gossip::wire::Frame;
 use http_api::TracedRequest;
 use model::{NodeId, SpanRef, TraceParent};
-pub use sending::{begin, finish};
 use storage::{Flusher, Seq};
 use tokio::sync::mpsc::Sender;
 
-use crate::driver::member::ActiveMember;
-use crate::driver::traces::sending::{Attribute, Kind, number, text};
+use crate::driver::state::ActiveMember;
+use crate::driver::traces::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
 
 /// In what `trace_ratio` is kept.
 const MILLION: u64 = 1_000_000;
 
 /// Where spans go.
 #[derive(Debug)]
-pub struct Traces {
+pub struct Tracer {
     /// Of a million requests that come without a trace, about so many begin one.
-    ratio: u64,
+    sample_ratio: u64,
     queue: Sender<Span>,
-    counts: Arc<Counts>,
+    counters: Arc<SpanCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct SpanCounters {
     sent: AtomicU64,
     lost: AtomicU64,
 }
@@ -50,96 +50,96 @@ struct Counts {
 #[derive(Debug)]
 pub struct Span {
     pub name: Cow<'static, str>,
-    pub kind: Kind,
-    pub own: SpanRef,
+    pub kind: SpanKind,
+    pub id: SpanRef,
     /// The span for which it was done.
-    pub above: Option<SpanRef>,
-    pub began: SystemTime,
-    pub took: Duration,
+    pub parent: Option<SpanRef>,
+    pub start_time: SystemTime,
+    pub duration: Duration,
     pub attributes: Vec<Attribute>,
     /// Why it came to nothing, if it did; the text may be empty.
-    pub failed: Option<String>,
+    pub error: Option<String>,
 }
 
 /// A new span of the same trace.
-pub fn under(above: SpanRef) -> SpanRef {
-    SpanRef { span: rand::random(), ..above }
+pub fn new_child(parent: SpanRef) -> SpanRef {
+    SpanRef { span: rand::random(), ..parent }
 }
 
-impl Traces {
+impl Tracer {
     /// The span of a request that came with this. Whoever began the trace has said whether it is recorded.
-    pub fn request(&self, above: Option<TraceParent>) -> Option<SpanRef> {
-        if let Some(above) = above {
-            return above.sampled.then(|| under(above.span));
+    pub fn start_request_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        if let Some(parent) = parent {
+            return parent.sampled.then(|| new_child(parent.span));
         }
         let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
         // One number decides and names it.
-        ((trace.get() as u64) % MILLION < self.ratio).then_some(SpanRef { trace, span })
+        ((trace.get() as u64) % MILLION < self.sample_ratio).then_some(SpanRef { trace, span })
     }
 
     /// A request was answered, or its client has gone.
-    pub fn requested(&self, request: TracedRequest) {
-        let TracedRequest { span, parent: above, method, route, duration: took, status } = request;
+    pub fn record_request(&self, request: TracedRequest) {
+        let TracedRequest { span, parent, method, route, duration, status } = request;
         // A client may write any word there.
-        let (method, word) = match is_common(method.as_str()) {
+        let (method, name_prefix) = match is_standard_method(method.as_str()) {
             true => (method.as_str(), method.as_str()),
             false => ("_OTHER", "HTTP"),
         };
-        let name = if route.is_empty() { word.to_owned() } else { format!("{word} {route}") };
-        let mut attributes = vec![text("http.request.method", method.to_owned())];
+        let name = if route.is_empty() { name_prefix.to_owned() } else { format!("{name_prefix} {route}") };
+        let mut attributes = vec![text_attribute("http.request.method", method.to_owned())];
         if !route.is_empty() {
-            attributes.push(text("http.route", route));
+            attributes.push(text_attribute("http.route", route));
         }
-        let failed = match status {
+        let error_type = match status {
             Some(status) => {
-                attributes.push(number("http.response.status_code", status.as_u16().into()));
+                attributes.push(number_attribute("http.response.status_code", status.as_u16().into()));
                 status.is_server_error().then(|| status.as_str().to_owned())
             }
             None => Some("client_gone".to_owned()),
         };
-        let is_failed = failed.is_some();
-        attributes.extend(failed.map(|why| text("error.type", why)));
-        self.done(Span {
+        let has_error = error_type.is_some();
+        attributes.extend(error_type.map(|reason| text_attribute("error.type", reason)));
+        self.record(Span {
             name: name.into(),
-            kind: Kind::Server,
-            own: span,
-            above,
-            began: SystemTime::now() - took,
-            took,
+            kind: SpanKind::Server,
+            id: span,
+            parent,
+            start_time: SystemTime::now() - duration,
+            duration,
             attributes,
-            failed: is_failed.then(String::new),
+            error: has_error.then(String::new),
         });
     }
 
     /// Hands a span on. It is lost where too many wait.
-    pub fn done(&self, span: Span) {
+    pub fn record(&self, span: Span) {
         if self.queue.try_send(span).is_err() {
-            self.lose();
+            self.count_lost();
         }
     }
 
     /// A span is not told.
-    fn lose(&self) {
-        self.counts.lost.fetch_add(1, Ordering::Relaxed);
+    fn count_lost(&self) {
+        self.counters.lost.fetch_add(1, Ordering::Relaxed);
     }
 
     /// What became of them so far.
-    pub fn measured(&self) -> SpansMeasured {
-        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
-        SpansMeasured { sent: read(&self.counts.sent), lost: read(&self.counts.lost) }
+    pub fn stats(&self) -> SpanStats {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        SpanStats { sent: load(&self.counters.sent), lost: load(&self.counters.lost) }
     }
 }
 
 /// Spans, since the process began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SpansMeasured {
+pub struct SpanStats {
     /// Taken by the collector.
     pub sent: u64,
     /// Not taken, or never sent for want of room.
     pub lost: u64,
 }
 
-fn is_common(method: &str) -> bool {
+fn is_standard_method(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH")
 }
 
@@ -147,77 +147,77 @@ fn is_common(method: &str) -> bool {
 // leave.
 
 /// Questions that may wait for their answers at a time: as many as one member asks.
-const WAITING_MAX: usize = 4_096;
+const PENDING_MAX: usize = 4_096;
 /// Nobody waits longer for an answer.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Traced questions that are not answered yet, by who asked and that member's number.
 #[derive(Debug, Default)]
-pub struct Questions(BTreeMap<(NodeId, u64), Question>);
+pub struct ReplicaSpans(BTreeMap<(NodeId, u64), ReplicaSpan>);
 
 /// A question whose client is traced.
 #[derive(Debug)]
-pub struct Question {
+pub struct ReplicaSpan {
     /// Who asked.
     pub from: NodeId,
     /// What this node does for it.
     pub name: &'static str,
     /// The client's span.
-    pub above: SpanRef,
+    pub parent: SpanRef,
     /// When it came.
-    pub since: Instant,
+    pub received_at: Instant,
 }
 
-impl Questions {
+impl ReplicaSpans {
     /// A frame has come, before anything is done about it. One that is asked again is the same question.
-    pub fn came(&mut self, from: NodeId, frame: &Frame, traces: &Traces) {
-        let Frame::KeyRequest(asked) = frame else { return };
-        let KeyRequest { request_id: number, operation: ask, trace: Some(above), .. } = &**asked else {
+    pub fn handle_request(&mut self, from: NodeId, frame: &Frame, tracer: &Tracer) {
+        let Frame::KeyRequest(request) = frame else { return };
+        let KeyRequest { request_id: number, operation: kind, trace: Some(parent), .. } = &**request else {
             return;
         };
-        let name = match ask {
+        let name = match kind {
             KeyOperation::Write { .. } => "replica write",
             KeyOperation::Read { .. } => "replica read",
         };
-        if self.0.len() == WAITING_MAX {
+        if self.0.len() == PENDING_MAX {
             // Some are never answered: what they brought was replaced already.
-            self.0.retain(|_, asked| asked.since.elapsed() < ANSWERED_WITHIN);
+            self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
         }
-        if self.0.len() == WAITING_MAX {
-            return traces.lose();
+        if self.0.len() == PENDING_MAX {
+            return tracer.count_lost();
         }
-        let (above, since) = (*above, Instant::now());
-        self.0.entry((from, *number)).or_insert(Question { from, name, above, since });
+        let (parent, received_at) = (*parent, Instant::now());
+        self.0.entry((from, *number)).or_insert(ReplicaSpan { from, name, parent, received_at });
     }
 
     /// The question that a frame answers which is about to go.
-    pub fn answered(&mut self, to: NodeId, frame: &Frame) -> Option<Question> {
+    pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
         let Frame::KeyResponse { request_id: number, .. } = frame else { return None };
         self.0.remove(&(to, *number))
     }
 }
 
-impl Traces {
+impl Tracer {
     /// A question has its answer, which leaves once all up to `after` is durable: until then it takes.
-    pub fn answered(self: &Arc<Self>, question: Question, flusher: &Flusher, after: Seq) {
-        let traces = Arc::clone(self);
-        flusher.on_durable(after, Box::new(move |_| traces.done(question.span())));
+    pub fn record_when_durable(self: &Arc<Self>, replica_span: ReplicaSpan, flusher: &Flusher, after: Seq) {
+        let tracer = Arc::clone(self);
+        flusher.on_durable(after, Box::new(move |_| tracer.record(replica_span.into_span())));
     }
 }
 
-impl Question {
-    fn span(self) -> Span {
-        let Self { from, name, above, since } = self;
-        let took = since.elapsed();
+impl ReplicaSpan {
+    fn into_span(self) -> Span {
+        let Self { from, name, parent, received_at } = self;
+        let duration = received_at.elapsed();
         Span {
             name: name.into(),
-            kind: Kind::Server,
-            own: under(above),
-            above: Some(above),
-            began: SystemTime::now() - took,
-            took,
-            attributes: vec![text("mangrove.peer.id", from.to_string())],
-            failed: None,
+            kind: SpanKind::Server,
+            id: new_child(parent),
+            parent: Some(parent),
+            start_time: SystemTime::now() - duration,
+            duration,
+            attributes: vec![text_attribute("mangrove.peer.id", from.to_string())],
+            error: None,
         }
     }
 }
@@ -227,59 +227,60 @@ impl Question {
 
 /// Makes a span of each repair of this member that ends from now on. A session that found equal roots at once is none: they come
 /// all the time.
-pub fn follow(traces: &Arc<Traces>, member: &ActiveMember) {
-    let (traces, mut status) = (Arc::clone(traces), member.status.clone());
+pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
+    let (tracer, mut status) = (Arc::clone(tracer), member.status.clone());
     tokio::spawn(async move {
-        let mut seen = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         while status.changed().await.is_ok() {
-            let spans = ended(&status.borrow_and_update(), &mut seen);
-            spans.into_iter().for_each(|span| traces.done(span));
+            let spans = new_repair_spans(&status.borrow_and_update(), &mut reported);
+            spans.into_iter().for_each(|span| tracer.record(span));
         }
     });
 }
 
 /// The repairs that have ended and were not `seen` so. Only the latest 64 are remembered by a node, and so they are here.
-fn ended(node: &Node, seen: &mut BTreeSet<String>) -> Vec<Span> {
-    let ended = || node.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
-    let news = ended().filter(|(report, _)| !seen.contains(&report.id));
-    let spans = news.filter_map(|(report, outcome)| span(report, outcome)).collect();
-    *seen = ended().map(|(report, _)| report.id.clone()).collect();
+fn new_repair_spans(status: &Node, reported: &mut BTreeSet<String>) -> Vec<Span> {
+    let finished = || status.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
+    let unreported = finished().filter(|(report, _)| !reported.contains(&report.id));
+    let spans = unreported.filter_map(|(report, outcome)| repair_span(report, outcome)).collect();
+    *reported = finished().map(|(report, _)| report.id.clone()).collect();
     spans
 }
 
-fn span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
+fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
     let id = SessionId::parse(&report.id)?;
     let trace = NonZeroU128::new((u128::from(id.initiator.0) << 64) | u128::from(id.number))?;
-    let first = SpanRef { trace, span: NonZeroU64::new(id.number)? };
-    let (kind, own, above) = match report.initiated {
-        true => (Kind::Client, first, None),
-        false => (Kind::Server, under(first), Some(first)),
+    let initiator_span = SpanRef { trace, span: NonZeroU64::new(id.number)? };
+    let (kind, id, parent) = match report.initiated {
+        true => (SpanKind::Client, initiator_span, None),
+        false => (SpanKind::Server, new_child(initiator_span), Some(initiator_span)),
     };
     let mut attributes = vec![
-        text("mangrove.peer", report.peer.clone()),
-        text("mangrove.repair.outcome", outcome.name()),
-        number("mangrove.repair.keys", report.found),
-        number("mangrove.repair.entries_sent", report.sent),
-        number("mangrove.repair.entries_received", report.received),
-        number("mangrove.repair.bytes_sent", report.bytes_sent),
-        number("mangrove.repair.bytes_received", report.bytes_received),
-        number("mangrove.repair.round_trips", u64::from(report.round_trips)),
+        text_attribute("mangrove.peer", report.peer.clone()),
+        text_attribute("mangrove.repair.outcome", outcome.name()),
+        number_attribute("mangrove.repair.keys", report.found),
+        number_attribute("mangrove.repair.entries_sent", report.sent),
+        number_attribute("mangrove.repair.entries_received", report.received),
+        number_attribute("mangrove.repair.bytes_sent", report.bytes_sent),
+        number_attribute("mangrove.repair.bytes_received", report.bytes_received),
+        number_attribute("mangrove.repair.round_trips", u64::from(report.round_trips)),
     ];
-    attributes.extend(report.method.map(|method| text("mangrove.repair.method", method.to_string())));
-    let failed = report.failure.as_ref().and_then(|why| match outcome {
-        RepairOutcome::Aborted => Some(format!("ended by the peer: {why}")),
-        RepairOutcome::Failed => Some(format!("failed: {why}")),
+    attributes
+        .extend(report.method.map(|method| text_attribute("mangrove.repair.method", method.to_string())));
+    let error = report.failure.as_ref().and_then(|reason| match outcome {
+        RepairOutcome::Aborted => Some(format!("ended by the peer: {reason}")),
+        RepairOutcome::Failed => Some(format!("failed: {reason}")),
         _ => None,
     });
     Some(Span {
         name: "repair".into(),
         kind,
-        own,
-        above,
-        began: SystemTime::UNIX_EPOCH + Duration::from_millis(report.started_ms),
-        took: Duration::from_micros(report.elapsed_us),
+        id,
+        parent,
+        start_time: SystemTime::UNIX_EPOCH + Duration::from_millis(report.started_ms),
+        duration: Duration::from_micros(report.elapsed_us),
         attributes,
-        failed,
+        error,
     })
 }
 
@@ -293,34 +294,34 @@ mod tests {
     use tokio::sync::mpsc::{Receiver, channel};
 
     use super::*;
-    use crate::driver::member::status_of_nobody;
+    use crate::driver::state::test_status;
 
-    pub fn traces(ratio: u64, room: usize) -> (Traces, Receiver<Span>) {
-        let (queue, spans) = channel(room);
-        (Traces { ratio, queue, counts: Arc::default() }, spans)
+    pub fn test_tracer(sample_ratio: u64, capacity: usize) -> (Tracer, Receiver<Span>) {
+        let (queue, spans) = channel(capacity);
+        (Tracer { sample_ratio, queue, counters: Arc::default() }, spans)
     }
 
     #[test]
-    fn whoever_begins_a_trace_says_whether_it_is_recorded() {
-        let (all, _spans) = traces(MILLION, 1);
-        let (none, _spans) = traces(0, 1);
+    fn follows_parent_sampling_decision_or_sample_ratio() {
+        let (always, _spans) = test_tracer(MILLION, 1);
+        let (never, _spans) = test_tracer(0, 1);
         let parent: TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".parse().unwrap();
-        let own = none.request(Some(parent)).unwrap();
-        assert_eq!(own.trace, parent.span.trace);
-        assert_ne!(own.span, parent.span.span);
-        assert_eq!(all.request(Some(TraceParent { sampled: false, ..parent })), None);
-        assert!(all.request(None).is_some() && none.request(None).is_none());
-        let (some, _spans) = traces(MILLION / 4, 1);
-        let begun = (0..4_000).filter(|_| some.request(None).is_some()).count();
-        assert!((800..1_200).contains(&begun), "{begun} of 4,000");
+        let child = never.start_request_span(Some(parent)).unwrap();
+        assert_eq!(child.trace, parent.span.trace);
+        assert_ne!(child.span, parent.span.span);
+        assert_eq!(always.start_request_span(Some(TraceParent { sampled: false, ..parent })), None);
+        assert!(always.start_request_span(None).is_some() && never.start_request_span(None).is_none());
+        let (quarter, _spans) = test_tracer(MILLION / 4, 1);
+        let sampled = (0..4_000).filter(|_| quarter.start_request_span(None).is_some()).count();
+        assert!((800..1_200).contains(&sampled), "{sampled} of 4,000");
     }
 
     #[test]
-    fn a_span_that_finds_no_room_is_lost_and_counted() {
-        let (traces, mut spans) = traces(MILLION, 1);
+    fn counts_spans_lost_to_full_queue() {
+        let (tracer, mut spans) = test_tracer(MILLION, 1);
         for _ in 0..3 {
-            traces.requested(TracedRequest {
-                span: traces.request(None).unwrap(),
+            tracer.record_request(TracedRequest {
+                span: tracer.start_request_span(None).unwrap(),
                 parent: None,
                 method: "BREW".parse().unwrap(),
                 route: "",
@@ -328,19 +329,19 @@ mod tests {
                 status: None,
             });
         }
-        assert_eq!(traces.measured(), SpansMeasured { sent: 0, lost: 2 });
+        assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 2 });
         let span = spans.try_recv().unwrap();
-        assert_eq!((&*span.name, span.above), ("HTTP", None));
-        assert!(span.attributes.contains(&text("http.request.method", "_OTHER")));
-        assert!(span.failed.is_some());
+        assert_eq!((&*span.name, span.parent), ("HTTP", None));
+        assert!(span.attributes.contains(&text_attribute("http.request.method", "_OTHER")));
+        assert!(span.error.is_some());
     }
 
     #[test]
-    fn a_question_has_a_span_once_it_is_answered_and_only_where_its_client_is_traced() {
-        let (traces, _spans) = traces(0, 9);
-        let mut questions = Questions::default();
-        let above = SpanRef { trace: rand::random(), span: rand::random() };
-        let ask = |number, trace| {
+    fn records_one_span_per_answered_traced_request() {
+        let (tracer, _spans) = test_tracer(0, 9);
+        let mut replica_spans = ReplicaSpans::default();
+        let parent = SpanRef { trace: rand::random(), span: rand::random() };
+        let request = |number, trace| {
             let key = Key::new(b"k".to_vec()).unwrap();
             Frame::KeyRequest(Box::new(KeyRequest {
                 request_id: number,
@@ -349,57 +350,61 @@ mod tests {
                 trace,
             }))
         };
-        let answer = |number| Frame::KeyResponse {
+        let response = |number| Frame::KeyResponse {
             request_id: number,
             watermark: Hlc::ZERO,
             response: KeyResponse::Unavailable,
         };
-        questions.came(NodeId(2), &ask(7, Some(above)), &traces);
-        questions.came(NodeId(2), &ask(8, None), &traces);
-        let first = questions.0[&(NodeId(2), 7)].since;
-        questions.came(NodeId(2), &ask(7, Some(above)), &traces);
-        assert!(questions.answered(NodeId(3), &answer(7)).is_none(), "another member's");
-        assert!(questions.answered(NodeId(2), &answer(8)).is_none(), "not traced");
-        let question = questions.answered(NodeId(2), &answer(7)).unwrap();
-        assert_eq!(question.since, first, "asked again it is the same question");
-        assert!(questions.answered(NodeId(2), &answer(7)).is_none(), "one answer, one span");
-        let span = question.span();
-        assert_eq!((span.above, span.own.trace), (Some(above), above.trace));
-        assert_ne!(span.own.span, above.span);
+        replica_spans.handle_request(NodeId(2), &request(7, Some(parent)), &tracer);
+        replica_spans.handle_request(NodeId(2), &request(8, None), &tracer);
+        let first_received_at = replica_spans.0[&(NodeId(2), 7)].received_at;
+        replica_spans.handle_request(NodeId(2), &request(7, Some(parent)), &tracer);
+        assert!(replica_spans.take_for_response(NodeId(3), &response(7)).is_none(), "another member's");
+        assert!(replica_spans.take_for_response(NodeId(2), &response(8)).is_none(), "not traced");
+        let replica_span = replica_spans.take_for_response(NodeId(2), &response(7)).unwrap();
+        assert_eq!(replica_span.received_at, first_received_at, "asked again it is the same question");
+        assert!(replica_spans.take_for_response(NodeId(2), &response(7)).is_none(), "one answer, one span");
+        let span = replica_span.into_span();
+        assert_eq!((span.parent, span.id.trace), (Some(parent), parent.trace));
+        assert_ne!(span.id.span, parent.span);
 
-        (0..=WAITING_MAX as u64)
-            .for_each(|number| questions.came(NodeId(2), &ask(number, Some(above)), &traces));
-        assert_eq!(questions.0.len(), WAITING_MAX);
-        assert_eq!(traces.measured(), SpansMeasured { sent: 0, lost: 1 });
+        (0..=PENDING_MAX as u64).for_each(|number| {
+            replica_spans.handle_request(NodeId(2), &request(number, Some(parent)), &tracer)
+        });
+        assert_eq!(replica_spans.0.len(), PENDING_MAX);
+        assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 1 });
     }
 
     fn report(number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
         let id = SessionId { initiator: NodeId(1), number };
         let peer = if initiated { NodeId(2) } else { NodeId(1) };
-        let account = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
+        let stats = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
         RepairSession {
             outcome,
-            ..account.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
+            ..stats.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
         }
     }
 
     #[test]
-    fn each_repair_is_told_once_and_both_sides_mean_the_same_trace() {
-        let mut node = status_of_nobody();
-        let mut seen = BTreeSet::new();
-        node.repairs = vec![report(7, true, None)];
-        assert!(ended(&node, &mut seen).is_empty(), "it still runs");
-        node.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
-        let begun = ended(&node, &mut seen).pop().unwrap();
-        assert!(ended(&node, &mut seen).is_empty(), "told before");
-        assert_eq!((begun.above, begun.took), (None, Duration::from_micros(2_500)));
+    fn reports_each_repair_once_with_shared_trace_id() {
+        let mut status = test_status();
+        let mut reported = BTreeSet::new();
+        status.repairs = vec![report(7, true, None)];
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "it still runs");
+        status.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
+        let initiator_span = new_repair_spans(&status, &mut reported).pop().unwrap();
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "told before");
+        assert_eq!((initiator_span.parent, initiator_span.duration), (None, Duration::from_micros(2_500)));
 
         // As the other side has it.
-        let taken = report(7, false, Some(RepairOutcome::Failed));
-        node.repairs = vec![RepairSession { failure: Some("gone".into()), ..taken }];
-        seen.clear();
-        let joined = ended(&node, &mut seen).remove(0);
-        assert_eq!((joined.above, joined.own.trace), (Some(begun.own), begun.own.trace));
-        assert_eq!(joined.failed.as_deref(), Some("failed: gone"));
+        let responder_report = report(7, false, Some(RepairOutcome::Failed));
+        status.repairs = vec![RepairSession { failure: Some("gone".into()), ..responder_report }];
+        reported.clear();
+        let responder_span = new_repair_spans(&status, &mut reported).remove(0);
+        assert_eq!(
+            (responder_span.parent, responder_span.id.trace),
+            (Some(initiator_span.id), initiator_span.id.trace)
+        );
+        assert_eq!(responder_span.error.as_deref(), Some("failed: gone"));
     }
 }

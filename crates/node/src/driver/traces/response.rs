@@ -8,68 +8,68 @@ use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 
 /// A longer `Retry-After` is cut to this, so that one wrong response does not end tracing.
-const PAUSE_MAX: Duration = Duration::from_secs(60 * 60);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// The most characters of a collector's message that are logged.
 const MESSAGE_CHARS_MAX: usize = 256;
 
 /// Spans that did not reach the collector's storage.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Rejected {
+pub struct RejectedSpans {
     pub spans: u64,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The pause that `Retry-After` asks for, in seconds or as an HTTP date.
-pub fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
+pub fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    let pause = match text.parse() {
+    let delay = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
         Err(_) => DateTimeParser::new().parse_timestamp(text).ok()?.duration_since(now).try_into().ok()?,
     };
-    Some(pause.min(PAUSE_MAX))
+    Some(delay.min(RETRY_AFTER_MAX))
 }
 
 /// Reads `partial_success` of an `ExportTraceServiceResponse`. Returns `None` if it reports no rejected span.
-pub fn rejected(response: &[u8]) -> Option<Rejected> {
-    let Field::Bytes(partial_success) = field(response, 1)? else { return None };
-    let Field::Number(spans @ 1..) = field(partial_success, 1)? else { return None };
-    let message = match field(partial_success, 2) {
-        Some(Field::Bytes(message)) => {
+pub fn parse_rejected_spans(response: &[u8]) -> Option<RejectedSpans> {
+    let FieldValue::Bytes(partial_success) = find_field(response, 1)? else { return None };
+    let FieldValue::Number(spans @ 1..) = find_field(partial_success, 1)? else { return None };
+    let message = match find_field(partial_success, 2) {
+        Some(FieldValue::Bytes(message)) => {
             String::from_utf8_lossy(message).chars().take(MESSAGE_CHARS_MAX).collect()
         }
         _ => String::new(),
     };
-    Some(Rejected { spans, why: format!("it rejected {spans} of the spans: {message:?}") })
+    Some(RejectedSpans { spans, reason: format!("it rejected {spans} of the spans: {message:?}") })
 }
 
 /// The value of a field in protocol buffers.
-enum Field<'a> {
+enum FieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
 /// The first field of this number, or `None` if it is missing or the message is malformed.
-fn field(mut message: &[u8], wanted: u64) -> Option<Field<'_>> {
+fn find_field(mut message: &[u8], field_number: u64) -> Option<FieldValue<'_>> {
     loop {
-        let tag = varint(&mut message)?;
+        let tag = read_varint(&mut message)?;
         let value = match tag & 7 {
-            0 => Field::Number(varint(&mut message)?),
-            1 => Field::Bytes(message.split_off(..8)?),
+            0 => FieldValue::Number(read_varint(&mut message)?),
+            1 => FieldValue::Bytes(message.split_off(..8)?),
             2 => {
-                let length = usize::try_from(varint(&mut message)?).ok()?;
-                Field::Bytes(message.split_off(..length)?)
+                let length = usize::try_from(read_varint(&mut message)?).ok()?;
+                FieldValue::Bytes(message.split_off(..length)?)
             }
-            5 => Field::Bytes(message.split_off(..4)?),
+            5 => FieldValue::Bytes(message.split_off(..4)?),
             _ => return None,
         };
-        if tag >> 3 == wanted {
+        if tag >> 3 == field_number {
             return Some(value);
         }
     }
 }
 
-fn varint(message: &mut &[u8]) -> Option<u64> {
+fn read_varint(message: &mut &[u8]) -> Option<u64> {
     let last = message.iter().take(10).position(|byte| *byte < 0x80)?;
     let bytes = message.split_off(..=last)?;
     Some(bytes.iter().rev().fold(0, |sum, byte| (sum << 7) | u64::from(byte & 0x7f)))
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_is_seconds_or_a_date_and_is_bounded() {
+    fn parses_and_caps_retry_after_seconds_or_date() {
         let now = "2015-10-21T07:28:00Z".parse().unwrap();
         for (text, seconds) in [
             ("30", Some(30)),
@@ -90,20 +90,20 @@ mod tests {
             ("soon", None),
         ] {
             let headers = HeaderMap::from_iter([(RETRY_AFTER, text.parse().unwrap())]);
-            assert_eq!(retry_after(&headers, now), seconds.map(Duration::from_secs), "{text}");
+            assert_eq!(parse_retry_after(&headers, now), seconds.map(Duration::from_secs), "{text}");
         }
     }
 
     #[test]
-    fn rejected_spans_are_read_and_anything_else_is_a_success() {
+    fn parses_rejected_spans_and_treats_other_bodies_as_success() {
         let response = b"\x10\x07\x0a\x07\x12\x02no\x08\xac\x02";
-        let why = "it rejected 300 of the spans: \"no\"".to_owned();
-        assert_eq!(rejected(response), Some(Rejected { spans: 300, why }));
+        let reason = "it rejected 300 of the spans: \"no\"".to_owned();
+        assert_eq!(parse_rejected_spans(response), Some(RejectedSpans { spans: 300, reason }));
         for end in 0..response.len() {
-            assert_eq!(rejected(&response[..end]), None, "cut at {end}");
+            assert_eq!(parse_rejected_spans(&response[..end]), None, "cut at {end}");
         }
         for other in [&b"\x0a\x00"[..], b"\x0a\x02\x08\x00", b"{}", &[0xff; 20]] {
-            assert_eq!(rejected(other), None, "{other:?}");
+            assert_eq!(parse_rejected_spans(other), None, "{other:?}");
         }
     }
 }

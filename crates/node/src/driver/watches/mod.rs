@@ -11,8 +11,8 @@
 //! one key become one event, and a write never waits for a reader. A reader whose line is full falls back to the log and goes
 //! on at its own pace; once the log does not reach back to it, it is cut off.
 
-mod expiring;
-mod line;
+mod expiry;
+mod queue;
 mod reader;
 
 use std::collections::{BTreeMap, HashSet};
@@ -23,101 +23,101 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use gossip::core::ServingState;
 use http_api::{DisconnectReason, EventId, ResetReason, disconnect_event, reset_event};
-use line::Line;
 use model::{Key, RESERVED_PREFIX, WriterId};
-pub use reader::{bell, watch};
+use queue::EventQueue;
+pub use reader::{watch, watch_key};
 use storage::{Seq, Store};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::member::ActiveMember;
-pub use crate::driver::watches::reader::begin;
+use super::state::ActiveMember;
+pub use crate::driver::watches::reader::spawn_dispatcher;
 
 /// Changes that are taken up in one go.
-const CHANGES_TOGETHER_MAX: usize = 8_192;
+const CHANGE_BATCH_MAX: usize = 8_192;
 
 /// Everybody who follows keys of a member, in one incarnation of it.
 pub struct Watches {
     incarnation: WriterId,
     max: usize,
-    places: Arc<Semaphore>,
-    table: Mutex<Table>,
+    permits: Arc<Semaphore>,
+    registry: Mutex<Registry>,
     /// Rung when there may be something to tell.
-    bell: Arc<Notify>,
-    waiting_bytes: Arc<AtomicUsize>,
+    notify: Arc<Notify>,
+    queued_bytes: Arc<AtomicUsize>,
 }
 
 #[derive(Default)]
-struct Table {
-    seats: Index<Seat>,
+struct Registry {
+    subscribers: PrefixIndex<Subscriber>,
     /// The task has taken up all changes up to here ...
-    taken_up: Seq,
+    scanned_seq: Seq,
     /// ... and has told all up to here.
-    told: Seq,
+    delivered_seq: Seq,
     /// No more are taken.
     closed: bool,
 }
 
 /// Somebody who is told changes as they happen.
-struct Seat {
+struct Subscriber {
     /// Those up to here it knows already, or does not ask for.
-    from: Seq,
-    wants: Wants,
-    line: Arc<Line>,
+    start_seq: Seq,
+    interest: Interest,
+    queue: Arc<EventQueue>,
 }
 
 /// What somebody is told.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wants {
+enum Interest {
     /// Events, with or without values.
-    Events { values: bool },
+    Events { with_values: bool },
     /// That something has changed under a key of so many bytes, not under longer ones.
-    Bell { key_bytes: usize },
+    KeyChange { key_len: usize },
 }
 
 /// A changed key that somebody follows.
-pub(crate) struct Found {
+pub(crate) struct WatchedChange {
     seq: Seq,
     key: Key,
-    plain: bool,
-    valued: bool,
+    needs_plain: bool,
+    needs_values: bool,
 }
 
 /// A key's event, as far as somebody wants it.
-struct Told {
+struct RenderedChange {
     seq: Seq,
     key: Key,
-    plain: Option<Bytes>,
-    valued: Option<Bytes>,
+    without_values: Option<Bytes>,
+    with_values: Option<Bytes>,
 }
 
 /// A seat, until it is dropped.
-struct Seated {
+struct Subscription {
     watches: Arc<Watches>,
-    place: Place,
-    line: Arc<Line>,
-    from: Seq,
+    handle: IndexHandle,
+    queue: Arc<EventQueue>,
+    start_seq: Seq,
 }
 
-impl Drop for Seated {
+impl Drop for Subscription {
     fn drop(&mut self) {
-        self.watches.lock().seats.remove(&self.place);
+        self.watches.lock().subscribers.remove(&self.handle);
     }
 }
 
 /// Whether a member tells changes: it is neither behind nor stopped.
-fn serves(member: &ActiveMember) -> bool {
+fn is_serving(member: &ActiveMember) -> bool {
     matches!(member.status.borrow().serving, ServingState::Ready | ServingState::Leaving)
 }
 
 /// Watches and waiting reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WatchesMeasured {
+pub struct WatchStats {
     /// How many are open.
     pub open: usize,
     /// How many may be.
     pub max: usize,
     /// Bytes of events that they have not read yet.
-    pub waiting_bytes: usize,
+    pub queued_bytes: usize,
 }
 
 impl Watches {
@@ -126,124 +126,135 @@ impl Watches {
         Arc::new(Self {
             incarnation,
             max,
-            places: Arc::new(Semaphore::new(max)),
-            table: Mutex::default(),
-            bell: Arc::default(),
-            waiting_bytes: Arc::default(),
+            permits: Arc::new(Semaphore::new(max)),
+            registry: Mutex::default(),
+            notify: Arc::default(),
+            queued_bytes: Arc::default(),
         })
     }
 
     /// A place for one more, or how many there are.
-    fn place(&self) -> Result<OwnedSemaphorePermit, usize> {
-        Arc::clone(&self.places).try_acquire_owned().map_err(|_| self.max)
+    fn try_acquire_permit(&self) -> Result<OwnedSemaphorePermit, usize> {
+        Arc::clone(&self.permits).try_acquire_owned().map_err(|_| self.max)
     }
 
     /// How many there are, and what waits for them.
-    pub fn measured(&self) -> WatchesMeasured {
-        WatchesMeasured {
-            open: self.max.saturating_sub(self.places.available_permits()),
+    pub fn stats(&self) -> WatchStats {
+        WatchStats {
+            open: self.max.saturating_sub(self.permits.available_permits()),
             max: self.max,
-            waiting_bytes: self.waiting_bytes.load(Ordering::Relaxed),
+            queued_bytes: self.queued_bytes.load(Ordering::Relaxed),
         }
     }
 
-    fn id(&self, change: Seq) -> EventId {
+    fn event_id(&self, change: Seq) -> EventId {
         EventId { incarnation: self.incarnation, sequence: change.0 }
     }
 
     /// Seats somebody, who is told all changes that have not been taken up yet.
-    fn seat(self: &Arc<Self>, table: &mut Table, prefix: &[u8], wants: Wants) -> Seated {
-        let line = Arc::new(Line::new(&self.waiting_bytes));
-        let from = table.taken_up;
-        let place = table.seats.add(prefix, Seat { from, wants, line: Arc::clone(&line) });
-        self.bell.notify_one();
-        Seated { watches: Arc::clone(self), place, line, from }
+    fn subscribe(
+        self: &Arc<Self>,
+        registry: &mut Registry,
+        prefix: &[u8],
+        interest: Interest,
+    ) -> Subscription {
+        let queue = Arc::new(EventQueue::new(&self.queued_bytes));
+        let start_seq = registry.scanned_seq;
+        let handle = registry
+            .subscribers
+            .insert(prefix, Subscriber { start_seq, interest, queue: Arc::clone(&queue) });
+        self.notify.notify_one();
+        Subscription { watches: Arc::clone(self), handle, queue, start_seq }
     }
 
     /// The table, with nothing to take up where nobody has followed it so far.
-    fn current(&self, store: &Store) -> MutexGuard<'_, Table> {
-        let mut table = self.lock();
-        if table.seats.is_empty() {
-            table.taken_up = store.last_change_seq();
+    fn lock_synced(&self, store: &Store) -> MutexGuard<'_, Registry> {
+        let mut registry = self.lock();
+        if registry.subscribers.is_empty() {
+            registry.scanned_seq = store.last_change_seq();
         }
-        table
+        registry
     }
 
     /// Takes up the next changes: the followed keys among them, each with its last change, in the order of these, and up to
     /// where that goes. None where there is nothing to take up; then the next change rings.
-    fn take_up(&self, store: &Store) -> Option<(Vec<Found>, Seq)> {
-        let mut table = self.lock();
-        if table.seats.is_empty() {
+    fn scan_changes(&self, store: &Store) -> Option<(Vec<WatchedChange>, Seq)> {
+        let mut registry = self.lock();
+        if registry.subscribers.is_empty() {
             return None;
         }
-        let Some(changes) = store.changes_after(table.taken_up, CHANGES_TOGETHER_MAX, true) else {
-            table.taken_up = store.last_change_seq();
-            table.told = table.taken_up;
-            let reset = reset_event(self.id(table.told), ResetReason::TooMany);
+        let Some(changes) = store.changes_after(registry.scanned_seq, CHANGE_BATCH_MAX, true) else {
+            registry.scanned_seq = store.last_change_seq();
+            registry.delivered_seq = registry.scanned_seq;
+            let reset = reset_event(self.event_id(registry.delivered_seq), ResetReason::TooMany);
             // Whoever has no room for it has lost its place in the log, too.
-            table.seats.all().for_each(|seat| seat.line.push(Seq(1), &reset));
-            return Some((Vec::new(), table.told));
+            registry.subscribers.iter().for_each(|subscriber| subscriber.queue.push(Seq(1), &reset));
+            return Some((Vec::new(), registry.delivered_seq));
         };
-        let upto = changes.last_seq()?;
-        table.taken_up = upto;
-        let (mut seen, mut found) = (HashSet::new(), Vec::new());
+        let end_seq = changes.last_seq()?;
+        registry.scanned_seq = end_seq;
+        let (mut seen, mut watched) = (HashSet::new(), Vec::new());
         for (seq, bytes) in changes.iter().rev().filter(|(_, bytes)| !bytes.starts_with(RESERVED_PREFIX)) {
-            let (mut plain, mut valued, mut rings) = (false, false, false);
-            for seat in table.seats.of(bytes) {
-                match seat.wants {
-                    Wants::Events { values } => *(if values { &mut valued } else { &mut plain }) = true,
-                    Wants::Bell { key_bytes } => rings |= key_bytes == bytes.len(),
+            let (mut needs_plain, mut needs_values, mut needs_signal) = (false, false, false);
+            for subscriber in registry.subscribers.matching(bytes) {
+                match subscriber.interest {
+                    Interest::Events { with_values } => {
+                        *(if with_values { &mut needs_values } else { &mut needs_plain }) = true
+                    }
+                    Interest::KeyChange { key_len } => needs_signal |= key_len == bytes.len(),
                 }
             }
-            if (plain || valued || rings)
+            if (needs_plain || needs_values || needs_signal)
                 && seen.insert(bytes)
                 && let Ok(key) = Key::new(bytes.to_vec())
             {
-                found.push(Found { seq, key, plain, valued });
+                watched.push(WatchedChange { seq, key, needs_plain, needs_values });
             }
         }
-        found.reverse();
-        Some((found, upto))
+        watched.reverse();
+        Some((watched, end_seq))
     }
 
     /// Hands events to those who follow their keys. All changes up to `upto` are told with them.
-    fn tell(&self, events: &[Told], upto: Seq) {
-        let mut table = self.lock();
-        for told in events {
-            let key = told.key.as_bytes();
-            for seat in table.seats.of(key).filter(|seat| seat.from < told.seq) {
-                let event = match seat.wants {
-                    Wants::Bell { key_bytes } if key_bytes == key.len() => {
-                        seat.line.ring();
+    fn deliver(&self, events: &[RenderedChange], end_seq: Seq) {
+        let mut registry = self.lock();
+        for change in events {
+            let key = change.key.as_bytes();
+            for subscriber in
+                registry.subscribers.matching(key).filter(|subscriber| subscriber.start_seq < change.seq)
+            {
+                let event = match subscriber.interest {
+                    Interest::KeyChange { key_len } if key_len == key.len() => {
+                        subscriber.queue.signal_change();
                         continue;
                     }
-                    Wants::Bell { .. } => continue,
-                    Wants::Events { values: true } => &told.valued,
-                    Wants::Events { values: false } => &told.plain,
+                    Interest::KeyChange { .. } => continue,
+                    Interest::Events { with_values: true } => &change.with_values,
+                    Interest::Events { with_values: false } => &change.without_values,
                 };
                 if let Some(event) = event {
-                    seat.line.push(told.seq, event);
+                    subscriber.queue.push(change.seq, event);
                 }
             }
         }
-        table.told = table.told.max(upto);
+        registry.delivered_seq = registry.delivered_seq.max(end_seq);
     }
 
     /// Ends all watches that there are, for a reason that people are told.
-    fn end_all(&self, why: &str) {
-        let last = disconnect_event(DisconnectReason::NotReady, why);
-        self.lock().seats.all().for_each(|seat| seat.line.end(last.clone()));
+    fn disconnect_all(&self, detail: &str) {
+        let final_event = disconnect_event(DisconnectReason::NotReady, detail);
+        self.lock().subscribers.iter().for_each(|subscriber| subscriber.queue.close(final_event.clone()));
     }
 
     /// The same for ever.
-    fn close(&self, why: &str) {
+    fn close(&self, detail: &str) {
         self.lock().closed = true;
-        self.end_all(why);
+        self.disconnect_all(detail);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
+    fn lock(&self) -> MutexGuard<'_, Registry> {
         // What a panic may leave half done is at worst an event that is not told, and the task's end closes all.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -251,39 +262,39 @@ impl Watches {
 
 /// Items by prefix. An empty prefix is one of every key.
 #[derive(Debug)]
-pub struct Index<T> {
+pub struct PrefixIndex<T> {
     by_prefix: BTreeMap<Box<[u8]>, BTreeMap<u64, T>>,
-    next: u64,
+    next_id: u64,
 }
 
 /// Where an item lies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct IndexHandle {
     prefix: Box<[u8]>,
-    number: u64,
+    id: u64,
 }
 
-impl<T> Default for Index<T> {
+impl<T> Default for PrefixIndex<T> {
     fn default() -> Self {
-        Self { by_prefix: BTreeMap::new(), next: 0 }
+        Self { by_prefix: BTreeMap::new(), next_id: 0 }
     }
 }
 
-impl<T> Index<T> {
+impl<T> PrefixIndex<T> {
     /// Adds an item, and says where it lies.
-    pub fn add(&mut self, prefix: &[u8], item: T) -> Place {
-        let number = self.next;
-        self.next += 1;
-        self.by_prefix.entry(prefix.into()).or_default().insert(number, item);
-        Place { prefix: prefix.into(), number }
+    pub fn insert(&mut self, prefix: &[u8], item: T) -> IndexHandle {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.by_prefix.entry(prefix.into()).or_default().insert(id, item);
+        IndexHandle { prefix: prefix.into(), id }
     }
 
     /// Takes an item out, if it is there.
-    pub fn remove(&mut self, place: &Place) {
-        if let Some(items) = self.by_prefix.get_mut(&place.prefix) {
-            items.remove(&place.number);
+    pub fn remove(&mut self, handle: &IndexHandle) {
+        if let Some(items) = self.by_prefix.get_mut(&handle.prefix) {
+            items.remove(&handle.id);
             if items.is_empty() {
-                self.by_prefix.remove(&place.prefix);
+                self.by_prefix.remove(&handle.prefix);
             }
         }
     }
@@ -294,7 +305,7 @@ impl<T> Index<T> {
     }
 
     /// All items.
-    pub fn all(&self) -> impl Iterator<Item = &T> {
+    pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.by_prefix.values().flat_map(BTreeMap::values)
     }
 
@@ -302,21 +313,21 @@ impl<T> Index<T> {
     ///
     /// The greatest prefix at or before a key either begins it, or says by what the two have in common how long others can
     /// be at most. So this takes a step or two, and never more than the key has bytes.
-    pub fn of<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
-        let mut rest = Some(key);
-        let found = std::iter::from_fn(move || {
+    pub fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
+        let mut remaining = Some(key);
+        let groups = std::iter::from_fn(move || {
             loop {
-                let upto: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(rest?));
-                let (prefix, items) = self.by_prefix.range::<[u8], _>(upto).next_back()?;
-                let common = prefix.iter().zip(key).take_while(|(one, other)| one == other).count();
+                let range: (Bound<&[u8]>, Bound<&[u8]>) = (Bound::Unbounded, Bound::Included(remaining?));
+                let (prefix, items) = self.by_prefix.range::<[u8], _>(range).next_back()?;
+                let common = prefix.iter().zip(key).take_while(|(left, right)| left == right).count();
                 if common == prefix.len() {
-                    rest = common.checked_sub(1).and_then(|shorter| key.get(..shorter));
+                    remaining = common.checked_sub(1).and_then(|shorter| key.get(..shorter));
                     return Some(items.values());
                 }
-                rest = key.get(..common);
+                remaining = key.get(..common);
             }
         });
-        found.flatten()
+        groups.flatten()
     }
 }
 
@@ -324,32 +335,32 @@ impl<T> Index<T> {
 mod tests {
     use super::*;
 
-    fn found(index: &Index<&'static str>, key: &str) -> Vec<&'static str> {
-        index.of(key.as_bytes()).copied().collect()
+    fn matches(index: &PrefixIndex<&'static str>, key: &str) -> Vec<&'static str> {
+        index.matching(key.as_bytes()).copied().collect()
     }
 
     #[test]
-    fn a_key_finds_those_whose_prefix_it_begins_with() {
-        let mut index = Index::default();
-        let places: Vec<Place> = ["a/b/", "a/", "a/c", "", "a/b/", "b", "a/b/x1", "a/b/y"]
+    fn finds_items_whose_prefix_matches_key() {
+        let mut index = PrefixIndex::default();
+        let handles: Vec<IndexHandle> = ["a/b/", "a/", "a/c", "", "a/b/", "b", "a/b/x1", "a/b/y"]
             .into_iter()
-            .map(|prefix| index.add(prefix.as_bytes(), prefix))
+            .map(|prefix| index.insert(prefix.as_bytes(), prefix))
             .collect();
-        assert_eq!(found(&index, "a/b/x2"), ["a/b/", "a/b/", "a/", ""]);
-        assert_eq!(found(&index, "a/b/x1"), ["a/b/x1", "a/b/", "a/b/", "a/", ""]);
-        assert_eq!(found(&index, "a"), [""]);
-        assert_eq!(found(&index, "zz"), [""]);
-        index.remove(&places[3]);
-        index.remove(&places[0]);
-        index.remove(&places[0]);
-        assert_eq!(found(&index, "a/b/x2"), ["a/b/", "a/"]);
-        assert_eq!(found(&index, "zz"), [""; 0]);
-        places.iter().for_each(|place| index.remove(place));
-        assert!(index.is_empty() && index.all().next().is_none());
+        assert_eq!(matches(&index, "a/b/x2"), ["a/b/", "a/b/", "a/", ""]);
+        assert_eq!(matches(&index, "a/b/x1"), ["a/b/x1", "a/b/", "a/b/", "a/", ""]);
+        assert_eq!(matches(&index, "a"), [""]);
+        assert_eq!(matches(&index, "zz"), [""]);
+        index.remove(&handles[3]);
+        index.remove(&handles[0]);
+        index.remove(&handles[0]);
+        assert_eq!(matches(&index, "a/b/x2"), ["a/b/", "a/"]);
+        assert_eq!(matches(&index, "zz"), [""; 0]);
+        handles.iter().for_each(|handle| index.remove(handle));
+        assert!(index.is_empty() && index.iter().next().is_none());
     }
 
     #[test]
-    fn it_finds_what_asking_each_finds() {
+    fn matches_linear_scan() {
         // Every word of up to four letters out of two, and one between and around them.
         let mut words = vec![Vec::new()];
         for length in 0..4 {
@@ -357,18 +368,21 @@ mod tests {
             words.extend(longer.iter().flat_map(|word| [1, 7].map(|letter| [&word[..], &[letter]].concat())));
         }
         for seed in 0_u64..200 {
-            let is_in = |at: usize| (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (at % 61)) & 1 == 1;
-            let mut index = Index::default();
-            let prefixes: Vec<&Vec<u8>> =
-                (0..words.len()).filter(|at| is_in(*at)).map(|at| &words[at]).collect();
-            prefixes.iter().for_each(|prefix| drop(index.add(prefix, (*prefix).clone())));
+            let is_selected =
+                |position: usize| (seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (position % 61)) & 1 == 1;
+            let mut index = PrefixIndex::default();
+            let prefixes: Vec<&Vec<u8>> = (0..words.len())
+                .filter(|position| is_selected(*position))
+                .map(|position| &words[position])
+                .collect();
+            prefixes.iter().for_each(|prefix| drop(index.insert(prefix, (*prefix).clone())));
             for key in
                 words.iter().flat_map(|word| [0, 1, 4, 7, 9].map(|letter| [&word[..], &[letter]].concat()))
             {
-                let mut asked: Vec<&Vec<u8>> =
+                let mut expected: Vec<&Vec<u8>> =
                     prefixes.iter().copied().filter(|prefix| key.starts_with(prefix)).collect();
-                asked.sort_by_key(|prefix| std::cmp::Reverse(prefix.len()));
-                assert_eq!(index.of(&key).collect::<Vec<_>>(), asked, "{key:?} seed {seed}");
+                expected.sort_by_key(|prefix| std::cmp::Reverse(prefix.len()));
+                assert_eq!(index.matching(&key).collect::<Vec<_>>(), expected, "{key:?} seed {seed}");
             }
         }
     }

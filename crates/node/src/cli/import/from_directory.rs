@@ -1,0 +1,360 @@
+//! The files under a folder and the keys they become: the path's own bytes, joined with '/'.
+
+use std::fs::{File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::Key;
+use walkdir::{DirEntry, WalkDir};
+
+use super::super::error::CliError;
+use super::super::keys;
+use super::{SkipReason, SkippedPath};
+use crate::cli::import;
+use crate::settings::VALUE_BYTES_LIMIT;
+
+/// In a folder that Kubernetes mounts (a ConfigMap, a Secret) this leads to today's files, `..data` -> `..2026_01_02`, and all
+/// that people see leads through it: `app.toml` -> `..data/app.toml`. What else begins with two dots is there for that alone.
+const KUBERNETES_DATA_LINK: &str = "..data";
+
+/// A file to be written.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct SourceFile {
+    pub(crate) path: PathBuf,
+    pub(crate) key: Key,
+    /// Its size when it was found.
+    pub(crate) bytes: u64,
+}
+
+/// What is under a folder.
+#[derive(Debug, Default)]
+pub(crate) struct DirectoryScan {
+    pub(crate) files: Vec<SourceFile>,
+    pub(crate) skipped: Vec<SkippedPath>,
+}
+
+/// Walks the folder in the order of names. Links are not followed, so that nothing outside of it is read and each file is read
+/// once; but those of a mounted folder are, which lead to files that have no other name.
+pub(crate) fn scan_directory(directory: &Path, prefix: &[u8]) -> Result<DirectoryScan, CliError> {
+    let import_error = |error: &dyn std::fmt::Display| {
+        CliError::Refused(format!("{} cannot be imported: {error}", directory.display()))
+    };
+    if !std::fs::metadata(directory).map_err(|error| import_error(&error))?.is_dir() {
+        return Err(import_error(
+            &"it is not a folder; write a single file with mangrove put KEY --file FILE",
+        ));
+    }
+    std::fs::read_dir(directory).map_err(|error| import_error(&error))?;
+    let mut scan = DirectoryScan::default();
+    for entry in walk_entries(directory) {
+        match entry {
+            Ok(link) if link.path_is_symlink() && is_kubernetes_link(link.path()) => {
+                if link.path().is_dir() {
+                    walk_entries(link.path()).for_each(|entry| scan.add_entry(entry, directory, prefix));
+                } else {
+                    scan.add_file(link.path(), link.path().metadata().ok(), directory, prefix);
+                }
+            }
+            entry => scan.add_entry(entry, directory, prefix),
+        }
+    }
+    Ok(scan)
+}
+
+/// All that is under a folder, what makes a mounted folder aside.
+fn walk_entries(directory: &Path) -> impl Iterator<Item = walkdir::Result<DirEntry>> {
+    let is_visible = |entry: &DirEntry| {
+        let may_be_internal = entry.depth() > 0 && entry.file_name().as_bytes().starts_with(b"..");
+        let data_dir = entry.path().parent().filter(|_| may_be_internal).and_then(kubernetes_data_dir);
+        data_dir.is_none_or(|data_dir| entry.path() != data_dir && entry.file_name() != KUBERNETES_DATA_LINK)
+    };
+    WalkDir::new(directory).sort_by_file_name().into_iter().filter_entry(is_visible).filter(|entry| {
+        // The folder itself.
+        !entry.as_ref().is_ok_and(|entry| entry.depth() == 0)
+    })
+}
+
+/// Where today's files are in a folder that is mounted so: in a folder beside them, and each of them has a link of its name.
+fn kubernetes_data_dir(directory: &Path) -> Option<PathBuf> {
+    let link_target = std::fs::read_link(directory.join(KUBERNETES_DATA_LINK)).ok()?;
+    let is_plain_name = link_target.file_name() == Some(link_target.as_os_str())
+        && link_target.as_os_str().as_bytes().starts_with(b"..");
+    let data_dir = directory.join(&link_target);
+    if !is_plain_name || !data_dir.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        return None;
+    }
+    let has_link = |file: std::io::Result<std::fs::DirEntry>| {
+        file.is_ok_and(|file| {
+            let name = file.file_name();
+            directory
+                .join(&name)
+                .read_link()
+                .is_ok_and(|link_target| link_target == Path::new(KUBERNETES_DATA_LINK).join(name))
+        })
+    };
+    std::fs::read_dir(&data_dir).ok()?.all(has_link).then_some(data_dir)
+}
+
+/// Whether a link leads to what is mounted beside it.
+fn is_kubernetes_link(link: &Path) -> bool {
+    let data_dir =
+        link.parent().and_then(kubernetes_data_dir).and_then(|data_dir| data_dir.canonicalize().ok());
+    data_dir
+        .zip(link.canonicalize().ok())
+        .is_some_and(|(data_dir, link_target)| link_target != data_dir && link_target.starts_with(data_dir))
+}
+
+impl DirectoryScan {
+    fn add_entry(&mut self, entry: walkdir::Result<DirEntry>, directory: &Path, prefix: &[u8]) {
+        match entry {
+            Ok(entry) if entry.file_type().is_dir() => {}
+            Ok(entry) if entry.path_is_symlink() => self.skip(entry.path(), SkipReason::Symlink),
+            Ok(entry) => self.add_file(entry.path(), entry.metadata().ok(), directory, prefix),
+            Err(error) => {
+                let reason = error.io_error().map_or(SkipReason::NotRegularFile, SkipReason::from_io_error);
+                self.skip(error.path().unwrap_or(directory), reason);
+            }
+        }
+    }
+
+    fn add_file(&mut self, path: &Path, metadata: Option<Metadata>, directory: &Path, prefix: &[u8]) {
+        if !metadata.as_ref().is_none_or(Metadata::is_file) {
+            return self.skip(path, SkipReason::NotRegularFile);
+        }
+        let relative = path.strip_prefix(directory).unwrap_or(path);
+        match Key::new([prefix, relative.as_os_str().as_bytes()].concat()) {
+            Ok(key) => {
+                let bytes = metadata.map_or(0, |metadata| metadata.len());
+                self.files.push(SourceFile { path: path.to_path_buf(), key, bytes });
+            }
+            Err(_) => self.skip(path, SkipReason::KeyTooLong),
+        }
+    }
+
+    fn skip(&mut self, path: &Path, reason: SkipReason) {
+        self.skipped.push(SkippedPath { path: path.to_path_buf(), reason });
+    }
+}
+
+/// The path as it is shown, without bytes that could steer a terminal.
+pub(crate) fn display_path(path: &Path) -> String {
+    match path.to_str() {
+        Some(text) => super::super::output::sanitize(text),
+        None => keys::percent_encode(path.as_os_str().as_bytes()),
+    }
+}
+
+// Writing one file: read it whole, write it, and try again while the node asks for patience.
+
+/// Waits between attempts, some 30 s in all: longer than a node that starts or joins takes for most data.
+const RETRY_DELAYS_MS: [u64; 10] = [100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000, 7_000, 7_000];
+
+/// Where files are written to.
+pub(crate) trait ImportTarget {
+    /// Writes one value.
+    async fn put(&self, file: &SourceFile, value: Bytes, content_type: &str) -> Result<(), PutError>;
+
+    /// Whether the file's key has just this value. To write it again would be news to all who watch.
+    async fn has_value(&self, file: &SourceFile, value: &Bytes, content_type: &str) -> bool;
+}
+
+/// Why a value was not written.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum PutError {
+    /// The node cannot now (503, or nobody answers): worth another attempt.
+    Retryable(String),
+    /// Larger than the cluster's limit.
+    TooLarge,
+    /// It will not do better next time.
+    Failed(String),
+}
+
+/// What became of one file.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum FileOutcome {
+    /// Written, with this many bytes.
+    Written(u64),
+    /// There already, with this many bytes.
+    Unchanged(u64),
+    /// Left out.
+    Skipped(SkipReason),
+    /// Not written although it should have been.
+    Failed(String),
+}
+
+/// Writes one file.
+pub(crate) async fn import_file(target: &impl ImportTarget, file: &SourceFile) -> FileOutcome {
+    let value = match read_value(&file.path) {
+        Ok(Some(value)) => value,
+        Ok(None) => return FileOutcome::Skipped(SkipReason::TooLarge),
+        Err(error) => return FileOutcome::Skipped(SkipReason::from_io_error(&error)),
+    };
+    let bytes = value.len() as u64;
+    let content_type = import::guess_content_type(&file.path);
+    if target.has_value(file, &value, content_type).await {
+        return FileOutcome::Unchanged(bytes);
+    }
+    let mut delays = RETRY_DELAYS_MS.iter();
+    loop {
+        match target.put(file, value.clone(), content_type).await {
+            Ok(()) => return FileOutcome::Written(bytes),
+            Err(PutError::TooLarge) => return FileOutcome::Skipped(SkipReason::TooLarge),
+            Err(PutError::Failed(reason)) => return FileOutcome::Failed(reason),
+            Err(PutError::Retryable(reason)) => match delays.next() {
+                Some(delay) => tokio::time::sleep(Duration::from_millis(*delay)).await,
+                None => return FileOutcome::Failed(reason),
+            },
+        }
+    }
+}
+
+/// The file's bytes; `None` when there are more than any cluster takes. The limit holds while reading, since
+/// a file may grow and some (in /proc) do not tell their size.
+fn read_value(path: &Path) -> io::Result<Option<Bytes>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(VALUE_BYTES_LIMIT + 1).read_to_end(&mut bytes)?;
+    Ok(Some(bytes).filter(|bytes| bytes.len() as u64 <= VALUE_BYTES_LIMIT).map(Bytes::from))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsStr;
+    use std::fs;
+    use std::sync::Mutex;
+
+    use model::Key;
+
+    use super::*;
+
+    #[test]
+    fn maps_paths_to_keys_byte_for_byte() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        fs::create_dir_all(temp_dir.path().join("b/deep")).unwrap();
+        fs::write(temp_dir.path().join("a%2F.txt"), "1").unwrap();
+        fs::write(temp_dir.path().join("b/deep/c d"), "22").unwrap();
+        fs::write(temp_dir.path().join("b").join(OsStr::from_bytes(b"\xff")), "").unwrap();
+        let scan = scan_directory(temp_dir.path(), b"etc/").unwrap();
+        let keys: Vec<&[u8]> = scan.files.iter().map(|file| file.key.as_bytes()).collect();
+        assert_eq!(keys, [b"etc/a%2F.txt".as_slice(), b"etc/b/deep/c d", b"etc/b/\xff"]);
+        assert_eq!(scan.files[1].bytes, 2);
+        assert!(scan.skipped.is_empty());
+    }
+
+    #[test]
+    fn skips_unimportable_files_with_reason() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/etc", temp_dir.path().join("link")).unwrap();
+        let _socket = std::os::unix::net::UnixListener::bind(temp_dir.path().join("socket")).unwrap();
+        fs::write(temp_dir.path().join("long"), "x").unwrap();
+        let scan = scan_directory(temp_dir.path(), &[b'p'; 1021]).unwrap();
+        assert!(scan.files.is_empty());
+        let reasons: Vec<&SkipReason> = scan.skipped.iter().map(|skipped| &skipped.reason).collect();
+        assert_eq!(reasons, [&SkipReason::Symlink, &SkipReason::KeyTooLong, &SkipReason::NotRegularFile]);
+    }
+
+    /// As `kubelet` writes a ConfigMap with `app.toml` and `more/b.toml`.
+    #[test]
+    fn imports_kubernetes_volume_once_under_visible_names() {
+        let (temp_dir, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let path_to = |path: &str| temp_dir.path().join(path);
+        fs::create_dir_all(path_to("cm/..2026_01_02/more")).unwrap();
+        fs::write(path_to("cm/..2026_01_02/app.toml"), "x=1").unwrap();
+        fs::write(path_to("cm/..2026_01_02/more/b.toml"), "").unwrap();
+        fs::write(outside.path().join("secret"), "").unwrap();
+        for (link_target, link) in [
+            ("..2026_01_02", "cm/..data"),
+            ("..data/app.toml", "cm/app.toml"),
+            ("..data/more", "cm/more"),
+            (outside.path().to_str().unwrap(), "cm/out"),
+        ] {
+            std::os::unix::fs::symlink(link_target, path_to(link)).unwrap();
+        }
+        // Without that link the name is one like others.
+        fs::create_dir_all(path_to("..own")).unwrap();
+        fs::write(path_to("..own/c"), "").unwrap();
+        let scan = scan_directory(temp_dir.path(), b"").unwrap();
+        let keys: Vec<String> = scan.files.iter().map(|file| file.key.to_percent()).collect();
+        assert_eq!(keys, ["..own/c", "cm/app.toml", "cm/more/b.toml"]);
+        assert_eq!(scan.files[1].bytes, 3);
+        let skipped: Vec<_> = scan.skipped.iter().map(|item| (item.path.clone(), &item.reason)).collect();
+        assert_eq!(skipped, [(path_to("cm/out"), &SkipReason::Symlink)]);
+        // One that leads out of the folder mounts nothing, by whatever way.
+        std::os::unix::fs::symlink(outside.path(), path_to("cm/..out")).unwrap();
+        std::os::unix::fs::symlink("..data/secret", path_to("cm/secret")).unwrap();
+        let keys = |directory: &Path| -> Vec<String> {
+            scan_directory(directory, b"").unwrap().files.iter().map(|file| file.key.to_percent()).collect()
+        };
+        for outside_target in [outside.path(), Path::new("..out")] {
+            fs::remove_file(path_to("cm/..data")).unwrap();
+            std::os::unix::fs::symlink(outside_target, path_to("cm/..data")).unwrap();
+            assert_eq!(keys(&path_to("cm")), ["..2026_01_02/app.toml", "..2026_01_02/more/b.toml"]);
+        }
+        // Nor does a folder of which some files have no link: nothing is left out without a word.
+        fs::remove_file(path_to("cm/..data")).unwrap();
+        std::os::unix::fs::symlink("..2026_01_02", path_to("cm/..data")).unwrap();
+        fs::write(path_to("cm/..notes"), "").unwrap();
+        assert_eq!(keys(&path_to("cm")), ["..notes", "app.toml", "more/b.toml"]);
+        fs::write(path_to("cm/..2026_01_02/alone"), "").unwrap();
+        assert_eq!(keys(&path_to("cm")).len(), 4);
+    }
+
+    #[test]
+    fn rejects_path_that_is_not_directory() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let file = temp_dir.path().join("file");
+        fs::write(&file, "x").unwrap();
+        assert!(scan_directory(&file, b"").unwrap_err().message().unwrap().contains("mangrove put"));
+        assert_eq!(scan_directory(&temp_dir.path().join("none"), b"").unwrap_err().exit_code(), 2);
+    }
+
+    /// Answers with what was put there beforehand, then with success.
+    struct ScriptedTarget(Mutex<Vec<PutError>>);
+
+    impl ImportTarget for ScriptedTarget {
+        async fn put(&self, _file: &SourceFile, _value: Bytes, _content_type: &str) -> Result<(), PutError> {
+            self.0.lock().unwrap().pop().map_or(Ok(()), Err)
+        }
+
+        async fn has_value(&self, _file: &SourceFile, _value: &Bytes, _content_type: &str) -> bool {
+            false
+        }
+    }
+
+    async fn import_with_errors(errors: Vec<PutError>) -> FileOutcome {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        io::Write::write_all(&mut file, b"value").unwrap();
+        let file = SourceFile { path: file.path().to_path_buf(), key: Key::new("k").unwrap(), bytes: 5 };
+        import_file(&ScriptedTarget(Mutex::new(errors)), &file).await
+    }
+
+    #[tokio::test]
+    async fn retries_while_node_is_unavailable() {
+        let retryable = || PutError::Retryable("not joined yet".into());
+        assert_eq!(import_with_errors(vec![retryable(), retryable()]).await, FileOutcome::Written(5));
+    }
+
+    #[tokio::test]
+    async fn skips_oversized_value_and_fails_on_rejection() {
+        assert_eq!(
+            import_with_errors(vec![PutError::TooLarge]).await,
+            FileOutcome::Skipped(SkipReason::TooLarge)
+        );
+        let failed = PutError::Failed("409".into());
+        assert_eq!(import_with_errors(vec![failed]).await, FileOutcome::Failed("409".into()));
+    }
+
+    #[tokio::test]
+    async fn skips_missing_or_oversized_file() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let path = temp_dir.path().join("large");
+        let file = SourceFile { path: path.clone(), key: Key::new("k").unwrap(), bytes: 0 };
+        let target = ScriptedTarget(Mutex::new(Vec::new()));
+        let removed = SkipReason::Unreadable("it was removed meanwhile".into());
+        assert_eq!(import_file(&target, &file).await, FileOutcome::Skipped(removed));
+        File::create(&path).unwrap().set_len(VALUE_BYTES_LIMIT + 1).unwrap();
+        assert_eq!(import_file(&target, &file).await, FileOutcome::Skipped(SkipReason::TooLarge));
+    }
+}

@@ -1,0 +1,608 @@
+//! Taking an export back into a cluster. What becomes of each value the node decides that is asked; nothing is replaced, and
+//! what was deleted since comes back only when somebody says so who was shown how much that is (H18).
+
+use std::collections::HashSet;
+use std::future::ready;
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use api::DRY_RUN_CHANGES_MAX;
+use bytes::Bytes;
+use clap::Args;
+use client::{
+    Changed, Client, DeleteOptions, Error, ImportOptions, Imported, KeyRange, Listing, Operation, Refused,
+    Show,
+};
+use command::explain::{explain_read, explain_write, is_retryable};
+use command::output_file::is_read_once;
+use command::progress::StatusLine;
+use futures_util::{StreamExt, TryStreamExt};
+use http_api::IMPORT_BYTES_MAX;
+use model::{ExportEntry, ExportHeader, ExportItem, ExportWriter, Key, Token};
+use serde::Serialize;
+
+use crate::cli::endpoint::{EndpointArgs, RemoteClient};
+use crate::cli::error::CliError;
+use crate::cli::export::ExportFile;
+use crate::cli::keys;
+use crate::cli::output::{self, Colour, Screen, TableCell, format_bytes, pluralize, sanitize};
+
+/// A request ends with the entry that brings it to this many bytes, or to so many entries.
+const CHUNK_BYTES_TARGET: usize = 1 << 20;
+const CHUNK_ENTRIES_MAX: usize = 1_000;
+/// What a request has beside one entry at least.
+const CHUNK_HEADROOM_BYTES: usize = 2 << 20;
+
+/// What `import FILE` takes beside the file
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExportImportArgs {
+    /// Also write values whose keys were deleted after the export. It says how many, and asks first
+    #[arg(long, conflicts_with = "dir")]
+    bring_back: bool,
+
+    /// Make each key what it was in the export: replace newer values, and bring back deleted ones. It says how many, and asks
+    /// first
+    #[arg(long, conflicts_with_all = ["dir", "bring_back"])]
+    restore: bool,
+
+    /// With --restore: also delete keys that are newer than the export
+    #[arg(long, requires = "restore", conflicts_with = "from")]
+    delete_added: bool,
+
+    /// Do not ask
+    #[arg(long, conflicts_with = "dir")]
+    pub(super) yes: bool,
+
+    /// Show what would happen to the values, and write none
+    #[arg(long, conflicts_with = "dir")]
+    pub(super) dry_run: bool,
+
+    /// Begin at this byte of the file, where an earlier import stopped
+    #[arg(long, value_name = "OFFSET", conflicts_with = "dir")]
+    from: Option<u64>,
+}
+
+pub(super) async fn run(
+    file: &Path,
+    prefix: &[u8],
+    arguments: &ExportImportArgs,
+    json: bool,
+    endpoints: &EndpointArgs,
+) -> Result<(), CliError> {
+    let reads_twice = arguments.bring_back || (arguments.restore && !arguments.yes);
+    if reads_twice && !arguments.dry_run && is_read_once(file) {
+        return Err(CliError::Refused(
+            "the export is read twice, to say first what would be done: name a file, not a pipe".to_owned(),
+        ));
+    }
+    let remote = endpoints.first_ready().await?;
+    let job = ImportJob { remote: &remote, file, start_offset: arguments.from, prefix, json };
+    let report = if arguments.restore {
+        restore(&job, arguments).await?
+    } else {
+        import_missing(&job, arguments).await?
+    };
+    if json {
+        output::print_json(&report)?;
+    } else {
+        output::print(report.render(arguments.dry_run, Screen::stdout()))?;
+    }
+    match report.refused_entries {
+        0 => Ok(()),
+        count => Err(CliError::Failed(format!(
+            "{count} entries were refused, each for the reason that stands above: see to that, and run the import again; {}",
+            rerun_note(arguments.restore)
+        ))),
+    }
+}
+
+/// Brings what is missing, and what was deleted if that is wanted.
+async fn import_missing(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
+    let bring_back = arguments.bring_back && arguments.dry_run;
+    let mut report = job
+        .send_entries(ImportMode::Import(ImportOptions { bring_back, dry_run: arguments.dry_run }), |_| true)
+        .await?;
+    if arguments.bring_back && !arguments.dry_run && report.values.deleted > 0 {
+        let deleted = pluralize(report.values.deleted, "value", "values");
+        let prompt = format!("this brings back {deleted} whose keys were deleted since the export");
+        output::confirm(arguments.yes, true, &prompt)?;
+        let mode = ImportMode::Import(ImportOptions { bring_back: true, dry_run: false });
+        let second_pass = job.send_entries(mode, |_| true).await?;
+        (report.values.brought_back, report.values.deleted) =
+            (second_pass.values.brought_back, second_pass.values.deleted);
+        report.values.brought += second_pass.values.brought;
+    }
+    Ok(report)
+}
+
+/// An import of one file into one node.
+pub(crate) struct ImportJob<'a> {
+    pub(crate) remote: &'a RemoteClient,
+    pub(crate) file: &'a Path,
+    /// Where to begin, as an earlier import said it.
+    pub(crate) start_offset: Option<u64>,
+    /// Only keys that begin with this.
+    pub(crate) prefix: &'a [u8],
+    pub(crate) json: bool,
+}
+
+impl ImportJob<'_> {
+    /// Sends all entries that are wanted, part by part. A damage ends it, once all before that is done.
+    pub(crate) async fn send_entries(
+        &self,
+        mode: ImportMode,
+        mut filter: impl FnMut(&ExportEntry) -> bool,
+    ) -> Result<ImportReport, CliError> {
+        let mut file = ExportFile::open(self.file, self.start_offset)?;
+        let mut progress = StatusLine::new(file.bytes, self.json);
+        let mut report =
+            ImportReport { prefix: self.effective_prefix(&file.header)?, ..ImportReport::default() };
+        let mut chunk = ImportChunk::new(&file);
+        // An export has the cluster's own keys, too: no import takes them.
+        let mut is_selected = |exported: &ExportEntry| {
+            !exported.key.is_reserved()
+                && exported.key.as_bytes().starts_with(self.prefix)
+                && filter(exported)
+        };
+        loop {
+            let offset = file.offset();
+            let next = file.next_item();
+            let is_end = !matches!(next, Ok(Some(ExportItem::Entry(_))));
+            if is_end || chunk.is_full() {
+                let full_chunk =
+                    std::mem::replace(&mut chunk, ImportChunk { offset, ..ImportChunk::new(&file) });
+                full_chunk.send(self.remote, mode, &mut report).await?;
+                let processed = report.entries;
+                progress.update(offset, || format!("{processed} keys, {}", format_bytes(offset)));
+            }
+            match next {
+                Ok(Some(ExportItem::Entry(entry))) => {
+                    if is_selected(&entry) {
+                        chunk.add(&entry, &mut report);
+                    }
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return Ok(report),
+                Err(error) => {
+                    let reason = error.message().unwrap_or_default();
+                    let progress_text = report.describe_progress(mode.is_dry_run());
+                    return Err(CliError::Failed(format!("{reason}. Until there: {progress_text}")));
+                }
+            }
+        }
+    }
+
+    /// What all keys begin with that the export has and that are wanted.
+    fn effective_prefix(&self, header: &ExportHeader) -> Result<Vec<u8>, CliError> {
+        let (export_prefix, requested) = (&header.prefix, self.prefix);
+        if export_prefix.starts_with(requested) {
+            return Ok(export_prefix.clone());
+        }
+        if requested.starts_with(export_prefix) {
+            return Ok(requested.to_vec());
+        }
+        Err(CliError::Refused(format!(
+            "{} has only keys that begin with {}, and none of them begins with {}",
+            self.file.display(),
+            keys::percent_encode(export_prefix),
+            keys::percent_encode(requested)
+        )))
+    }
+}
+
+/// What another run does with what is done already.
+fn rerun_note(is_restore: bool) -> &'static str {
+    if is_restore {
+        "it also replaces what was written to these keys since"
+    } else {
+        "it writes nothing twice"
+    }
+}
+
+/// Some entries on their way: an export of their own.
+struct ImportChunk {
+    bytes: Vec<u8>,
+    writer: ExportWriter,
+    entries: u64,
+    /// Values that they have.
+    values: u64,
+    /// Where they begin in the file.
+    offset: u64,
+}
+
+impl ImportChunk {
+    fn new(file: &ExportFile) -> Self {
+        let mut bytes = Vec::new();
+        let header = ExportHeader { prefix: Vec::new(), ..file.header.clone() };
+        let writer = ExportWriter::start(&header, &mut bytes);
+        Self { bytes, writer, entries: 0, values: 0, offset: file.offset() }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.len() >= CHUNK_BYTES_TARGET || self.entries >= CHUNK_ENTRIES_MAX as u64
+    }
+
+    fn add(&mut self, exported: &ExportEntry, report: &mut ImportReport) {
+        let ExportEntry { key, entry, hash } = exported;
+        let values = entry.siblings().len() as u64;
+        if entry.estimated_size() > IMPORT_BYTES_MAX - CHUNK_HEADROOM_BYTES {
+            let reason = format!(
+                "its values have {} together, more than a request takes",
+                format_bytes(entry.estimated_size() as u64)
+            );
+            report.record_processed(1, values);
+            return report.record_refusal(Refused { key: key.to_percent(), reason });
+        }
+        self.writer.write_entry(key, entry, hash, &mut self.bytes);
+        self.entries += 1;
+        self.values += values;
+    }
+
+    async fn send(
+        mut self,
+        remote: &RemoteClient,
+        mode: ImportMode,
+        report: &mut ImportReport,
+    ) -> Result<(), CliError> {
+        if self.entries == 0 {
+            return Ok(());
+        }
+        self.writer.finish(&Default::default(), &[], &mut self.bytes);
+        let imported = import_with_retry(&remote.client, self.bytes.into(), mode).await.map_err(|error| {
+            let reason = error.message().unwrap_or_default();
+            let (progress_text, offset) = (report.describe_progress(mode.is_dry_run()), self.offset);
+            CliError::Failed(format!(
+                "the import stopped at byte {offset}: {reason}. Until there: {progress_text}. Run it again, from the beginning or with \
+                 --from {offset}: {}",
+                rerun_note(matches!(mode, ImportMode::Restore { .. }))
+            ))
+        })?;
+        report.record_processed(self.entries, self.values);
+        report.merge_response(imported);
+        Ok(())
+    }
+}
+
+// `import --restore`: keys become what they were in an export, whatever was written since.
+
+/// Keys that are deleted at a time.
+const DELETE_BATCH_KEYS: usize = 1_000;
+
+/// Says first what it takes away, and asks, unless it was told not to.
+async fn restore(job: &ImportJob<'_>, arguments: &ExportImportArgs) -> Result<ImportReport, CliError> {
+    if arguments.dry_run || !arguments.yes {
+        let preview = restore_pass(job, arguments.delete_added, true).await?;
+        if arguments.dry_run {
+            return Ok(preview);
+        }
+        if let Some(prompt) = preview.describe_destructive_changes() {
+            output::confirm(false, true, &prompt)?;
+        }
+    }
+    restore_pass(job, arguments.delete_added, false).await
+}
+
+/// All of it once. Keys are deleted only once the export was read to its end.
+async fn restore_pass(
+    job: &ImportJob<'_>,
+    delete_added: bool,
+    dry_run: bool,
+) -> Result<ImportReport, CliError> {
+    // Some bytes a key. Of two with one token, which nobody will meet, the one that came since would stay.
+    let mut exported_tokens: HashSet<Token> = HashSet::new();
+    let record_key = |entry: &ExportEntry| {
+        if delete_added {
+            exported_tokens.insert(entry.key.token());
+        }
+        true
+    };
+    let mut report = job.send_entries(ImportMode::Restore { dry_run }, record_key).await?;
+    if delete_added {
+        let listing = Listing {
+            range: KeyRange::prefix(report.prefix.clone()),
+            show: Show::Keys,
+            ..Listing::default()
+        };
+        let rows = job.remote.client.list_stream(&listing).map_ok(|row| row.name().clone());
+        let added_keys = rows.try_filter(|key| ready(!exported_tokens.contains(&key.token())));
+        let mut added_keys = pin!(added_keys.try_chunks(DELETE_BATCH_KEYS));
+        while let Some(keys) = added_keys.next().await {
+            let keys = keys.map_err(|error| error.1)?;
+            report.deleted_added += keys.len() as u64;
+            if dry_run {
+                let change = |key: &Key| Changed { key: key.to_percent(), change: CHANGE_DELETED.to_owned() };
+                report.record_changes(keys.iter().map(change));
+            } else {
+                delete_keys(&job.remote.client, &keys).await?;
+            }
+        }
+    }
+    Ok(report)
+}
+
+/// Deletes keys, at most as many as a batch takes: all that the node holds of each.
+async fn delete_keys(client: &Client, keys: &[Key]) -> Result<(), CliError> {
+    let delete = |key: &Key| Operation::Delete { key: key.clone(), options: DeleteOptions::default() };
+    let operations: Vec<Operation> = keys.iter().map(delete).collect();
+    let outcomes = client.batch(&operations).await.map_err(explain_write)?;
+    match outcomes.into_iter().find_map(Result::err) {
+        Some(problem) => Err(explain_write(Error::Problem(Box::new(problem)))),
+        None => Ok(()),
+    }
+}
+
+// When an import asks a node again, and for how long.
+
+/// Waits between attempts: longer than a node takes to start, for most data.
+const RETRY_DELAYS_MS: [u64; 8] = [100, 300, 1_000, 2_000, 4_000, 7_000, 7_000, 7_000];
+
+/// What an import does about what has changed since the export.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ImportMode {
+    /// It leaves that alone, as far as these say.
+    Import(ImportOptions),
+    /// Keys become what they were.
+    Restore { dry_run: bool },
+}
+
+impl ImportMode {
+    fn is_dry_run(self) -> bool {
+        match self {
+            Self::Import(options) => options.dry_run,
+            Self::Restore { dry_run } => dry_run,
+        }
+    }
+
+    /// Whether a part may be sent again after this. One of a restore that was sent may be done: repeated, it would replace what
+    /// was written since.
+    fn can_retry(self, error: &Error) -> bool {
+        let is_idempotent = self.is_dry_run() || matches!(self, Self::Import(_));
+        is_retryable(error) || (is_idempotent && matches!(error, Error::Unreachable { .. }))
+    }
+}
+
+/// Fails where no node answers, also after some seconds in which one may start. To be asked before anything that waits longer:
+/// that is for a node that goes away meanwhile.
+pub(super) async fn wait_until_reachable(client: &Client) -> Result<(), CliError> {
+    for delay in [200, 400, 800, 1_600].map(Duration::from_millis) {
+        match client.healthy().await {
+            Err(Error::Unreachable { sent: false, .. }) => tokio::time::sleep(delay).await,
+            // What else may be wrong the first request says.
+            _ => return Ok(()),
+        }
+    }
+    match client.healthy().await {
+        Err(error @ Error::Unreachable { sent: false, .. }) => Err(explain_read(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Takes back a part of an export. Tried again for half a minute where the node does not answer, as far as that does no harm.
+async fn import_with_retry(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, CliError> {
+    for delay in RETRY_DELAYS_MS {
+        match send_chunk(client, chunk.clone(), mode).await {
+            Ok(imported) => return Ok(imported),
+            Err(error) if mode.can_retry(&error) => {
+                tokio::time::sleep(Duration::from_millis(delay)).await;
+            }
+            Err(error) => return Err(explain_write(error)),
+        }
+    }
+    send_chunk(client, chunk, mode).await.map_err(explain_write)
+}
+
+async fn send_chunk(client: &Client, chunk: Bytes, mode: ImportMode) -> Result<Imported, Error> {
+    match mode {
+        ImportMode::Import(options) => client.import(chunk, options).await,
+        ImportMode::Restore { dry_run } => client.restore(chunk, dry_run).await,
+    }
+}
+
+// What an import of an export came to, and how that is said.
+
+/// Refused entries that are shown one by one.
+const REFUSED_LISTED_MAX: usize = 1_000;
+
+/// The whole of `import FILE --json`.
+#[derive(Debug, Default, Serialize)]
+pub(crate) struct ImportReport {
+    /// Keys of the file that were looked at.
+    entries: u64,
+    /// Values that these have: as many as all that is said of values below.
+    total: u64,
+    #[serde(flatten)]
+    pub(crate) values: Imported,
+    /// How many entries were refused; the first thousand are named.
+    pub(crate) refused_entries: u64,
+    /// Keys that came since the export, and were deleted.
+    deleted_added: u64,
+    /// What all keys begin with that could have been looked at.
+    #[serde(skip)]
+    prefix: Vec<u8>,
+}
+
+impl ImportReport {
+    fn record_processed(&mut self, entries: u64, values: u64) {
+        self.entries += entries;
+        self.total += values;
+    }
+
+    /// Adds what a node has answered.
+    fn merge_response(&mut self, imported: Imported) {
+        let Imported {
+            brought,
+            brought_back,
+            there: already_present,
+            restored,
+            newer,
+            deleted,
+            expired,
+            refused,
+            changes,
+        } = imported;
+        let values = &mut self.values;
+        values.brought += brought;
+        values.brought_back += brought_back;
+        values.there += already_present;
+        values.restored += restored;
+        values.newer += newer;
+        values.deleted += deleted;
+        values.expired += expired;
+        self.record_changes(changes);
+        refused.into_iter().for_each(|refusal| self.record_refusal(refusal));
+    }
+
+    /// Names keys that would be written or deleted, as many as are named.
+    fn record_changes(&mut self, changes: impl IntoIterator<Item = Changed>) {
+        let capacity = DRY_RUN_CHANGES_MAX.saturating_sub(self.values.changes.len());
+        self.values.changes.extend(changes.into_iter().take(capacity));
+    }
+
+    fn record_refusal(&mut self, refused: Refused) {
+        self.refused_entries += 1;
+        if self.values.refused.len() < REFUSED_LISTED_MAX {
+            self.values.refused.push(refused);
+        }
+    }
+
+    fn written(&self) -> u64 {
+        self.values.brought + self.values.brought_back + self.values.restored
+    }
+
+    /// How far it is, in words.
+    fn describe_progress(&self, dry_run: bool) -> String {
+        let (values, keys) =
+            (pluralize(self.total, "value", "values"), pluralize(self.entries, "key", "keys"));
+        let (written, already_present) = (self.written(), self.values.there);
+        let verb = if dry_run { "to be written" } else { "written" };
+        format!("{values} of {keys} looked at, {written} {verb}, {already_present} there already")
+    }
+
+    /// What a restore takes away from others, in words; none where it only adds.
+    fn describe_destructive_changes(&self) -> Option<String> {
+        let Imported { restored, brought_back, .. } = self.values;
+        let parts = [
+            (restored, "writes", "over newer ones", "value", "values"),
+            (brought_back, "brings back", "whose keys were deleted since", "value", "values"),
+            (self.deleted_added, "deletes", "that came since", "key", "keys"),
+        ];
+        let describe = |&(count, verb, qualifier, singular, plural): &(u64, &str, &str, &str, &str)| {
+            (count > 0).then(|| format!("{verb} {} {qualifier}", pluralize(count, singular, plural)))
+        };
+        let parts: Vec<String> = parts.iter().filter_map(describe).collect();
+        (!parts.is_empty()).then(|| format!("this {} (--dry-run names them)", parts.join(", ")))
+    }
+
+    /// All of it in words. The counts of values add up to those looked at.
+    fn render(&self, dry_run: bool, screen: Screen) -> String {
+        let Imported { newer, deleted, expired, refused, .. } = &self.values;
+        let mut lines = vec![screen.paint(Colour::Green, &self.describe_progress(dry_run))];
+        let mut add_line = |count: u64, label: &str| {
+            if count > 0 {
+                lines.push(format!("{} {label}", pluralize(count, "value", "values")));
+            }
+        };
+        add_line(*newer, "left out: replaced by newer ones since; to write over these say --restore");
+        add_line(*deleted, "left out: deleted since; to bring such back say --bring-back");
+        add_line(*expired, "left out: expired");
+        let accounted = self.written() + self.values.there + newer + deleted + expired;
+        add_line(self.total.saturating_sub(accounted), "left out: refused");
+        if self.deleted_added > 0 {
+            let (verb, keys) = (if dry_run { "to be deleted" } else { "deleted" }, self.deleted_added);
+            lines.push(format!("{verb}: {} that came since the export", pluralize(keys, "key", "keys")));
+        }
+        lines.extend(refused.iter().map(|refusal| {
+            screen.paint(Colour::Red, &sanitize(&format!("refused: {}: {}", refusal.key, refusal.reason)))
+        }));
+        self.changes_table(screen) + &lines.join("\n") + "\n"
+    }
+
+    /// A table of the keys that would change; empty where none is named.
+    fn changes_table(&self, screen: Screen) -> String {
+        let changes = &self.values.changes;
+        if changes.is_empty() {
+            return String::new();
+        }
+        let describe_change = |change: &str| match change {
+            "brought" => "written: it is missing".to_owned(),
+            "brought_back" => "brought back: it was deleted since".to_owned(),
+            "restored" => "as it was: written over what is newer".to_owned(),
+            CHANGE_DELETED => "deleted: it came since".to_owned(),
+            other => sanitize(other),
+        };
+        let mut rows: Vec<_> = changes
+            .iter()
+            .map(|changed| (sanitize(&changed.key), describe_change(&changed.change)))
+            .collect();
+        rows.sort();
+        let rows =
+            rows.into_iter().map(|(key, change)| vec![TableCell::plain(key), TableCell::plain(change)]);
+        let table = screen.table(&["key", "becomes"], rows.collect());
+        let truncation_note =
+            if changes.len() < DRY_RUN_CHANGES_MAX { "" } else { "and maybe more: no others are named\n" };
+        format!("{table}{truncation_note}\n")
+    }
+}
+
+/// The change of a key that came since the export.
+const CHANGE_DELETED: &str = "deleted";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn does_not_retry_restore_that_was_sent() {
+        let connection_error =
+            |sent| Error::Unreachable { endpoint: "a".to_owned(), reason: "closed".to_owned(), sent };
+        let restore = |dry_run| ImportMode::Restore { dry_run };
+        assert!(!restore(false).can_retry(&connection_error(true)));
+        assert!(
+            restore(false).can_retry(&connection_error(false))
+                && restore(true).can_retry(&connection_error(true))
+        );
+        assert!(ImportMode::Import(ImportOptions::default()).can_retry(&connection_error(true)));
+    }
+
+    #[test]
+    fn report_accounts_for_every_value_and_suggests_flags() {
+        let refused = vec![Refused { key: "a%20b".into(), reason: "too long".into() }];
+        let mut report = ImportReport::default();
+        report.record_processed(12, 14);
+        report.merge_response(Imported { brought: 2, there: 7, deleted: 3, refused, ..Imported::default() });
+        insta::assert_snapshot!(report.render(false, Screen::PLAIN), @r"
+        14 values of 12 keys looked at, 2 written, 7 there already
+        3 values left out: deleted since; to bring such back say --bring-back
+        2 values left out: refused
+        refused: a%20b: too long
+        ");
+        assert_eq!(report.describe_destructive_changes(), None);
+    }
+
+    #[test]
+    fn dry_run_restore_lists_changed_keys() {
+        let change = |key: &str, change: &str| Changed { key: key.into(), change: change.into() };
+        let changes = vec![change("app/b", "restored"), change("app/a", "brought_back")];
+        let mut report = ImportReport { deleted_added: 1, ..ImportReport::default() };
+        report.record_processed(3, 3);
+        report.merge_response(Imported {
+            restored: 1,
+            brought_back: 1,
+            there: 1,
+            changes,
+            ..Imported::default()
+        });
+        report.record_changes([change("app/new", CHANGE_DELETED)]);
+        insta::assert_snapshot!(report.render(true, Screen::PLAIN), @r"
+        key      becomes
+        app/a    brought back: it was deleted since
+        app/b    as it was: written over what is newer
+        app/new  deleted: it came since
+
+        3 values of 3 keys looked at, 2 to be written, 1 there already
+        to be deleted: 1 key that came since the export
+        ");
+        insta::assert_snapshot!(report.describe_destructive_changes().unwrap(), @"this writes 1 value over newer ones, brings back 1 value whose keys were deleted since, deletes 1 key that came since (--dry-run names them)");
+    }
+}

@@ -1,0 +1,79 @@
+//! How many connections are kept, by how many files this process may have open: the store and the members come
+//! first, and a store that cannot open a file stops for good.
+
+use std::fs;
+
+use http_api::ServeOptions;
+
+use crate::settings::Settings;
+
+/// Files that are left to the store, to members and to everything else.
+const RESERVED_FILES: usize = 256;
+
+/// How much clients may open at once.
+pub struct ConnectionLimits {
+    /// Connections.
+    pub connections: usize,
+    /// Connections from one address.
+    pub connections_per_address: usize,
+    /// Watches, and reads that wait.
+    pub watches: usize,
+}
+
+/// What the settings say, within this process's limit of open files.
+pub fn from_settings(settings: &Settings) -> ConnectionLimits {
+    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    compute_limits(settings, parse_open_files_limit(&limits))
+}
+
+/// Half of the connections are left to requests that end, and a quarter to other addresses.
+fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionLimits {
+    let configured = settings.connections_max.unwrap_or(ServeOptions::default().connections_max);
+    let connections = file_limit.map_or(configured, |file_limit| cap_connections(file_limit, configured));
+    let half = (connections / 2).max(1);
+    ConnectionLimits {
+        connections,
+        connections_per_address: settings.connections_each_max.unwrap_or(connections - connections / 4),
+        watches: settings.watches_max.unwrap_or(half),
+    }
+}
+
+fn cap_connections(file_limit: usize, configured: usize) -> usize {
+    configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILES)).max(8))
+}
+
+/// The soft limit of open files, as Linux tells it.
+pub fn parse_open_files_limit(limits: &str) -> Option<usize> {
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    line.split_whitespace().next()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_soft_open_files_limit() {
+        let text = "Limit  Soft  Hard  Units\nMax processes  95 95 processes\nMax open files            1024                 524288               files\n";
+        assert_eq!(parse_open_files_limit(text), Some(1024));
+        assert_eq!(parse_open_files_limit("Max open files unlimited unlimited files"), None);
+        assert_eq!(parse_open_files_limit(""), None);
+    }
+
+    #[test]
+    fn reserves_file_descriptors_for_store() {
+        assert_eq!(cap_connections(1_024, 4_096), 512);
+        assert_eq!(cap_connections(300, 4_096), 44);
+        assert_eq!(cap_connections(64, 4_096), 8);
+        assert_eq!(cap_connections(1_000_000, 4_096), 4_096);
+        assert_eq!(cap_connections(1_024, 3), 3);
+    }
+
+    #[test]
+    fn derives_unset_limits_from_connection_limit() {
+        let settings = Settings { watches_max: Some(7), ..Settings::default() };
+        let ConnectionLimits { connections, connections_per_address, watches } =
+            compute_limits(&settings, Some(1_024));
+        assert_eq!((connections, connections_per_address, watches), (512, 384, 7));
+    }
+}

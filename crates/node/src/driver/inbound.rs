@@ -1,0 +1,131 @@
+//! What the transport brings, with its frames decoded. Other threads decode and unpack the large ones while the protocol's thread
+//! handles those in front of them. The order stays; heartbeats overtake, as they do in the inbox.
+
+use std::ops::RangeInclusive;
+
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::FuturesOrdered;
+use futures_util::{FutureExt, StreamExt};
+use gossip::wire::{self, Frame, WireError};
+use model::{NodeId, WriterId};
+use transport::{Inbox, TransportEvent};
+
+/// Frames for another thread. A smaller one is unpacked sooner than a thread wakes; a larger one is left to its session.
+const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
+/// Arrivals that are out of the inbox and not handled yet. Unpacked, a frame takes more memory than the inbox has counted for it.
+const READ_AHEAD_MAX: usize = 3;
+
+/// One thing that has come.
+#[derive(Debug)]
+pub enum InboundMessage {
+    /// A frame, or why its bytes are none.
+    Frame { peer: NodeId, incarnation: WriterId, frame: Result<Frame, WireError> },
+    /// Anything but a frame.
+    Other(TransportEvent),
+}
+
+/// An inbox, and what was taken out of it ahead of time.
+pub struct InboundDecoder {
+    inbox: Inbox,
+    read_ahead: FuturesOrdered<BoxFuture<'static, Result<InboundMessage, String>>>,
+}
+
+impl InboundDecoder {
+    pub fn new(inbox: Inbox) -> Self {
+        Self { inbox, read_ahead: FuturesOrdered::new() }
+    }
+
+    /// The next one. May be dropped at any time: nothing is lost.
+    ///
+    /// # Errors
+    /// The transport has ended, or a thread has panicked: the node must not go on.
+    pub async fn next(&mut self) -> Result<InboundMessage, String> {
+        loop {
+            let incoming = tokio::select! {
+                Some(message) = self.read_ahead.next() => return message,
+                incoming = self.inbox.recv(), if self.read_ahead.len() < READ_AHEAD_MAX => incoming,
+            };
+            let incoming = incoming.ok_or("the transport ended")?;
+            if matches!(&incoming, TransportEvent::Frame { bytes, .. } if OFFLOADED_FRAME_BYTES.contains(&bytes.len()))
+            {
+                let decoding = tokio::task::spawn_blocking(|| InboundMessage::decode(incoming));
+                self.read_ahead
+                    .push_back(decoding.map(|result| result.map_err(|error| error.to_string())).boxed());
+            } else if self.read_ahead.is_empty() || matches!(incoming, TransportEvent::Datagram { .. }) {
+                return Ok(InboundMessage::decode(incoming));
+            } else {
+                self.read_ahead.push_back(ready(Ok(InboundMessage::decode(incoming))).boxed());
+            }
+        }
+    }
+
+    /// For a member that ends. What was taken ahead was meant for it, and ends with it.
+    pub fn into_inbox(self) -> Inbox {
+        self.inbox
+    }
+}
+
+impl InboundMessage {
+    fn decode(incoming: TransportEvent) -> InboundMessage {
+        match incoming {
+            TransportEvent::Frame { peer, incarnation, bytes } => InboundMessage::Frame {
+                peer,
+                incarnation,
+                frame: wire::decode(&bytes).map(Frame::into_unpacked),
+            },
+            other => InboundMessage::Other(other),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use gossip::session::{SessionFrame, SessionId};
+    use model::ClusterId;
+    use transport::{Contact, DurabilityGate, Identity, Limits, OutFrame, Transport};
+
+    use super::*;
+
+    async fn start_transport(number: u64) -> (Transport, Inbox) {
+        let (any_port, gate) =
+            ("127.0.0.1:0".parse().unwrap(), DurabilityGate::new(|_| ready(Ok::<_, String>(()))));
+        let (transport, inbox) = Transport::start(any_port, Limits::default(), gate, None).await.unwrap();
+        let address = transport.local_address().to_string();
+        let contact = Contact { gossip: address.clone(), http: address, stamp: 1 };
+        let (cluster, node, incarnation) = (ClusterId([1; 16]), NodeId(number), WriterId(number));
+        transport
+            .set_identity(Identity { cluster, node, incarnation, name: format!("n{number}"), contact })
+            .unwrap();
+        (transport, inbox)
+    }
+
+    #[tokio::test]
+    async fn keeps_frame_order_when_next_is_cancelled() {
+        let ((sender, _inbox), (receiver, inbox)) = (start_transport(1).await, start_transport(2).await);
+        sender.set_contact(NodeId(2), &receiver.local_address().to_string());
+        for number in 0..200 {
+            let bytes: bytes::Bytes = vec![7; [200_000, 1, 40_000, 1, 300_000][number as usize % 5]].into();
+            let (id, body) = (SessionId { initiator: NodeId(1), number }, SessionFrame::Data(bytes.into()));
+            let bytes = wire::encode(&Frame::Session { id, body }).unwrap();
+            sender
+                .try_send(NodeId(2), OutFrame { bytes, after: storage::Seq(0), best_effort: false })
+                .unwrap();
+        }
+        let (mut decoder, mut numbers) = (InboundDecoder::new(inbox), Vec::new());
+        let receive_all = async {
+            while numbers.len() < 200 {
+                match decoder.next().now_or_never().transpose().unwrap() {
+                    Some(InboundMessage::Frame { frame: Ok(Frame::Session { id, .. }), .. }) => {
+                        numbers.push(id.number)
+                    }
+                    _ => tokio::task::yield_now().await,
+                }
+                assert!(decoder.read_ahead.len() <= READ_AHEAD_MAX);
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), receive_all).await.unwrap();
+        assert!(numbers.into_iter().eq(0..200));
+    }
+}

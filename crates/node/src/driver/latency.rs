@@ -1,0 +1,163 @@
+//! How long clients' requests take, in windows: what the governor of repair goes by.
+//!
+//! A request costs two looks at the clock and one addition to a counter that no lock guards. Buckets are
+//! log-linear, as in HdrHistogram (Tene): each power of two of microseconds is cut into 16, so that a percentile is
+//! right to 1/16.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use gossip::governor::ForegroundLoad;
+
+/// Every so often a window ends.
+pub const LATENCY_WINDOW: Duration = Duration::from_millis(250);
+
+/// A power of two is cut into this many buckets, as a power of two.
+const SUB_BUCKET_BITS: u32 = 4;
+/// Requests that take longer count as this long: about a minute.
+const MICROS_MAX: u64 = (1 << 26) - 1;
+const BUCKETS: usize = bucket_index(MICROS_MAX) + 1;
+
+/// The requests of the window that runs.
+#[derive(Debug)]
+pub struct LatencyTracker {
+    buckets: [AtomicU64; BUCKETS],
+    /// In windows that have ended.
+    total: AtomicU64,
+}
+
+/// A request under way; ends when dropped.
+#[derive(Debug)]
+pub struct RequestTimer<'a> {
+    tracker: &'a LatencyTracker,
+    started_at: Instant,
+}
+
+impl Default for LatencyTracker {
+    fn default() -> Self {
+        Self { buckets: [const { AtomicU64::new(0) }; BUCKETS], total: AtomicU64::new(0) }
+    }
+}
+
+impl LatencyTracker {
+    /// A request begins.
+    pub fn start_timer(&self) -> RequestTimer<'_> {
+        RequestTimer { tracker: self, started_at: Instant::now() }
+    }
+
+    fn record(&self, latency: Duration) {
+        let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).min(MICROS_MAX);
+        if let Some(count) = self.buckets.get(bucket_index(micros)) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// How many have ended since the start, but for those of the window that runs.
+    pub fn total_requests(&self) -> u64 {
+        self.total.load(Ordering::Relaxed)
+    }
+
+    /// Ends the window and begins the next.
+    pub fn finish_window(&self) -> ForegroundLoad {
+        let counts: Vec<u64> = self
+            .buckets
+            .iter()
+            .map(
+                |count| if count.load(Ordering::Relaxed) == 0 { 0 } else { count.swap(0, Ordering::Relaxed) },
+            )
+            .collect();
+        let requests: u64 = counts.iter().sum();
+        self.total.fetch_add(requests, Ordering::Relaxed);
+        let tail_size = requests / 100;
+        let mut cumulative = 0;
+        let index = counts.iter().rposition(|count| {
+            cumulative += count;
+            cumulative > tail_size
+        });
+        ForegroundLoad { requests, p99_us: index.map_or(0, bucket_upper_bound) }
+    }
+}
+
+impl Drop for RequestTimer<'_> {
+    fn drop(&mut self) {
+        self.tracker.record(self.started_at.elapsed());
+    }
+}
+
+/// The bucket of a time in microseconds.
+const fn bucket_index(micros: u64) -> usize {
+    let power = micros.checked_ilog2();
+    match power {
+        Some(power) if power > SUB_BUCKET_BITS => {
+            let shift = power - SUB_BUCKET_BITS;
+            ((shift as usize) << SUB_BUCKET_BITS) + (micros >> shift) as usize
+        }
+        _ => micros as usize,
+    }
+}
+
+/// The greatest time in microseconds of a bucket.
+fn bucket_upper_bound(bucket: usize) -> u64 {
+    let shift = (bucket >> SUB_BUCKET_BITS).saturating_sub(1);
+    let mantissa = (bucket - (shift << SUB_BUCKET_BITS)) as u64;
+    ((mantissa + 1) << shift) - 1
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const US: Duration = Duration::from_micros(1);
+
+    #[test]
+    fn buckets_are_contiguous_and_bound_their_values() {
+        for micros in
+            (0..4_096).chain((12..26).flat_map(|power| [(1 << power) - 1, 1 << power, (1 << power) + 77]))
+        {
+            let index = bucket_index(micros);
+            assert!(bucket_upper_bound(index) >= micros, "{micros}");
+            assert!(
+                bucket_upper_bound(index) - micros <= micros / 16,
+                "{micros} shows as {}",
+                bucket_upper_bound(index)
+            );
+            assert!(index == 0 || bucket_upper_bound(index - 1) < micros, "{micros}");
+        }
+        assert_eq!(bucket_upper_bound(BUCKETS - 1), MICROS_MAX);
+    }
+
+    #[test]
+    fn window_covers_requests_finished_in_it() {
+        let tracker = LatencyTracker::default();
+        assert_eq!(tracker.finish_window(), ForegroundLoad::default());
+        for n in 1..=1_000 {
+            tracker.record(n * 10 * US);
+        }
+        let window = tracker.finish_window();
+        assert_eq!(window.requests, 1_000);
+        assert!((9_900..=10_600).contains(&window.p99_us), "{window:?}");
+        assert_eq!(tracker.finish_window(), ForegroundLoad::default());
+        tracker.record(3_600_000_000 * US);
+        assert_eq!(tracker.finish_window(), ForegroundLoad { requests: 1, p99_us: MICROS_MAX });
+    }
+
+    #[test]
+    fn p99_ignores_one_outlier_in_101() {
+        let tracker = LatencyTracker::default();
+        (0..100).for_each(|_| tracker.record(10 * US));
+        tracker.record(1_000_000 * US);
+        assert_eq!(tracker.finish_window().p99_us, 10);
+        (0..98).for_each(|_| tracker.record(10 * US));
+        (0..2).for_each(|_| tracker.record(1_000 * US));
+        assert!(tracker.finish_window().p99_us >= 1_000);
+    }
+
+    #[test]
+    fn counts_request_when_timer_is_dropped() {
+        let tracker = LatencyTracker::default();
+        let timer = tracker.start_timer();
+        assert_eq!(tracker.finish_window().requests, 0);
+        drop(timer);
+        assert_eq!(tracker.finish_window().requests, 1);
+    }
+}

@@ -1,0 +1,143 @@
+//! Files that may change while the node runs: secrets, and certificates, which are renewed every few weeks.
+//!
+//! They are looked at every second, without a signal: SIGHUP is also what a closed terminal sends. And a file that is read while
+//! `cat old new > secret` writes it would, for a moment, have only one of the two secrets.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+/// How often the files are looked at. What they say counts once it was the same twice, so that nothing is taken which is still being
+/// written, nor a certificate with the key of another one.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// So often files are looked at that change all the time, before a start gives up.
+const LOAD_ATTEMPTS_MAX: usize = 10;
+
+/// Reads for the first time, and makes something of it. Files that are just being replaced do not fit together for a moment: so
+/// what cannot be used is looked at again, and refused once it was the same twice.
+///
+/// # Errors
+/// Why it cannot be used.
+pub async fn load<F: PartialEq, T>(
+    read: impl Fn() -> Result<F, String>,
+    parse: impl Fn(&F) -> Result<T, String>,
+) -> Result<(F, T), String> {
+    let (mut previous, mut attempts) = (None, 0);
+    loop {
+        attempts += 1;
+        let contents = read();
+        let error = match contents.as_ref().map_err(Clone::clone).and_then(&parse) {
+            Ok(parsed) => return contents.map(|contents| (contents, parsed)),
+            Err(error) => error,
+        };
+        if previous.as_ref() == Some(&contents) || attempts == LOAD_ATTEMPTS_MAX {
+            return Err(error);
+        }
+        previous = Some(contents);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Reads again and again, for ever, and hands on what has changed. What cannot be read or taken changes nothing, and is told once,
+/// with what holds `instead`; it is tried on, for a certificate may only be good later.
+pub async fn poll_for_changes<T: PartialEq>(
+    mut current: T,
+    read: impl Fn() -> Result<T, String>,
+    mut apply: impl FnMut(&T) -> Result<(), String>,
+    fallback_note: &str,
+) {
+    let (mut previous, mut rejected) = (None, None);
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let contents = read();
+        if previous.as_ref() != Some(&contents) {
+            previous = Some(contents);
+            continue;
+        }
+        let error = match &contents {
+            Ok(unchanged) if *unchanged == current => None,
+            Ok(changed) => apply(changed).err(),
+            Err(error) => Some(error.clone()),
+        };
+        match error {
+            Some(error) if rejected.as_ref() != Some(&contents) => {
+                tracing::error!("{error}; {fallback_note}");
+                rejected = Some(contents);
+            }
+            Some(_) => {}
+            None => {
+                rejected = None;
+                current = contents.unwrap_or(current);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn load_retries_while_files_are_being_replaced() {
+        let parse_pair =
+            |pair: &(i32, i32)| (pair.0 == pair.1).then_some(pair.0).ok_or_else(|| "no pair".to_owned());
+        let attempts = Cell::new(0);
+        let read = |results: &'static [Result<(i32, i32), &'static str>]| {
+            attempts.set(0);
+            let next = || {
+                attempts.set(attempts.get() + 1);
+                results[(attempts.get() - 1) % results.len()].map_err(str::to_owned)
+            };
+            load(next, parse_pair)
+        };
+        assert_eq!(read(&[Ok((1, 1))]).await, Ok(((1, 1), 1)));
+        assert_eq!(read(&[Err("not there"), Ok((2, 1)), Ok((2, 2))]).await, Ok(((2, 2), 2)));
+        assert_eq!((read(&[Ok((2, 1))]).await, attempts.get()), (Err("no pair".to_owned()), 2));
+        assert_eq!(
+            (read(&[Err("a"), Err("b")]).await, attempts.get()),
+            (Err("b".to_owned()), LOAD_ATTEMPTS_MAX)
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn applies_stable_changes_and_retries_rejected_ones() {
+        let contents = RefCell::new(Ok(1));
+        let (applied, is_valid) = (RefCell::new(Vec::new()), Cell::new(true));
+        let apply = |value: &i32| {
+            let accepted = is_valid.get();
+            if accepted {
+                applied.borrow_mut().push(*value);
+            }
+            accepted.then_some(()).ok_or_else(|| "not yet".to_owned())
+        };
+        let steps = async {
+            let set_and_wait = async |next: Result<i32, String>| {
+                *contents.borrow_mut() = next;
+                sleep(3 * POLL_INTERVAL).await;
+            };
+            set_and_wait(Ok(1)).await;
+            assert_eq!(*applied.borrow(), [0; 0], "it was in use already");
+            set_and_wait(Ok(2)).await;
+            set_and_wait(Err("gone".into())).await;
+            set_and_wait(Ok(2)).await;
+            assert_eq!(*applied.borrow(), [2]);
+            for partial in [3, 4, 5, 6, 7] {
+                *contents.borrow_mut() = Ok(partial);
+                sleep(POLL_INTERVAL.mul_f64(0.9)).await;
+            }
+            is_valid.set(false);
+            set_and_wait(Ok(8)).await;
+            assert_eq!(*applied.borrow(), [2], "nothing of what was being written");
+            is_valid.set(true);
+            set_and_wait(Ok(8)).await;
+            assert_eq!(*applied.borrow(), [2, 8]);
+        };
+        tokio::select! {
+            () = poll_for_changes(1, || contents.borrow().clone(), apply, "the one before holds") => {}
+            () = steps => {}
+        }
+    }
+}

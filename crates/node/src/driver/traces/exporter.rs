@@ -1,0 +1,449 @@
+//! Sending spans: some at a time, by OTLP over HTTP, on a task of its own. A collector that does not take them costs the node
+//! nothing but those spans.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use client::http::{Http, HttpError};
+use client::with_causes;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
+use hyper::http::uri::InvalidUri;
+use hyper::{HeaderMap, Method, Request, Uri};
+use percent_encoding::percent_decode_str;
+use tokio::sync::mpsc::{self, Receiver};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::response::{self, RejectedSpans};
+use super::{Span, SpanCounters, Tracer};
+use crate::exit::FatalError;
+use crate::settings::Settings;
+
+/// Spans that may wait to be sent, of some 500 bytes each.
+const QUEUE_CAPACITY: usize = 8_192;
+/// Spans that are sent together, and how long the first of them may wait for others.
+const BATCH_SPANS_MAX: usize = 512;
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+/// How long a collector may take, tried again included.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same once the node stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before spans are sent again. It doubles, and is randomised so that nodes do not retry together.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+/// The longest response that is read.
+const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+
+/// The path of traces behind a collector's endpoint (OTLP specification, "OTLP/HTTP Request").
+const TRACES_PATH: &str = "/v1/traces";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// The task that sends.
+pub struct ExporterHandle {
+    task: JoinHandle<()>,
+    stop: CancellationToken,
+}
+
+/// Sends what there is, if that does not take long, and ends.
+pub async fn shutdown_exporter(exporter: Option<ExporterHandle>) {
+    if let Some(ExporterHandle { task, stop }) = exporter {
+        stop.cancel();
+        let _ = timeout(SHUTDOWN_TIMEOUT, task).await;
+    }
+}
+
+/// Begins to send spans to the collector that the settings name; `None` where they name none.
+///
+/// # Errors
+/// It cannot be sent to.
+pub fn start_exporter(
+    settings: &Settings,
+    name: &str,
+) -> Result<Option<(Arc<Tracer>, ExporterHandle)>, FatalError> {
+    let Some(endpoint) = &settings.otlp_endpoint else { return Ok(None) };
+    let endpoint =
+        if endpoint.ends_with(TRACES_PATH) { endpoint.clone() } else { format!("{endpoint}{TRACES_PATH}") };
+    let invalid_endpoint =
+        |reason: &dyn Display| FatalError::InvalidSettings(format!("otlp_endpoint cannot be used: {reason}"));
+    let collector: Uri = endpoint.parse().map_err(|error: InvalidUri| invalid_endpoint(&error))?;
+    let http = Http::outside(&collector, EXPORT_TIMEOUT).map_err(|error| invalid_endpoint(&error))?;
+
+    let (queue, spans) = mpsc::channel(QUEUE_CAPACITY);
+    let (counters, stop) = (Arc::<SpanCounters>::default(), CancellationToken::new());
+    let exporter = SpanExporter {
+        http,
+        collector,
+        headers: request_headers(),
+        encoder: OtlpEncoder::new(&resource_attributes(name), VERSION),
+        spans,
+        batch: Vec::new(),
+        counters: Arc::clone(&counters),
+        is_failing: false,
+        not_before: Instant::now(),
+    };
+    let task = tokio::spawn(exporter.run(stop.clone()));
+    let tracer = Tracer { sample_ratio: u64::from(settings.trace_ratio), queue, counters };
+    Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
+}
+
+/// What every request carries, `OTEL_EXPORTER_OTLP_HEADERS` included. That may be a secret.
+fn request_headers() -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
+    headers.insert(USER_AGENT, HeaderValue::from_static(concat!("mangrove/", env!("CARGO_PKG_VERSION"))));
+    let variables = ["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
+    for (name, value) in parse_pairs(&variables.into_iter().find_map(non_empty_env_var).unwrap_or_default()) {
+        let value: Vec<u8> = percent_decode_str(value).collect();
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(&value)) {
+            headers.insert(name, value);
+        }
+    }
+    headers
+}
+
+/// The node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and `OTEL_SERVICE_NAME` overrides both.
+fn resource_attributes(name: &str) -> Vec<Attribute> {
+    let defaults = [
+        ("service.instance.id", name),
+        ("service.name", "mangrove"),
+        ("service.version", VERSION),
+        ("telemetry.sdk.language", "rust"),
+        ("telemetry.sdk.name", "mangrove"),
+        ("telemetry.sdk.version", VERSION),
+    ];
+    let mut attributes = BTreeMap::from(defaults.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let overrides = non_empty_env_var("OTEL_RESOURCE_ATTRIBUTES").unwrap_or_default();
+    attributes.extend(parse_pairs(&overrides).map(|(name, value)| (decode(name), decode(value))));
+    attributes
+        .extend(non_empty_env_var("OTEL_SERVICE_NAME").map(|service| ("service.name".to_owned(), service)));
+    attributes.into_iter().map(|(name, value)| (name.into(), AttributeValue::Text(value.into()))).collect()
+}
+
+fn non_empty_env_var(variable: &str) -> Option<String> {
+    std::env::var(variable).ok().filter(|value| !value.is_empty())
+}
+
+/// `name=value` with commas between.
+fn parse_pairs(list: &str) -> impl Iterator<Item = (&str, &str)> {
+    let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
+    pairs.map(|(name, value)| (name.trim(), value.trim()))
+}
+
+/// Why the collector did not take spans, and whether it may in a moment.
+struct ExportError {
+    reason: String,
+    is_retryable: bool,
+}
+
+struct SpanExporter {
+    http: Http,
+    collector: Uri,
+    headers: HeaderMap,
+    encoder: OtlpEncoder,
+    spans: Receiver<Span>,
+    /// What is sent next.
+    batch: Vec<Span>,
+    counters: Arc<SpanCounters>,
+    /// Whether the collector took none the last time.
+    is_failing: bool,
+    /// The collector has asked, by `Retry-After`, not to be sent anything before this time.
+    not_before: Instant,
+}
+
+impl SpanExporter {
+    async fn run(mut self, stop: CancellationToken) {
+        while stop.run_until_cancelled(self.fill_batch()).await.is_some() && !self.batch.is_empty() {
+            self.export_batch().await;
+        }
+        self.spans.close();
+        while self.not_before <= Instant::now() && (self.receive().await || !self.batch.is_empty()) {
+            self.export_batch().await;
+        }
+    }
+
+    /// Waits for spans until there are some. Says whether any came: else there will be none.
+    async fn receive(&mut self) -> bool {
+        let capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
+        self.spans.recv_many(&mut self.batch, capacity).await > 0
+    }
+
+    /// Waits for a span, and a little for others. What it has gathered stays if this is dropped.
+    async fn fill_batch(&mut self) {
+        sleep_until(self.not_before).await;
+        if self.receive().await {
+            let _ = timeout(BATCH_DELAY, async { while self.receive().await {} }).await;
+        }
+    }
+
+    async fn export_batch(&mut self) {
+        let spans = std::mem::take(&mut self.batch);
+        let count = spans.len() as u64;
+        let request = self.encoder.encode_request(&spans);
+        let rejected = self
+            .post_with_retries(request)
+            .await
+            .unwrap_or_else(|reason| Some(RejectedSpans { spans: count, reason }));
+        let lost = rejected.as_ref().map_or(0, |rejected| rejected.spans.min(count));
+        self.counters.sent.fetch_add(count - lost, Ordering::Relaxed);
+        self.counters.lost.fetch_add(lost, Ordering::Relaxed);
+        let endpoint = &self.collector;
+        match (rejected, self.is_failing) {
+            (Some(RejectedSpans { reason, .. }), false) => {
+                tracing::warn!(%endpoint, why = %reason, "traces are lost: the collector does not take them");
+            }
+            (None, true) => tracing::info!(%endpoint, "the collector takes traces again"),
+            _ => return,
+        }
+        self.is_failing = !self.is_failing;
+    }
+
+    /// Tried again where the collector may take them in a moment. Spans that it has rejected one by one are not sent again.
+    async fn post_with_retries(&mut self, body: Vec<u8>) -> Result<Option<RejectedSpans>, String> {
+        let (body, deadline) = (Bytes::from(body), Instant::now() + EXPORT_TIMEOUT);
+        let mut backoff = INITIAL_BACKOFF;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            let outcome = self.post_once(body.clone(), remaining).await;
+            let requested = self.not_before.saturating_duration_since(Instant::now());
+            let delay = backoff.mul_f64(rand::random_range(0.5..1.5)).max(requested);
+            match outcome {
+                Err(ExportError { is_retryable: true, .. }) if Instant::now() + delay < deadline => {
+                    sleep(delay).await
+                }
+                outcome => return outcome.map_err(|error| error.reason),
+            }
+            backoff *= 2;
+        }
+    }
+
+    async fn post_once(
+        &mut self,
+        payload: Bytes,
+        time_limit: Duration,
+    ) -> Result<Option<RejectedSpans>, ExportError> {
+        let to_export_error =
+            |error: HttpError| ExportError { reason: with_causes(&error), is_retryable: true };
+        let mut request = Request::new(payload);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.collector.clone();
+        *request.headers_mut() = self.headers.clone();
+        let mut reply = self.http.send(request, time_limit).await.map_err(to_export_error)?;
+        let status = reply.status;
+        if !status.is_success() {
+            let is_retryable = matches!(status.as_u16(), 429 | 502 | 503 | 504);
+            let mut reason = format!("it answers {status}");
+            if let Some(retry_after) =
+                response::parse_retry_after(&reply.headers, jiff::Timestamp::now()).filter(|_| is_retryable)
+            {
+                self.not_before = Instant::now() + retry_after;
+                reason += &format!(", and asks for a pause of {} s", retry_after.as_secs());
+            }
+            return Err(ExportError { reason, is_retryable });
+        }
+        // The spans were accepted. If the body breaks off, sending them again would only duplicate them.
+        let mut body = Vec::new();
+        while body.len() < RESPONSE_BYTES_MAX
+            && let Ok(Some(chunk)) = reply.chunk().await
+        {
+            body.extend_from_slice(&chunk);
+        }
+        Ok(response::parse_rejected_spans(&body))
+    }
+}
+
+// Spans as collectors take them: the few messages of OTLP (`trace.proto`, `common.proto`) that have something to say here, in
+// protocol buffers.
+
+/// What a span is to whoever asked for it, by the number of its kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpanKind {
+    Server = 2,
+    Client = 3,
+}
+
+/// Something that is told of a span or of the node, under its name.
+pub type Attribute = (Cow<'static, str>, AttributeValue);
+
+/// What an attribute says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AttributeValue {
+    Text(Cow<'static, str>),
+    Number(u64),
+}
+
+/// An attribute with a text.
+pub fn text_attribute(name: &'static str, text_attribute: impl Into<Cow<'static, str>>) -> Attribute {
+    (name.into(), AttributeValue::Text(text_attribute.into()))
+}
+
+/// An attribute with a number.
+pub fn number_attribute(name: &'static str, number_attribute: u64) -> Attribute {
+    (name.into(), AttributeValue::Number(number_attribute))
+}
+
+/// Whose spans they are: what every request begins with.
+pub struct OtlpEncoder {
+    resource: ProtoMessage,
+    scope: ProtoMessage,
+}
+
+impl OtlpEncoder {
+    /// A node of which this is known.
+    pub fn new(resource_attributes: &[Attribute], version: &str) -> Self {
+        let resource = resource_attributes
+            .iter()
+            .fold(ProtoMessage::default(), |encoded, item| encoded.message(1, encode_attribute(item)));
+        Self { resource, scope: ProtoMessage::default().bytes(1, b"mangrove").bytes(2, version.as_bytes()) }
+    }
+
+    /// A request with these spans.
+    pub fn encode_request(&self, spans: &[Span]) -> Vec<u8> {
+        let scope_spans = ProtoMessage::default().bytes(1, &self.scope.0);
+        let scope_spans =
+            spans.iter().fold(scope_spans, |encoded, item| encoded.message(2, encode_span(item)));
+        let resource_spans = ProtoMessage::default().bytes(1, &self.resource.0).message(2, scope_spans);
+        ProtoMessage::default().message(1, resource_spans).0
+    }
+}
+
+/// `SpanFlags`: it is recorded, and whether its parent is elsewhere is known; then, that it is.
+const FLAGS_SAMPLED: u32 = 0x101;
+const FLAG_REMOTE_PARENT: u32 = 0x200;
+/// `STATUS_CODE_ERROR`.
+const STATUS_CODE_ERROR: u64 = 2;
+
+fn encode_span(encode_span: &Span) -> ProtoMessage {
+    let message = ProtoMessage::default()
+        .bytes(1, &encode_span.id.trace.get().to_be_bytes())
+        .bytes(2, &encode_span.id.span.get().to_be_bytes());
+    let message = match encode_span.parent {
+        Some(parent) => message.bytes(4, &parent.span.get().to_be_bytes()),
+        None => message,
+    };
+    let message = message
+        .bytes(5, encode_span.name.as_bytes())
+        .number(6, encode_span.kind as u64)
+        .fixed64(7, unix_nanos(encode_span.start_time))
+        .fixed64(8, unix_nanos(encode_span.start_time + encode_span.duration));
+    let message = encode_span
+        .attributes
+        .iter()
+        .fold(message, |encoded, item| encoded.message(9, encode_attribute(item)));
+    let message = match &encode_span.error {
+        Some(reason) => message
+            .message(15, ProtoMessage::default().bytes(2, reason.as_bytes()).number(3, STATUS_CODE_ERROR)),
+        None => message,
+    };
+    message.fixed32(
+        16,
+        if encode_span.parent.is_some() { FLAGS_SAMPLED | FLAG_REMOTE_PARENT } else { FLAGS_SAMPLED },
+    )
+}
+
+fn encode_attribute((name, value): &Attribute) -> ProtoMessage {
+    let value = match value {
+        AttributeValue::Text(text) => ProtoMessage::default().bytes(1, text.as_bytes()),
+        // It has a sign there.
+        AttributeValue::Number(number) => ProtoMessage::default().number(3, (*number).min(i64::MAX as u64)),
+    };
+    ProtoMessage::default().bytes(1, name.as_bytes()).message(2, value)
+}
+
+fn unix_nanos(timestamp: SystemTime) -> u64 {
+    let since_epoch = timestamp.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// A message while it is written: each field is its number, how it is written, and its value.
+#[derive(Default)]
+struct ProtoMessage(Vec<u8>);
+
+impl ProtoMessage {
+    fn varint(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.0.push((number as u8) | 0x80);
+            number >>= 7;
+        }
+        self.0.push(number as u8);
+    }
+
+    fn number(mut self, field: u64, number: u64) -> Self {
+        self.varint(field << 3);
+        self.varint(number);
+        self
+    }
+
+    fn fixed64(mut self, field: u64, number: u64) -> Self {
+        self.varint((field << 3) | 1);
+        self.0.extend(number.to_le_bytes());
+        self
+    }
+
+    fn bytes(mut self, field: u64, bytes: &[u8]) -> Self {
+        self.varint((field << 3) | 2);
+        self.varint(bytes.len() as u64);
+        self.0.extend(bytes);
+        self
+    }
+
+    fn message(self, field: u64, message: ProtoMessage) -> Self {
+        self.bytes(field, &message.0)
+    }
+
+    fn fixed32(mut self, field: u64, number: u32) -> Self {
+        self.varint((field << 3) | 5);
+        self.0.extend(number.to_le_bytes());
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::{NonZeroU64, NonZeroU128};
+    use std::time::Duration;
+
+    use model::SpanRef;
+
+    use super::*;
+
+    /// These bytes were written by a library that is made from the definitions of OTLP.
+    #[test]
+    fn encodes_request_like_reference_implementation() {
+        let id = SpanRef {
+            trace: NonZeroU128::new(0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c).unwrap(),
+            span: NonZeroU64::new(0xb7ad_6b71_6920_3331).unwrap(),
+        };
+        let span = |parent, error| Span {
+            name: "GET /v1/kv/{key}".into(),
+            kind: SpanKind::Server,
+            id,
+            parent,
+            start_time: UNIX_EPOCH + Duration::from_millis(1_700_000_000_123),
+            duration: Duration::from_micros(2_500),
+            attributes: vec![
+                text_attribute("http.route", "/"),
+                number_attribute("http.response.status_code", 500),
+            ],
+            error,
+        };
+        let encoder = OtlpEncoder::new(&[text_attribute("service.name", "mangrove")], "1.2.3");
+        let request = encoder.encode_request(&[span(None, None), span(Some(id), Some("gone".to_owned()))]);
+        assert_eq!(model::hex::hex(&request), EXPECTED_HEX.concat());
+    }
+
+    const EXPECTED_HEX: [&str; 7] = [
+        "0ac7020a1c0a1a0a0c736572766963652e6e616d65120a0a086d616e67726f766512a6020a110a086d616e67726f76651205",
+        "312e322e33127d0a100af7651916cd43dd8448eb211c80319c1208b7ad6b71692033312a10474554202f76312f6b762f7b6b",
+        "65797d300239c0d47e3dfe9c97174160faa43dfe9c97174a110a0a687474702e726f75746512030a012f4a200a1968747470",
+        "2e726573706f6e73652e7374617475735f636f6465120318f4038501010100001291010a100af7651916cd43dd8448eb211c",
+        "80319c1208b7ad6b71692033312208b7ad6b71692033312a10474554202f76312f6b762f7b6b65797d300239c0d47e3dfe9c",
+        "97174160faa43dfe9c97174a110a0a687474702e726f75746512030a012f4a200a19687474702e726573706f6e73652e7374",
+        "617475735f636f6465120318f4037a081204676f6e651802850101030000",
+    ];
+}

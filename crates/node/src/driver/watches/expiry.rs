@@ -1,0 +1,52 @@
+//! What expires by this node's clock is told when it does: no read shows it from then on.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use model::Hlc;
+use tokio::sync::mpsc::{Receiver, channel};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::driver::state::ActiveMember;
+
+/// Where one value after the other expires, several are told at a time.
+const NOTIFY_INTERVAL: Duration = Duration::from_millis(250);
+/// As long as something is to expire the clock is looked at so often: it may be set.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Follows what expires in a member's store, until the node stops or the store is no more.
+pub fn spawn_notifier(member: &Arc<ActiveMember>, draining: CancellationToken) {
+    let (wake_tx, wake_rx) = channel(1);
+    // The store has the only sender.
+    member.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
+    let member = Arc::downgrade(member);
+    tokio::spawn(draining.run_until_cancelled_owned(async move { run(&member, wake_rx).await }));
+}
+
+async fn run(member: &Weak<ActiveMember>, mut wake_rx: Receiver<()>) {
+    loop {
+        let Some(active) = member.upgrade() else { return };
+        let notify_expired =
+            move || active.store.log_expired_keys(Hlc::new(active.expiry_time().now_ms, u16::MAX));
+        // Who has stopped tells nobody anything.
+        let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(notify_expired).await else { return };
+        sleep(NOTIFY_INTERVAL).await;
+        let wait_for_expiry = async {
+            match next_expiry {
+                Some(expires_at) => {
+                    let Some(now_ms) = member.upgrade().map(|active| active.expiry_time().now_ms) else {
+                        return;
+                    };
+                    let remaining = Duration::from_millis(expires_at.millis().saturating_sub(now_ms));
+                    sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
+                }
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = wait_for_expiry => {}
+            wakeup = wake_rx.recv() => if wakeup.is_none() { return },
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Which of several nodes a person means by a name or an id: in one place, so that a command and the node that it asks
+//! never mean two.
+
+use model::NodeId;
+
+/// The node of this id; else the one of this name. An id always wins, since a name may read like the id of another node.
+pub(crate) fn find_node<T>(
+    candidates: impl IntoIterator<Item = T>,
+    name_or_id: &str,
+    id_and_name: impl Fn(&T) -> (NodeId, &str),
+) -> Option<T> {
+    let id: Option<NodeId> = name_or_id.parse().ok();
+    let mut name_match = None;
+    for candidate in candidates {
+        let (candidate_id, candidate_name) = id_and_name(&candidate);
+        if Some(candidate_id) == id {
+            return Some(candidate);
+        }
+        if candidate_name == name_or_id && name_match.is_none() {
+            name_match = Some(candidate);
+        }
+    }
+    name_match
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn id_match_takes_precedence_over_name_match() {
+        let nodes =
+            [(NodeId(1), "n1"), (NodeId(4), "0000000000000003"), (NodeId(3), "n3"), (NodeId(5), "n3")];
+        let lookup =
+            |name_or_id: &str| find_node(nodes, name_or_id, |(id, name)| (*id, name)).map(|(id, _)| id.0);
+        assert_eq!(lookup("0000000000000003"), Some(3));
+        assert_eq!((lookup("n3"), lookup("n1"), lookup("n9")), (Some(3), Some(1), None));
+        assert_eq!(lookup("0000000000000009"), None);
+    }
+}
