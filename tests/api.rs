@@ -7,7 +7,7 @@ mod problems;
 
 use std::path::Path;
 
-use crate::support::{Answer, Api, Cluster, QUICK, until};
+use crate::support::{Api, Cluster, FAST_REPAIR, Response, wait_until};
 use hyper::Method;
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use serde_json::Value;
 type Check = fn(&mut Cluster);
 
 /// Every line of the tables, by its first column. Those that take members away come last.
-const LINES: &[(&str, Check)] = &[
+const ROUTE_CHECKS: &[(&str, Check)] = &[
     ("`PUT /v1/kv/{key}`", keys::put),
     ("`GET`, `HEAD /v1/kv/{key}`", keys::get),
     ("`DELETE /v1/kv/{key}`", keys::delete),
@@ -30,10 +30,10 @@ const LINES: &[(&str, Check)] = &[
     ("`GET /v1/repairs`, `POST /v1/repairs`", cluster::repairs),
     ("`GET /v1/drills`, `POST /v1/drills`", cluster::drills),
     ("`GET /v1/tree/{digits}`", cluster::tree),
-    ("`GET /v1/export?prefix=`, `POST /v1/import`", cluster::transfer),
-    ("`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`", cluster::tokens),
+    ("`GET /v1/export?prefix=`, `POST /v1/import`", cluster::export_import),
+    ("`GET`, `POST /v1/tokens`, `DELETE /v1/tokens/{name}`", cluster::access_tokens),
     ("`GET /metrics`", cluster::metrics),
-    ("`GET /openapi.json`, `GET /docs`", cluster::described),
+    ("`GET /openapi.json`, `GET /docs`", cluster::openapi),
     ("`GET /healthz`, `GET /readyz`", cluster::health),
     ("`GET`, `POST /v1/cluster/leave`, `POST /v1/cluster/evict`", cluster::leave_and_evict),
 ];
@@ -41,8 +41,8 @@ const LINES: &[(&str, Check)] = &[
 const JSON: (&str, &str) = ("content-type", "application/json");
 
 /// Three nodes, of which the last takes no drills.
-fn three() -> Cluster {
-    let mut cluster = Cluster::planned(3, QUICK);
+fn start_cluster() -> Cluster {
+    let mut cluster = Cluster::new(3, FAST_REPAIR);
     cluster.nodes[..2].iter_mut().for_each(|node| node.flags.push("--allow-drills".to_owned()));
     cluster.start_all();
     cluster
@@ -50,50 +50,57 @@ fn three() -> Cluster {
 
 /// Sends a request that must succeed with this status.
 #[track_caller]
-fn ask(api: Api, method: Method, target: &str, headers: &[(&str, &str)], body: &str, status: u16) -> Answer {
-    let answer = match status {
+fn request(
+    api: Api,
+    method: Method,
+    target: &str,
+    headers: &[(&str, &str)],
+    body: &str,
+    status: u16,
+) -> Response {
+    let response = match status {
         503 => api.send(method.clone(), target, headers, body.to_owned()).unwrap(),
-        _ => api.send_when_members_answer(method.clone(), target, headers, body),
+        _ => api.send_retrying_unavailable(method.clone(), target, headers, body),
     };
-    assert_eq!(answer.status, status, "{method} {target}: {}", answer.text());
-    answer
+    assert_eq!(response.status, status, "{method} {target}: {}", response.text());
+    response
 }
 
 #[track_caller]
-fn get(api: Api, target: &str) -> Value {
-    ask(api, Method::GET, target, &[], "", 200).json()
+fn get_json(api: Api, target: &str) -> Value {
+    request(api, Method::GET, target, &[], "", 200).json()
 }
 
 /// The pages whose first table has requests.
-const PAGES: [&str; 2] = ["http.md", "http-cluster.md"];
+const DOC_PAGES: [&str; 2] = ["http.md", "http-cluster.md"];
 
 /// What stands in the first column of their tables.
-fn documented() -> Vec<String> {
+fn documented_routes() -> Vec<String> {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-    let of_page = |page: &str| -> Vec<String> {
+    let routes_in_page = |page: &str| -> Vec<String> {
         let text = std::fs::read_to_string(docs.join(page)).unwrap();
         let table = text.lines().skip_while(|line| !line.starts_with("| request |")).skip(2);
         let rows = table.take_while(|line| line.starts_with("| "));
         rows.map(|line| line.split('|').nth(1).unwrap().trim().to_owned()).collect()
     };
-    PAGES.into_iter().flat_map(of_page).collect()
+    DOC_PAGES.into_iter().flat_map(routes_in_page).collect()
 }
 
 #[test]
-fn every_line_of_the_table_is_so() {
-    let documented = documented();
+fn every_documented_route_works() {
+    let documented = documented_routes();
     let unchecked: Vec<&String> =
-        documented.iter().filter(|line| !LINES.iter().any(|(checked, _)| checked == line)).collect();
+        documented.iter().filter(|route| !ROUTE_CHECKS.iter().any(|(checked, _)| checked == route)).collect();
     assert!(unchecked.is_empty(), "the pages have what nothing here goes through: {unchecked:#?}");
-    assert_eq!(documented.len(), LINES.len(), "a line here is in neither page any more");
-    let mut cluster = three();
-    for (line, check) in LINES {
-        println!("{line}");
+    assert_eq!(documented.len(), ROUTE_CHECKS.len(), "a line here is in neither page any more");
+    let mut cluster = start_cluster();
+    for (route, check) in ROUTE_CHECKS {
+        println!("{route}");
         check(&mut cluster);
     }
 }
 
 #[test]
-fn what_is_refused_is_refused_for_the_reason_that_is_documented() {
-    problems::each(&three());
+fn errors_have_documented_problem_types() {
+    problems::check_all(&start_cluster());
 }

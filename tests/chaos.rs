@@ -4,23 +4,23 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::support::{Cluster, QUICK};
+use crate::support::{Cluster, FAST_REPAIR};
 use jiff::Timestamp;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const NODES: usize = 4;
-const FAULTS_A_ROUND: usize = 8;
+const FAULTS_PER_ROUND: usize = 8;
 
 #[test]
 #[ignore = "takes minutes; to be run by hand when the protocol, the store or the driver has changed"]
-fn random_faults_lose_nothing_that_was_acknowledged() {
+fn random_faults_lose_no_acknowledged_writes() {
     let from_environment = |name| std::env::var(name).ok().map(|text: String| text.parse::<u64>().unwrap());
     let seed = from_environment("CHAOS_SEED").unwrap_or_else(crate::support::test_seed);
     let rounds = from_environment("CHAOS_ROUNDS").unwrap_or(3);
     println!("CHAOS_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::start(NODES, QUICK);
+    let mut cluster = Cluster::start(NODES, FAST_REPAIR);
     for round in 0..rounds {
         println!("--- round {round}");
         run_round(&mut cluster, &mut rng, &format!("r{round}"));
@@ -28,16 +28,16 @@ fn random_faults_lose_nothing_that_was_acknowledged() {
 }
 
 fn run_round(cluster: &mut Cluster, rng: &mut StdRng, prefix: &str) {
-    let all = cluster.apis();
-    let workload = cluster.workload(2, prefix);
-    for _ in 0..FAULTS_A_ROUND {
-        fault(cluster, rng);
+    let apis = cluster.apis();
+    let workload = cluster.start_workload(2, prefix);
+    for _ in 0..FAULTS_PER_ROUND {
+        inject_fault(cluster, rng);
         sleep(Duration::from_millis(rng.random_range(0..1_500)));
     }
     cluster.start_all();
     let ledger = workload.finish();
-    cluster.wait_proven(Timestamp::now());
-    ledger.assert_kept_by(&all);
+    cluster.wait_in_sync(Timestamp::now());
+    ledger.assert_no_violations(&apis);
 
     // Everything is everywhere now, so one may lose all it has.
     let victim = rng.random_range(0..NODES);
@@ -46,12 +46,12 @@ fn run_round(cluster: &mut Cluster, rng: &mut StdRng, prefix: &str) {
     cluster.nodes[victim].wipe();
     // Whoever has nothing must not found a cluster of its own, whatever its settings say.
     cluster.start_all();
-    cluster.wait_proven(Timestamp::now());
-    ledger.assert_kept_by(&all);
+    cluster.wait_in_sync(Timestamp::now());
+    ledger.assert_no_violations(&apis);
 }
 
 /// One thing happens to one node; one that is down already is started.
-fn fault(cluster: &mut Cluster, rng: &mut StdRng) {
+fn inject_fault(cluster: &mut Cluster, rng: &mut StdRng) {
     let pause = Duration::from_millis(rng.random_range(100..7_000));
     let (kind, node) = (rng.random_range(0..5), &mut cluster.nodes[rng.random_range(0..NODES)]);
     if !node.is_started() {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use crate::support::{Api, Cluster, QUICK, SOON, ask, copy_folder, json, until};
+use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, copy_dir, parse_json, run_cli, wait_until};
 use gossip::meta::Meta;
 use hyper::Method;
 use jiff::Timestamp;
@@ -12,103 +12,114 @@ use model::Hlc;
 use storage::small_file;
 
 /// As the node keeps its clock's reservation.
-const FORM: u32 = 1;
+const FILE_FORMAT_VERSION: u32 = 1;
 
 /// The id of the write that is shown under a key.
-fn dot(api: Api, key: &str) -> String {
-    let listed = api.fetch(&format!("/v1/kv?prefix={key}&limit=1")).unwrap().json();
-    listed["items"][0]["dot"].as_str().unwrap().to_owned()
+fn current_dot(api: Api, key: &str) -> String {
+    let listing = api.fetch(&format!("/v1/kv?prefix={key}&limit=1")).unwrap().json();
+    listing["items"][0]["dot"].as_str().unwrap().to_owned()
 }
 
-fn writer(dot: &str) -> &str {
+fn dot_writer(dot: &str) -> &str {
     dot.split_once('@').unwrap().1
 }
 
 /// Milliseconds and counter.
-fn time(dot: &str) -> (u64, u16) {
+fn dot_time(dot: &str) -> (u64, u16) {
     let (time, counter) = dot.split_once('@').unwrap().0.split_once('.').unwrap();
     (time.parse().unwrap(), counter.parse().unwrap())
 }
 
 /// Writes a few, and says their ids.
-fn write(api: Api, count: usize) -> Vec<String> {
+fn write_and_get_dots(api: Api, count: usize) -> Vec<String> {
     (0..count)
         .map(|number| {
             api.put("k", number.to_string());
-            dot(api, "k")
+            current_dot(api, "k")
         })
         .collect()
 }
 
 #[test]
-fn no_id_of_a_write_is_used_twice_whatever_becomes_of_disk_and_clock() {
-    let mut cluster = Cluster::start(1, QUICK);
+fn dots_are_never_reused_after_disk_or_clock_rollback() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
     let (api, dir) = (cluster.api(0), cluster.nodes[0].data_dir.clone());
-    let (clock, backup) = (dir.join("clock"), cluster.home().join("backup"));
-    let mut seen = BTreeSet::new();
+    let (clock_file, backup) = (dir.join("clock"), cluster.temp_dir().join("backup"));
+    let mut seen_dots = BTreeSet::new();
     let mut writers = BTreeSet::new();
-    let mut note = |dots: Vec<String>| {
-        assert_eq!(dots.iter().map(|dot| writer(dot)).collect::<BTreeSet<_>>().len(), 1, "{dots:?}");
-        assert!(writers.insert(writer(&dots[0]).to_owned()), "each incarnation is a new writer: {dots:?}");
-        assert!(dots.is_sorted_by(|one, next| time(one) < time(next)), "they rise: {dots:?}");
-        dots.into_iter().for_each(|dot| assert!(seen.insert(dot.clone()), "{dot} twice"));
+    let mut check_dots = |dots: Vec<String>| {
+        assert_eq!(dots.iter().map(|dot| dot_writer(dot)).collect::<BTreeSet<_>>().len(), 1, "{dots:?}");
+        assert!(
+            writers.insert(dot_writer(&dots[0]).to_owned()),
+            "each incarnation is a new writer: {dots:?}"
+        );
+        assert!(
+            dots.is_sorted_by(|previous, next| dot_time(previous) < dot_time(next)),
+            "they rise: {dots:?}"
+        );
+        dots.into_iter().for_each(|dot| assert!(seen_dots.insert(dot.clone()), "{dot} twice"));
     };
-    note(write(api, 20));
+    check_dots(write_and_get_dots(api, 20));
     // Killed, so that nothing is said at the end.
     cluster.nodes[0].kill9();
-    copy_folder(&dir, &backup);
+    copy_dir(&dir, &backup);
     for _ in 0..3 {
-        cluster.nodes[0].start_ready();
-        note(write(api, 20));
+        cluster.nodes[0].start_and_wait();
+        check_dots(write_and_get_dots(api, 20));
         cluster.nodes[0].kill9();
     }
     // A disk put back: it knows nothing of the incarnations since.
     fs::remove_dir_all(&dir).unwrap();
-    copy_folder(&backup, &dir);
-    cluster.nodes[0].start_ready();
-    note(write(api, 20));
+    copy_dir(&backup, &dir);
+    cluster.nodes[0].start_and_wait();
+    check_dots(write_and_get_dots(api, 20));
     cluster.nodes[0].kill9();
     // The reservation alone put back, and none at all.
-    fs::copy(backup.join("clock"), &clock).unwrap();
-    cluster.nodes[0].start_ready();
-    note(write(api, 20));
+    fs::copy(backup.join("clock"), &clock_file).unwrap();
+    cluster.nodes[0].start_and_wait();
+    check_dots(write_and_get_dots(api, 20));
     cluster.nodes[0].kill9();
-    fs::remove_file(&clock).unwrap();
-    cluster.nodes[0].start_ready();
-    note(write(api, 20));
+    fs::remove_file(&clock_file).unwrap();
+    cluster.nodes[0].start_and_wait();
+    check_dots(write_and_get_dots(api, 20));
     cluster.nodes[0].stop();
 }
 
 /// A reservation an hour ahead is what a clock leaves that was set back by an hour.
 #[test]
-fn a_clock_that_was_set_back_makes_no_earlier_write_and_is_named() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn clock_rollback_keeps_timestamps_monotonic_and_is_reported() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.api(2).put("before", "x");
     cluster.nodes[2].stop();
     let reserved_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap() + 3_600_000;
-    let clock = cluster.nodes[2].data_dir.join("clock");
-    small_file::save(&clock, FORM, &(reserved_ms << 16).to_be_bytes()).unwrap();
-    cluster.nodes[2].start_ready();
+    let clock_file = cluster.nodes[2].data_dir.join("clock");
+    small_file::save(&clock_file, FILE_FORMAT_VERSION, &(reserved_ms << 16).to_be_bytes()).unwrap();
+    cluster.nodes[2].start_and_wait();
     cluster.api(2).put("k", "from the past");
     cluster.wait_everywhere("k", Some("from the past"));
-    let listed = cluster.api(2).fetch("/v1/kv?prefix=k").unwrap().json();
-    let time: Timestamp = listed["items"][0]["time"].as_str().unwrap().parse().unwrap();
+    let listing = cluster.api(2).fetch("/v1/kv?prefix=k").unwrap().json();
+    let time: Timestamp = listing["items"][0]["time"].as_str().unwrap().parse().unwrap();
     assert!(time.as_millisecond() >= i64::try_from(reserved_ms).unwrap(), "{time}");
     // The others keep their time, take what it writes, and say whose clock it is.
-    let ahead = until("the skew is told", SOON, || {
-        let members = json(&ask(cluster.api(0), &["members", "--json"]).expect(0));
+    let skew_ms = wait_until("the skew is told", WAIT_TIMEOUT, || {
+        let members = parse_json(&run_cli(cluster.api(0), &["members", "--json"]).expect_code(0));
         let n3 = members["members"].as_array().unwrap().iter().find(|member| member["name"] == "n3").unwrap();
-        let ahead = n3["clock_ahead_ms"].as_u64().unwrap();
-        (ahead > 0).then_some(ahead).ok_or(members.to_string())
+        let skew_ms = n3["clock_ahead_ms"].as_u64().unwrap();
+        (skew_ms > 0).then_some(skew_ms).ok_or(members.to_string())
     });
-    assert!((3_000_000..=3_600_000).contains(&ahead), "{ahead}");
+    assert!((3_000_000..=3_600_000).contains(&skew_ms), "{skew_ms}");
     let metrics = cluster.api(0).fetch("/metrics").unwrap().text();
     assert!(metrics.contains("mangrove_member_clock_ahead_seconds{member=\"n3\"} 3"), "{metrics}");
-    assert!(ask(cluster.api(0), &["status"]).expect(0).text().contains("timestamps from n3 were"));
+    assert!(
+        run_cli(cluster.api(0), &["status"]).expect_code(0).stdout_text().contains("timestamps from n3 were")
+    );
     cluster.api(0).put("own", "x");
-    let own = cluster.api(0).fetch("/v1/kv?prefix=own").unwrap().json();
-    let own: Timestamp = own["items"][0]["time"].as_str().unwrap().parse().unwrap();
-    assert!(own < Timestamp::now() + jiff::SignedDuration::from_secs(10), "it did not follow: {own}");
+    let listing = cluster.api(0).fetch("/v1/kv?prefix=own").unwrap().json();
+    let written_at: Timestamp = listing["items"][0]["time"].as_str().unwrap().parse().unwrap();
+    assert!(
+        written_at < Timestamp::now() + jiff::SignedDuration::from_secs(10),
+        "it did not follow: {written_at}"
+    );
     // Nobody stopped for it.
     cluster.wait_equal_roots();
     cluster.api(1).put("k", "later");
@@ -118,22 +129,23 @@ fn a_clock_that_was_set_back_makes_no_earlier_write_and_is_named() {
 /// What a node has on its disk that was started while the machine's clock was a year ahead, and is started again once that is
 /// right.
 #[test]
-fn a_value_lives_as_long_as_it_was_given_after_a_clock_that_was_a_year_ahead() {
-    let mut cluster = Cluster::start(1, QUICK);
+fn ttl_is_honored_after_clock_was_a_year_ahead() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
     cluster.nodes[0].stop();
-    let (member, clock) = (cluster.nodes[0].data_dir.join("member"), cluster.nodes[0].data_dir.join("clock"));
+    let (member_file, clock_file) =
+        (cluster.nodes[0].data_dir.join("member"), cluster.nodes[0].data_dir.join("clock"));
     let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap();
-    let ahead = Hlc::new(now_ms + 31_536_000_000, 0);
-    let mut meta = Meta::decode(&small_file::load(&member).unwrap().unwrap().bytes).unwrap();
-    (meta.stability.horizon, meta.stability.published_at) = (ahead, ahead);
-    small_file::save(&member, FORM, &meta.encode()).unwrap();
-    small_file::save(&clock, FORM, &ahead.as_u64().to_be_bytes()).unwrap();
-    cluster.nodes[0].start_ready();
+    let future_time = Hlc::new(now_ms + 31_536_000_000, 0);
+    let mut meta = Meta::decode(&small_file::load(&member_file).unwrap().unwrap().bytes).unwrap();
+    (meta.stability.horizon, meta.stability.published_at) = (future_time, future_time);
+    small_file::save(&member_file, FILE_FORMAT_VERSION, &meta.encode()).unwrap();
+    small_file::save(&clock_file, FILE_FORMAT_VERSION, &future_time.as_u64().to_be_bytes()).unwrap();
+    cluster.nodes[0].start_and_wait();
     let api = cluster.api(0);
-    let written = api.send(Method::PUT, "/v1/kv/session?ttl=3s", &[], "v").unwrap();
-    let expires: Timestamp = written.header("mangrove-expires").unwrap().parse().unwrap();
+    let response = api.send(Method::PUT, "/v1/kv/session?ttl=3s", &[], "v").unwrap();
+    let expires: Timestamp = response.header("mangrove-expires").unwrap().parse().unwrap();
     assert!(expires <= Timestamp::now() + jiff::SignedDuration::from_secs(3), "{expires}");
-    until("it expires", SOON, || {
+    wait_until("it expires", WAIT_TIMEOUT, || {
         (api.fetch("/v1/kv/session")?.status == 404).then_some(()).ok_or("it is still shown".into())
     });
     assert!(Timestamp::now() >= expires, "{expires}");

@@ -4,65 +4,65 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::net::TcpStream;
 
-use crate::support::{Cluster, QUICK, SOON};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT};
 use jiff::Timestamp;
 
 /// What `first` does at n1 while n2 and n3 are down, and what `second` does at n2 while n1 is down. All run
 /// when this returns, and nothing is waited for.
-fn concurrently(cluster: &mut Cluster, first: impl Fn(&Cluster), second: impl Fn(&Cluster)) {
+fn run_on_separate_sides(cluster: &mut Cluster, first: impl Fn(&Cluster), second: impl Fn(&Cluster)) {
     cluster.nodes[1..].iter_mut().for_each(|node| node.stop());
     first(cluster);
     cluster.nodes[0].stop();
-    cluster.nodes[1..].iter_mut().for_each(|node| node.start_ready());
+    cluster.nodes[1..].iter_mut().for_each(|node| node.start_and_wait());
     second(cluster);
-    cluster.nodes[0].start_ready();
+    cluster.nodes[0].start_and_wait();
 }
 
-fn set(values: &[&str]) -> BTreeSet<String> {
+fn string_set(values: &[&str]) -> BTreeSet<String> {
     values.iter().map(|value| (*value).to_owned()).collect()
 }
 
 #[test]
-fn concurrent_writes_are_siblings_until_a_write_replaces_what_it_was_shown() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn concurrent_writes_stay_siblings_until_resolved() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.api(0).put("key", "before");
     cluster.wait_equal_roots();
-    concurrently(
+    run_on_separate_sides(
         &mut cluster,
         |cluster| drop(cluster.api(0).put("key", "one side")),
         |cluster| drop(cluster.api(1).put("key", "other side")),
     );
-    cluster.wait_proven(Timestamp::now());
+    cluster.wait_in_sync(Timestamp::now());
     let winner = cluster.api(0).get("key");
     for api in cluster.apis() {
-        let answer = api.get("key");
-        assert_eq!((answer.status, answer.header("mangrove-siblings")), (200, Some("2")));
-        assert_eq!(answer.body, winner.body, "both show the same of the two");
-        assert_eq!(answer.header("mangrove-context"), None, "no token for one who was not shown both");
-        assert_eq!(api.siblings("key").values, set(&["one side", "other side"]));
+        let response = api.get("key");
+        assert_eq!((response.status, response.header("mangrove-siblings")), (200, Some("2")));
+        assert_eq!(response.body, winner.body, "both show the same of the two");
+        assert_eq!(response.header("mangrove-context"), None, "no token for one who was not shown both");
+        assert_eq!(api.siblings("key").values, string_set(&["one side", "other side"]));
     }
     // The later of the two is shown, since the clocks of one machine agree.
     assert_eq!(winner.text(), "other side");
 
     let context = cluster.api(0).siblings("key").context.unwrap();
-    let refused =
+    let rejection =
         cluster.api(0).send(hyper::Method::PUT, "/v1/kv/another", &[("mangrove-context", &context)], "x");
-    assert_eq!(refused.unwrap().problem().as_deref(), Some("bad-context"));
-    cluster.api(1).put_over("key", "both", &context);
-    cluster.wait_proven(Timestamp::now());
+    assert_eq!(rejection.unwrap().problem_type().as_deref(), Some("bad-context"));
+    cluster.api(1).put_with_context("key", "both", &context);
+    cluster.wait_in_sync(Timestamp::now());
     for api in cluster.apis() {
-        assert_eq!(api.siblings("key").values, set(&["both"]));
+        assert_eq!(api.siblings("key").values, string_set(&["both"]));
     }
 }
 
 #[test]
-fn a_delete_covers_what_was_there_and_not_what_was_written_meanwhile() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn delete_does_not_remove_concurrent_write() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     for key in ["deleted-here", "deleted-there", "deleted-both", "over", "under"] {
         cluster.api(0).put(key, "before");
     }
     cluster.wait_equal_roots();
-    concurrently(
+    run_on_separate_sides(
         &mut cluster,
         |cluster| {
             let api = cluster.api(0);
@@ -83,7 +83,7 @@ fn a_delete_covers_what_was_there_and_not_what_was_written_meanwhile() {
     );
     // And once more after further sessions and restarts: what is deleted stays deleted.
     for _ in 0..2 {
-        cluster.wait_proven(Timestamp::now());
+        cluster.wait_in_sync(Timestamp::now());
         let keys = cluster.nodes[0].view().keys;
         for key in ["deleted-here", "deleted-there", "deleted-both"] {
             cluster.assert_everywhere(key, None);
@@ -101,15 +101,15 @@ fn a_delete_covers_what_was_there_and_not_what_was_written_meanwhile() {
 }
 
 #[test]
-fn a_paused_node_catches_up_and_deletes_stay_deleted() {
-    let cluster = Cluster::start(3, QUICK);
+fn paused_node_catches_up_without_resurrecting_deletes() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
     for number in 0..90 {
         cluster.api(number % 3).put(&format!("k/{number}"), "before");
     }
     cluster.api(0).put("clash", "before");
     cluster.wait_equal_roots();
     cluster.nodes[2].pause();
-    let change = |numbers: std::ops::Range<usize>| {
+    let apply_changes = |numbers: std::ops::Range<usize>| {
         for number in numbers {
             let (api, key) = (cluster.api(number % 2), format!("k/{number}"));
             match number % 3 {
@@ -120,32 +120,33 @@ fn a_paused_node_catches_up_and_deletes_stay_deleted() {
         }
     };
     // Before the others know, while they find out, and after.
-    change(0..45);
+    apply_changes(0..45);
     for node in &cluster.nodes[..2] {
         node.wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     }
-    change(45..90);
+    apply_changes(45..90);
     cluster.api(0).put("clash", "of those who went on");
     // A client that has sent its write to the paused node: that takes it when it wakes.
     let mut client = TcpStream::connect(cluster.nodes[2].http).unwrap();
-    client.set_read_timeout(Some(SOON)).unwrap();
-    let head = "PUT /v1/kv/clash HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: 13";
-    write!(client, "{head}\r\n\r\nof the paused").unwrap();
+    client.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let request_head =
+        "PUT /v1/kv/clash HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: 13";
+    write!(client, "{request_head}\r\n\r\nof the paused").unwrap();
     cluster.nodes[2].resume();
-    let answer = io::read_to_string(client).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 2"), "{answer}");
-    let awake = Timestamp::now();
+    let response = io::read_to_string(client).unwrap();
+    assert!(response.starts_with("HTTP/1.1 2"), "{response}");
+    let resumed_at = Timestamp::now();
 
-    cluster.wait_proven(awake);
+    cluster.wait_in_sync(resumed_at);
     for node in &cluster.nodes {
-        node.wait_view("all alive", |view| view.members.len() == 3 && view.others_are("alive"));
+        node.wait_view("all alive", |view| view.members.len() == 3 && view.all_peers_are("alive"));
     }
-    assert_changed(&cluster);
-    cluster.wait_proven(Timestamp::now());
-    assert_changed(&cluster);
+    assert_changes_applied(&cluster);
+    cluster.wait_in_sync(Timestamp::now());
+    assert_changes_applied(&cluster);
 }
 
-fn assert_changed(cluster: &Cluster) {
+fn assert_changes_applied(cluster: &Cluster) {
     for number in 0..90 {
         let expected = match number % 3 {
             0 => Some(format!("after {number}")),
@@ -159,9 +160,12 @@ fn assert_changed(cluster: &Cluster) {
     }
     // Whether the paused node heard of the other write before it took its own is open; that its own is there
     // is not, and neither is that all say the same.
-    let clash = cluster.api(0).siblings("clash").values;
-    assert!(clash.contains("of the paused") && !clash.contains("before"), "{clash:?}");
+    let conflicting_values = cluster.api(0).siblings("clash").values;
+    assert!(
+        conflicting_values.contains("of the paused") && !conflicting_values.contains("before"),
+        "{conflicting_values:?}"
+    );
     for api in cluster.apis() {
-        assert_eq!(api.siblings("clash").values, clash);
+        assert_eq!(api.siblings("clash").values, conflicting_values);
     }
 }

@@ -3,48 +3,48 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::{Cluster, QUICK, noise};
+use crate::support::{Cluster, FAST_REPAIR, random_bytes};
 use jiff::Timestamp;
 
 #[test]
-fn nothing_acknowledged_is_lost_when_nodes_are_killed_amid_writes() {
-    let mut cluster = Cluster::start(3, QUICK);
-    let all = cluster.apis();
-    let workload = cluster.workload(2, "w");
-    let mut returned = Timestamp::now();
+fn killing_one_node_under_load_loses_no_acknowledged_writes() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let apis = cluster.apis();
+    let workload = cluster.start_workload(2, "w");
+    let mut restarted_at = Timestamp::now();
     // A node like any other, and then the one that founded the cluster and made the context tokens' key.
     for victim in [1, 0] {
-        workload.wait_more(&all, 60);
+        workload.wait_more_writes(&apis, 60);
         cluster.nodes[victim].kill9();
-        let others = cluster.apis_but(victim);
-        workload.wait_more(&others, 60);
-        cluster.nodes[victim].start_ready();
-        returned = Timestamp::now();
-        workload.wait_more(&all, 30);
+        let others = cluster.apis_except(victim);
+        workload.wait_more_writes(&others, 60);
+        cluster.nodes[victim].start_and_wait();
+        restarted_at = Timestamp::now();
+        workload.wait_more_writes(&apis, 30);
     }
     let ledger = workload.finish();
-    cluster.wait_proven(returned);
-    ledger.assert_kept_by(&all);
+    cluster.wait_in_sync(restarted_at);
+    ledger.assert_no_violations(&apis);
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_when_all_nodes_are_killed_at_once() {
-    let mut cluster = Cluster::start(3, QUICK);
-    let all = cluster.apis();
-    let workload = cluster.workload(2, "w");
-    workload.wait_more(&all, 60);
+fn killing_all_nodes_under_load_loses_no_acknowledged_writes() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let apis = cluster.apis();
+    let workload = cluster.start_workload(2, "w");
+    workload.wait_more_writes(&apis, 60);
     cluster.nodes.iter_mut().for_each(|node| node.kill9());
     cluster.start_all();
-    let returned = Timestamp::now();
-    workload.wait_more(&all, 30);
+    let restarted_at = Timestamp::now();
+    workload.wait_more_writes(&apis, 30);
     let ledger = workload.finish();
-    cluster.wait_proven(returned);
-    ledger.assert_kept_by(&all);
+    cluster.wait_in_sync(restarted_at);
+    ledger.assert_no_violations(&apis);
 }
 
 #[test]
-fn all_nodes_stop_cleanly_and_come_back_with_everything() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn clean_restart_of_all_nodes_preserves_data() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     for number in 0..150 {
         cluster.api(number % 3).put(&format!("k/{number}"), number.to_string());
     }
@@ -66,17 +66,17 @@ fn all_nodes_stop_cleanly_and_come_back_with_everything() {
         .unwrap();
     cluster.nodes.iter().for_each(|node| node.terminate());
     for node in &mut cluster.nodes {
-        let status = node.wait_end();
+        let status = node.wait_exit();
         assert_eq!(status.code(), Some(0), "{}: {status}", node.name);
     }
 
     cluster.start_all();
-    let returned = Timestamp::now();
+    let restarted_at = Timestamp::now();
     // Not the same root as before: tombstones may have been forgotten meanwhile.
-    cluster.wait_proven(returned);
+    cluster.wait_in_sync(restarted_at);
     assert_eq!(cluster.nodes[2].view().keys, 100);
-    let again: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
-    assert_eq!(again, ids);
+    let ids_after_restart: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
+    assert_eq!(ids_after_restart, ids);
     cluster.assert_everywhere("half", None);
     for number in 0..150 {
         let expected = (number >= 50).then(|| number.to_string());
@@ -85,11 +85,11 @@ fn all_nodes_stop_cleanly_and_come_back_with_everything() {
 }
 
 #[test]
-fn a_node_that_stops_says_goodbye_and_acknowledged_writes_are_kept() {
-    let mut cluster = Cluster::start(3, QUICK);
-    let all = cluster.apis();
-    let workload = cluster.workload(1, "w");
-    workload.wait_more(&all, 40);
+fn graceful_stop_notifies_peers_and_keeps_acknowledged_writes() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let apis = cluster.apis();
+    let workload = cluster.start_workload(1, "w");
+    workload.wait_more_writes(&apis, 40);
     cluster.nodes[2].stop();
     // Down at once, and still a member: only leaving or being evicted ends that.
     for node in &cluster.nodes[..2] {
@@ -100,30 +100,33 @@ fn a_node_that_stops_says_goodbye_and_acknowledged_writes_are_kept() {
         let log = node.wait_log("said goodbye", 1);
         assert!(!log.contains("down member="), "{log}");
     }
-    workload.wait_more(&all[..2], 40);
-    cluster.nodes[2].start_ready();
-    let returned = Timestamp::now();
-    workload.wait_more(&all, 20);
+    workload.wait_more_writes(&apis[..2], 40);
+    cluster.nodes[2].start_and_wait();
+    let restarted_at = Timestamp::now();
+    workload.wait_more_writes(&apis, 20);
     let ledger = workload.finish();
-    cluster.wait_proven(returned);
-    ledger.assert_kept_by(&all);
+    cluster.wait_in_sync(restarted_at);
+    ledger.assert_no_violations(&apis);
 }
 
 #[test]
-fn a_node_stops_although_a_peer_hangs() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn node_stops_while_peer_hangs() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.nodes[2].pause();
     // More than the system keeps for a peer that does not read.
     for number in 0..16 {
-        cluster.api(0).put(&format!("k/{number}"), noise(number, 1 << 20));
+        cluster.api(0).put(&format!("k/{number}"), random_bytes(number, 1 << 20));
     }
     cluster.nodes[0].stop();
     cluster.nodes[2].resume();
-    cluster.nodes[0].start_ready();
-    cluster.wait_proven(Timestamp::now());
+    cluster.nodes[0].start_and_wait();
+    cluster.wait_in_sync(Timestamp::now());
     for api in cluster.apis() {
         for number in 0..16 {
-            assert!(api.value(&format!("k/{number}")) == Some(noise(number, 1 << 20)), "k/{number}");
+            assert!(
+                api.get_value(&format!("k/{number}")) == Some(random_bytes(number, 1 << 20)),
+                "k/{number}"
+            );
         }
     }
 }

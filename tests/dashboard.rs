@@ -2,36 +2,45 @@
 //!
 //! `SCREENSHOTS=FOLDER cargo test -p mangrove --test system dashboard:: -- --ignored` keeps pictures of it.
 
-use crate::support::{Answer, Api, Browser, Cluster, SOON, asking, by, operators_token, until};
+use crate::support::{
+    Api, Browser, Cluster, Response, WAIT_TIMEOUT, operator_token, run_cli_with_token,
+    start_with_access_tokens, wait_until,
+};
 use hyper::Method;
 
 const FLAGS: &[&str] = &["--repair-interval", "200ms", "--allow-drills"];
 const PHONE: (u32, u32) = (390, 844);
-const DESK: (u32, u32) = (1_280, 800);
+const DESKTOP: (u32, u32) = (1_280, 800);
 
 /// Pictures of the page that is open, as people may see it.
-fn pictures(browser: &Browser, name: &str) {
-    for (screen, size) in [("phone", PHONE), ("desk", DESK)] {
+fn check_layout_and_screenshot(browser: &Browser, name: &str) {
+    for (screen, size) in [("phone", PHONE), ("desk", DESKTOP)] {
         for scheme in ["light", "dark"] {
-            browser.look(size, scheme);
-            let wide = browser.run("return document.documentElement.scrollWidth - innerWidth");
-            assert!(wide.as_i64() <= Some(0), "{name} is wider than a {screen}: {wide}");
-            let cut = browser.run(
+            browser.emulate(size, scheme);
+            let overflow = browser.run_script("return document.documentElement.scrollWidth - innerWidth");
+            assert!(overflow.as_i64() <= Some(0), "{name} is wider than a {screen}: {overflow}");
+            let clipped_tables = browser.run_script(
                 "return [...document.querySelectorAll('.scrolls')].filter(box => box.scrollWidth > box.clientWidth).map(box => box.textContent)",
             );
-            assert_eq!(cut, serde_json::json!([]), "{name} has a table that is cut off on a {screen}");
-            browser.picture(&format!("{name}-{screen}-{scheme}"));
+            assert_eq!(
+                clipped_tables,
+                serde_json::json!([]),
+                "{name} has a table that is cut off on a {screen}"
+            );
+            browser.save_screenshot(&format!("{name}-{screen}-{scheme}"));
         }
     }
 }
 
 /// When two members were last proven identical, as a node tells it.
-fn identical(api: Api, names: [&str; 2]) -> String {
-    let told = api.fetch("/v1/cluster/agreement").unwrap().json();
-    let pair = |pair: &&serde_json::Value| {
-        names.iter().all(|name| pair["names"].as_array().unwrap().iter().any(|one| one == name))
+fn last_identical(api: Api, names: [&str; 2]) -> String {
+    let agreement = api.fetch("/v1/cluster/agreement").unwrap().json();
+    let is_wanted_pair = |is_wanted_pair: &&serde_json::Value| {
+        names
+            .iter()
+            .all(|name| is_wanted_pair["names"].as_array().unwrap().iter().any(|member| member == name))
     };
-    told["pairs"].as_array().unwrap().iter().find(pair).unwrap()["last_identical"]
+    agreement["pairs"].as_array().unwrap().iter().find(is_wanted_pair).unwrap()["last_identical"]
         .as_str()
         .unwrap_or("")
         .to_owned()
@@ -39,7 +48,7 @@ fn identical(api: Api, names: [&str; 2]) -> String {
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn the_page_turns_when_a_node_is_cut_off_and_proves_agreement_once_it_is_back() {
+fn page_shows_partition_and_recovery() {
     let cluster = Cluster::start(3, FLAGS);
     let browser = Browser::start();
     for number in 0..300 {
@@ -49,118 +58,121 @@ fn the_page_turns_when_a_node_is_cut_off_and_proves_agreement_once_it_is_back() 
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
     browser.wait_text("#verdict", "is proven to be on each of them");
     assert!(browser.text("#agreement td.same").contains('s'));
-    pictures(&browser, "same");
+    check_layout_and_screenshot(&browser, "same");
 
     // By itself, with nobody touching it; and what was focused stays so.
-    browser.run("document.querySelector('#members a').focus()");
+    browser.run_script("document.querySelector('#members a').focus()");
     cluster.api(2).isolate("25s");
     browser.wait_text("#verdict.away h1", "n3 does not answer.");
     cluster.api(0).put("written", "while n3 is away");
     browser.wait_text("#verdict", "n1 and n2 hold the same data.");
-    assert_eq!(browser.run("return document.activeElement.textContent"), "n2");
-    pictures(&browser, "away");
-    browser.look(PHONE, "light");
-    let red = browser
-        .run("return [...document.querySelectorAll('.ribbon .away')].at(-1).getBoundingClientRect().width");
-    assert!(red.as_f64() >= Some(6.0), "the history bar shows the absence in {red} pixels");
-    let cut = identical(cluster.api(0), ["n2", "n3"]);
+    assert_eq!(browser.run_script("return document.activeElement.textContent"), "n2");
+    check_layout_and_screenshot(&browser, "away");
+    browser.emulate(PHONE, "light");
+    let bar_width = browser.run_script(
+        "return [...document.querySelectorAll('.ribbon .away')].at(-1).getBoundingClientRect().width",
+    );
+    assert!(bar_width.as_f64() >= Some(6.0), "the history bar shows the absence in {bar_width} pixels");
+    let before_reconnect = last_identical(cluster.api(0), ["n2", "n3"]);
 
     browser.wait_text("#verdict.same h1", "All 3 members hold the same data.");
-    until("n1 has heard that n2 and n3 are identical again", SOON, || {
-        let now = identical(cluster.api(0), ["n2", "n3"]);
-        if now > cut { Ok(()) } else { Err(now) }
+    wait_until("n1 has heard that n2 and n3 are identical again", WAIT_TIMEOUT, || {
+        let now = last_identical(cluster.api(0), ["n2", "n3"]);
+        if now > before_reconnect { Ok(()) } else { Err(now) }
     });
     cluster.assert_everywhere("written", Some("while n3 is away"));
     browser.wait_text(".ribbon", "Trouble for");
     browser.wait_text("#repairs table", "n3");
-    pictures(&browser, "back");
-    assert_eq!(browser.console(), [""; 0]);
+    check_layout_and_screenshot(&browser, "back");
+    assert_eq!(browser.take_console_log(), [""; 0]);
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn what_is_hostile_is_shown_and_never_run() {
+fn escapes_html_in_keys_and_values() {
     let cluster = Cluster::start(1, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
-    let hostile = "\"'><script>window.hacked = 1</script><img src=x onerror=hacked=1>";
-    let path = format!("/v1/kv?key={}", crate::support::encoded(hostile.as_bytes()));
-    let kind = [("content-type", hostile)];
-    assert!(api.send(Method::PUT, &path, &kind, hostile).unwrap().is_success());
+    let payload = "\"'><script>window.hacked = 1</script><img src=x onerror=hacked=1>";
+    let path = format!("/v1/kv?key={}", crate::support::percent_encode(payload.as_bytes()));
+    let headers = [("content-type", payload)];
+    assert!(api.send(Method::PUT, &path, &headers, payload).unwrap().is_success());
     for page in [
         "/dashboard/keys".to_owned(),
-        format!("/dashboard/key?key={}", crate::support::encoded(hostile.as_bytes())),
+        format!("/dashboard/key?key={}", crate::support::percent_encode(payload.as_bytes())),
     ] {
         browser.open(api, &page);
         assert!(browser.text("main").contains("<script>window.hacked = 1<"), "{}", browser.text("main"));
-        assert!(browser.run("return window.hacked ?? null").is_null());
+        assert!(browser.run_script("return window.hacked ?? null").is_null());
     }
-    assert_eq!(browser.text("pre"), hostile);
-    assert_eq!(browser.run("return document.querySelector('#value').value"), hostile);
-    assert_eq!(browser.console(), [""; 0]);
+    assert_eq!(browser.text("pre"), payload);
+    assert_eq!(browser.run_script("return document.querySelector('#value').value"), payload);
+    assert_eq!(browser.take_console_log(), [""; 0]);
     // Nor where a value is opened by itself, under the address of the pages.
-    let html = [("content-type", "text/html")];
+    let html_headers = [("content-type", "text/html")];
     assert!(
-        api.send(Method::PUT, "/v1/kv/page", &html, format!("<p>here</p>{hostile}")).unwrap().is_success()
+        api.send(Method::PUT, "/v1/kv/page", &html_headers, format!("<p>here</p>{payload}"))
+            .unwrap()
+            .is_success()
     );
     browser.open(api, "/v1/kv/page");
     browser.wait_text("p", "here");
-    assert!(browser.run("return window.hacked ?? null").is_null());
+    assert!(browser.run_script("return window.hacked ?? null").is_null());
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn siblings_are_seen_side_by_side_and_resolved_and_a_key_is_deleted() {
+fn shows_and_resolves_siblings_and_deletes_key() {
     let cluster = Cluster::start(2, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
     browser.open(api, "/dashboard/keys");
-    browser.write("#name", "menu/today & tomorrow");
-    browser.write("#value", "soup");
+    browser.type_text("#name", "menu/today & tomorrow");
+    browser.type_text("#value", "soup");
     browser.click(".write button");
     browser.wait_text("#key pre", "soup");
     let key = "menu/today%20%26%20tomorrow";
-    assert_eq!(api.text(key).as_deref(), Some("soup"));
+    assert_eq!(api.get_text(key).as_deref(), Some("soup"));
 
-    let seen = api.get(key).header("mangrove-context").unwrap().to_owned();
-    api.put_over(key, "fish", &seen);
-    api.put_over(key, "rice", &seen);
+    let context_token = api.get(key).header("mangrove-context").unwrap().to_owned();
+    api.put_with_context(key, "fish", &context_token);
+    api.put_with_context(key, "rice", &context_token);
     browser.open(api, "/dashboard/key?key=menu/today%20%26%20tomorrow");
     browser.wait_text("#key", "2 values were written at the same time");
-    pictures(&browser, "siblings");
+    check_layout_and_screenshot(&browser, "siblings");
     browser.click(".siblings article:last-child .use");
-    assert_eq!(browser.run("return document.querySelector('#value').value"), "fish");
-    browser.write("#value", "fish and rice");
+    assert_eq!(browser.run_script("return document.querySelector('#value').value"), "fish");
+    browser.type_text("#value", "fish and rice");
     browser.click(".write button");
     browser.wait_text("#key pre", "fish and rice");
     assert_eq!(api.siblings(key).values.len(), 1);
 
     // A form that has not shown what is there does not replace it.
     browser.open(api, "/dashboard/keys");
-    browser.write("#name", "menu/today & tomorrow");
-    browser.write("#value", "nothing");
+    browser.type_text("#name", "menu/today & tomorrow");
+    browser.type_text("#value", "nothing");
     browser.click(".write button");
     browser.wait_text(".write output", "nothing was written. Look at it first.");
-    assert_eq!(api.text(key).as_deref(), Some("fish and rice"));
-    assert!(browser.console().iter().all(|line| line.contains("412")), "the refusal alone");
+    assert_eq!(api.get_text(key).as_deref(), Some("fish and rice"));
+    assert!(browser.take_console_log().iter().all(|line| line.contains("412")), "the refusal alone");
 
     browser.open(api, "/dashboard/keys?prefix=menu/");
-    pictures(&browser, "keys");
+    check_layout_and_screenshot(&browser, "keys");
     browser.click(".keys a");
     browser.click("summary");
     browser.click(".danger");
     browser.wait_text("#key", "It was deleted.");
-    assert_eq!(api.text(key), None);
-    assert_eq!(browser.console(), [""; 0]);
+    assert_eq!(api.get_text(key), None);
+    assert_eq!(browser.take_console_log(), [""; 0]);
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn what_a_form_writes_changes_nothing_else_of_a_value() {
+fn edit_form_preserves_content_type_and_expiry() {
     let cluster = Cluster::start(1, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
     let put = |target: &str, headers: &[(&str, &str)], value: &[u8]| {
         assert_eq!(api.send(Method::PUT, target, headers, value.to_vec()).unwrap().status, 201);
     };
-    let written = |key: &str| {
+    let submit_and_get = |key: &str| {
         browser.click("#write form button");
         // Where it was written the page is loaded again.
         browser.wait_text("#key", "written just now");
@@ -170,21 +182,21 @@ fn what_a_form_writes_changes_nothing_else_of_a_value() {
     let before = api.get("lines");
     browser.open(api, "/dashboard/key?key=lines");
     assert!(browser.text(".keeps").contains("It expires as before"));
-    let after = written("lines");
+    let after = submit_and_get("lines");
     assert_ne!(before.header("etag"), after.header("etag"));
     assert_eq!((after.text().as_str(), after.header("content-type")), ("a,b\r\n1,2\r\n", Some("text/csv")));
-    let seconds = |answer: &Answer| {
-        answer.header("mangrove-expires").unwrap().parse::<jiff::Timestamp>().unwrap().as_second()
+    let expiry_seconds = |response: &Response| {
+        response.header("mangrove-expires").unwrap().parse::<jiff::Timestamp>().unwrap().as_second()
     };
-    assert!((seconds(&before) - seconds(&after)).abs() < 60, "{before:?} {after:?}");
+    assert!((expiry_seconds(&before) - expiry_seconds(&after)).abs() < 60, "{before:?} {after:?}");
     // Unless somebody says otherwise.
     browser.click(".keeps input");
-    assert_eq!(written("lines").header("mangrove-expires"), None);
+    assert_eq!(submit_and_get("lines").header("mangrove-expires"), None);
 
     put("/v1/kv/plain", &[], b"no type");
     browser.open(api, "/dashboard/key?key=plain");
-    browser.write("#value", "another");
-    let after = written("plain");
+    browser.type_text("#value", "another");
+    let after = submit_and_get("plain");
     assert_eq!(
         (after.text().as_str(), after.header("content-type")),
         ("another", Some("application/octet-stream"))
@@ -193,14 +205,14 @@ fn what_a_form_writes_changes_nothing_else_of_a_value() {
     put("/v1/kv/binary", &[("content-type", "image/png")], b"\x89PNG\r\n\0");
     browser.open(api, "/dashboard/key?key=binary");
     browser.click("#write form button");
-    assert_eq!(browser.run("return document.querySelector('#value').validity.valueMissing"), true);
+    assert_eq!(browser.run_script("return document.querySelector('#value').validity.valueMissing"), true);
     assert_eq!(api.get("binary").body, b"\x89PNG\r\n\0");
-    assert_eq!(browser.console(), [""; 0]);
+    assert_eq!(browser.take_console_log(), [""; 0]);
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn where_two_members_differ_is_found_down_to_the_key() {
+fn differences_page_drills_down_to_keys() {
     let cluster = Cluster::start(2, &["--rumors", "off", "--anti-entropy", "off", "--allow-drills"]);
     let browser = Browser::start();
     for number in 0..400 {
@@ -209,59 +221,63 @@ fn where_two_members_differ_is_found_down_to_the_key() {
     browser.open(cluster.api(0), "/dashboard/differences");
     browser.click("#differences button");
     browser.wait_text(".outcome.differs", "16 parts differ");
-    pictures(&browser, "differences");
+    check_layout_and_screenshot(&browser, "differences");
     browser.click(".strip .differs a");
     browser.wait_text("#differences table", "has it");
     browser.wait_text("#differences table", "lacks it");
-    pictures(&browser, "differing-keys");
+    check_layout_and_screenshot(&browser, "differing-keys");
     assert!(browser.text("#differences tbody th").starts_with("here/"));
-    assert_eq!(browser.console(), [""; 0]);
+    assert_eq!(browser.take_console_log(), [""; 0]);
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn without_scripts_the_pages_can_be_read() {
+fn pages_are_readable_without_javascript() {
     let cluster = Cluster::start(1, FLAGS);
     let (api, browser) = (cluster.api(0), Browser::start());
     api.put("k", "value");
-    browser.scripts(false);
+    browser.set_scripts_enabled(false);
     browser.open(api, "/");
     browser.wait_text("h1", "One member, and nobody to agree with.");
     browser.open(api, "/dashboard/key?key=k");
     browser.wait_text("pre", "value");
     browser.wait_text("#write", "Writing from here needs JavaScript.");
-    let is_hidden = browser.run("return document.querySelector('#write form').getClientRects().length === 0");
+    let is_hidden =
+        browser.run_script("return document.querySelector('#write form').getClientRects().length === 0");
     assert_eq!(is_hidden, true);
 }
 
 #[test]
 #[ignore = "needs Chromium: .ci/run browser"]
-fn who_signs_in_may_do_what_the_token_allows_until_it_is_revoked() {
-    let (cluster, secret) = asking(1);
-    let (api, browser, operator) = (cluster.api(0), Browser::start(), operators_token(&secret));
-    let token = by(&operator, api, &["token", "new", "web", "--read", "--write=menu/"]).expect(0).text();
+fn sign_in_grants_token_permissions_until_revoked() {
+    let (cluster, secret) = start_with_access_tokens(1);
+    let (api, browser, admin_token) = (cluster.api(0), Browser::start(), operator_token(&secret));
+    let access_token =
+        run_cli_with_token(&admin_token, api, &["token", "new", "web", "--read", "--write=menu/"])
+            .expect_code(0)
+            .stdout_text();
     browser.open(api, "/");
     browser.wait_text("h1", "Sign in");
-    pictures(&browser, "sign-in");
-    browser.write("#token", "guessed");
+    check_layout_and_screenshot(&browser, "sign-in");
+    browser.type_text("#token", "guessed");
     browser.click("#sign-in button");
     browser.wait_text("#sign-in [role=alert]", "no access token of this cluster");
-    browser.write("#token", token.trim());
+    browser.type_text("#token", access_token.trim());
     browser.click("#sign-in button");
     browser.wait_text("body", "You are signed in by the access token web");
-    assert_eq!(browser.run("return document.cookie"), "");
-    browser.console();
+    assert_eq!(browser.run_script("return document.cookie"), "");
+    browser.take_console_log();
 
-    let writes = |key: &str, says: &str| {
+    let submit_write = |key: &str, expected: &str| {
         browser.open(api, "/dashboard/keys");
-        browser.write("#name", key);
-        browser.write("#value", "soup");
+        browser.type_text("#name", key);
+        browser.type_text("#value", "soup");
         browser.click(".write button");
-        browser.wait_text("main", says);
+        browser.wait_text("main", expected);
     };
-    writes("menu/today", "soup");
-    writes("other", "It may write what begins with 'menu/'");
-    by(&operator, api, &["token", "revoke", "web"]).expect(0);
+    submit_write("menu/today", "soup");
+    submit_write("other", "It may write what begins with 'menu/'");
+    run_cli_with_token(&admin_token, api, &["token", "revoke", "web"]).expect_code(0);
     browser.open(api, "/dashboard/keys");
     browser.wait_text("h1", "Sign in");
 }

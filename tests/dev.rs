@@ -4,71 +4,74 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use crate::support::{Api, Killed, Ports, SOON, is_running, mangrove, run, signal, until};
+use crate::support::{
+    Api, ChildGuard, PortBlock, WAIT_TIMEOUT, is_running, mangrove, run, send_signal, wait_until,
+};
 use jiff::Timestamp;
 use tempfile::TempDir;
 
 /// A running `dev`, what it has printed, and the processes it has told of.
-struct Dev {
+struct DevCluster {
     child: Child,
-    base: u16,
-    output: PathBuf,
+    base_port: u16,
+    output_path: PathBuf,
     dir: PathBuf,
-    _ports: Ports,
-    home: TempDir,
+    _ports: PortBlock,
+    temp_dir: TempDir,
 }
 
 /// What `dev` prints of one node.
 #[derive(Debug, Clone)]
-struct Printed {
+struct NodeInfo {
     http: String,
     gossip: String,
     pid: u32,
     command: String,
 }
 
-impl Dev {
+impl DevCluster {
     /// Starts three nodes in a new folder and waits until all are ready.
     fn start() -> Self {
-        let mut ports = Ports::reserve();
-        let (base, home) = (ports.dev_base(), tempfile::tempdir().unwrap());
-        let (output, dir) = (home.path().join("printed"), home.path().join("a folder/dev"));
-        let child = spawn(base, &dir, &output, &[]);
-        let mut dev = Self { child, base, output, dir, _ports: ports, home };
+        let mut ports = PortBlock::reserve();
+        let (base_port, temp_dir) = (ports.next_dev_base(), tempfile::tempdir().unwrap());
+        let (output_path, dir) = (temp_dir.path().join("printed"), temp_dir.path().join("a folder/dev"));
+        let child = spawn_dev(base_port, &dir, &output_path, &[]);
+        let mut dev = Self { child, base_port, output_path, dir, _ports: ports, temp_dir };
         dev.wait_ready();
         dev
     }
 
     fn restart(&mut self, flags: &[&str]) {
-        fs::remove_file(&self.output).unwrap();
-        self.child = spawn(self.base, &self.dir, &self.output, flags);
+        fs::remove_file(&self.output_path).unwrap();
+        self.child = spawn_dev(self.base_port, &self.dir, &self.output_path, flags);
         self.wait_ready();
     }
 
     fn wait_ready(&mut self) {
-        let (output, child) = (self.output.clone(), &mut self.child);
-        until("all nodes are ready", SOON, || {
-            let printed = fs::read_to_string(&output).unwrap_or_default();
-            assert!(child.try_wait().unwrap().is_none(), "dev has ended: {printed}");
-            if printed.contains("All 3 nodes are ready") { Ok(()) } else { Err(printed) }
+        let (output_path, child) = (self.output_path.clone(), &mut self.child);
+        wait_until("all nodes are ready", WAIT_TIMEOUT, || {
+            let output_text = fs::read_to_string(&output_path).unwrap_or_default();
+            assert!(child.try_wait().unwrap().is_none(), "dev has ended: {output_text}");
+            if output_text.contains("All 3 nodes are ready") { Ok(()) } else { Err(output_text) }
         });
     }
 
     fn api(&self, index: u16) -> Api {
-        Api { address: ([127, 0, 0, 1], self.base + 10 * index).into() }
+        Api { address: ([127, 0, 0, 1], self.base_port + 10 * index).into() }
     }
 
-    fn printed(&self) -> String {
-        fs::read_to_string(&self.output).unwrap()
+    fn read_output(&self) -> String {
+        fs::read_to_string(&self.output_path).unwrap()
     }
 
     /// What was printed of node `n<number>`.
-    fn node(&self, number: u16) -> Printed {
-        let printed = self.printed();
-        let mut lines = printed.lines().skip_while(|line| !line.starts_with(&format!("n{number}  http://")));
+    fn node_info(&self, number: u16) -> NodeInfo {
+        let output_text = self.read_output();
+        let mut lines =
+            output_text.lines().skip_while(|line| !line.starts_with(&format!("n{number}  http://")));
         let words: Vec<&str> = lines.next().unwrap().split_whitespace().collect();
         let command = lines.map(str::trim).find(|line| line.contains(" serve ")).unwrap();
-        Printed {
+        NodeInfo {
             http: words[1].to_owned(),
             gossip: words[3].to_owned(),
             pid: words[5].parse().unwrap(),
@@ -78,20 +81,20 @@ impl Dev {
 
     /// SIGTERM, and what is left of it.
     fn stop(&mut self) {
-        let nodes: Vec<u32> = (1..=3).map(|number| self.node(number).pid).collect();
-        assert!(signal(self.child.id(), "TERM"));
-        let status = wait_end(&mut self.child);
-        assert_eq!(status, Some(0), "{}", self.printed());
-        for pid in nodes {
-            assert!(!is_running(pid), "process {pid} is left: {}", self.printed());
+        let pids: Vec<u32> = (1..=3).map(|number| self.node_info(number).pid).collect();
+        assert!(send_signal(self.child.id(), "TERM"));
+        let status = wait_exit_code(&mut self.child);
+        assert_eq!(status, Some(0), "{}", self.read_output());
+        for pid in pids {
+            assert!(!is_running(pid), "process {pid} is left: {}", self.read_output());
         }
     }
 }
 
-impl Drop for Dev {
+impl Drop for DevCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("--- what dev printed:\n{}", self.printed());
+            eprintln!("--- what dev printed:\n{}", self.read_output());
         }
         // Its nodes end with it.
         let _ = self.child.kill();
@@ -99,70 +102,79 @@ impl Drop for Dev {
     }
 }
 
-fn spawn(base: u16, dir: &Path, output: &Path, flags: &[&str]) -> Child {
-    let output = File::create(output).unwrap();
+fn spawn_dev(base_port: u16, dir: &Path, output_path: &Path, flags: &[&str]) -> Child {
+    let output_file = File::create(output_path).unwrap();
     let mut command = mangrove();
-    command.args(["dev", "--nodes", "3", "--http-base", &base.to_string(), "--dir"]).arg(dir).args(flags);
+    command
+        .args(["dev", "--nodes", "3", "--http-base", &base_port.to_string(), "--dir"])
+        .arg(dir)
+        .args(flags);
     command.args(["--", "--repair-interval", "200ms"]);
-    command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap()
+    command.stdout(output_file.try_clone().unwrap()).stderr(output_file).spawn().unwrap()
 }
 
-fn wait_end(child: &mut Child) -> Option<i32> {
-    until("the end of a process", SOON, || {
+fn wait_exit_code(child: &mut Child) -> Option<i32> {
+    wait_until("the end of a process", WAIT_TIMEOUT, || {
         child.try_wait().unwrap().ok_or_else(|| "it is running".to_owned())
     })
     .code()
 }
 
 fn wait_value(api: Api, key: &str, value: &str) {
-    until(format!("{key} at {}", api.address), SOON, || match api.text(key) {
-        Some(found) if found == value => Ok(()),
+    wait_until(format!("{key} at {}", api.address), WAIT_TIMEOUT, || match api.get_text(key) {
+        Some(actual) if actual == value => Ok(()),
         other => Err(format!("{other:?}")),
     });
 }
 
 #[test]
-fn a_killed_node_rejoins_by_the_command_that_was_printed() {
-    let mut dev = Dev::start();
+fn killed_node_rejoins_with_printed_command() {
+    let mut dev = DevCluster::start();
     for number in 1..=3 {
-        let (printed, port) = (dev.node(number), dev.base + 10 * (number - 1));
-        assert_eq!(printed.http, format!("http://127.0.0.1:{port}"));
-        assert_eq!(printed.gossip, format!("127.0.0.1:{}", port + 1));
-        assert!(is_running(printed.pid));
+        let (info, port) = (dev.node_info(number), dev.base_port + 10 * (number - 1));
+        assert_eq!(info.http, format!("http://127.0.0.1:{port}"));
+        assert_eq!(info.gossip, format!("127.0.0.1:{}", port + 1));
+        assert!(is_running(info.pid));
     }
-    assert!(dev.printed().contains(dev.dir.to_str().unwrap()), "the folder is named: {}", dev.printed());
+    assert!(
+        dev.read_output().contains(dev.dir.to_str().unwrap()),
+        "the folder is named: {}",
+        dev.read_output()
+    );
     dev.api(0).put("a", "1");
     wait_value(dev.api(2), "a", "1");
 
-    let killed = dev.node(2);
-    assert!(signal(killed.pid, "KILL"));
-    until("dev tells of the end", SOON, || {
-        let printed = dev.printed();
-        if printed.contains("n2 has been killed") { Ok(()) } else { Err(printed) }
+    let killed = dev.node_info(2);
+    assert!(send_signal(killed.pid, "KILL"));
+    wait_until("dev tells of the end", WAIT_TIMEOUT, || {
+        let output_text = dev.read_output();
+        if output_text.contains("n2 has been killed") { Ok(()) } else { Err(output_text) }
     });
     dev.api(2).put("b", "2");
     assert!(!is_running(killed.pid), "dev restarts none by itself");
     // As somebody would, in another terminal and another folder.
-    let log = File::create(dev.home.path().join("again.log")).unwrap();
-    let mut again = Command::new("sh");
-    again.args(["-c", &format!("exec {}", killed.command)]).current_dir("/").stdin(Stdio::null());
-    let mut again = Killed(again.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-    let returned = Timestamp::now();
-    until("the node rejoined and is proven identical", SOON, || {
+    let log = File::create(dev.temp_dir.path().join("again.log")).unwrap();
+    let mut restarted = Command::new("sh");
+    restarted.args(["-c", &format!("exec {}", killed.command)]).current_dir("/").stdin(Stdio::null());
+    let mut restarted = ChildGuard(restarted.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+    let restarted_at = Timestamp::now();
+    wait_until("the node rejoined and is proven identical", WAIT_TIMEOUT, || {
         let view = dev.api(1).view()?;
-        let proven =
-            |name| view.member(name).is_some_and(|n| n.last_identical.is_some_and(|at| at > returned));
-        if proven("n1") && proven("n3") { Ok(()) } else { Err(view.summary()) }
+        let is_in_sync = |name| {
+            view.member(name)
+                .is_some_and(|member| member.last_identical.is_some_and(|time| time > restarted_at))
+        };
+        if is_in_sync("n1") && is_in_sync("n3") { Ok(()) } else { Err(view.summary()) }
     });
     wait_value(dev.api(1), "b", "2");
-    assert!(signal(again.0.id(), "TERM"));
-    assert_eq!(wait_end(&mut again.0), Some(0));
+    assert!(send_signal(restarted.0.id(), "TERM"));
+    assert_eq!(wait_exit_code(&mut restarted.0), Some(0));
     dev.stop();
 }
 
 #[test]
-fn data_stays_until_it_is_asked_for_a_fresh_start() {
-    let mut dev = Dev::start();
+fn data_persists_until_fresh_flag_is_given() {
+    let mut dev = DevCluster::start();
     dev.api(0).put("a", "1");
     wait_value(dev.api(1), "a", "1");
     dev.stop();
@@ -172,49 +184,53 @@ fn data_stays_until_it_is_asked_for_a_fresh_start() {
     dev.api(0).put("b", "2");
     wait_value(dev.api(1), "b", "2");
     let secret = dev.dir.join("secret");
-    assert!(secret.exists() && dev.node(3).command.contains("--secret-file"), "{}", dev.printed());
+    assert!(secret.exists() && dev.node_info(3).command.contains("--secret-file"), "{}", dev.read_output());
     dev.stop();
     dev.restart(&["--fresh"]);
     assert!(!secret.exists());
     for index in 0..3 {
-        assert_eq!(dev.api(index).text("a"), None);
+        assert_eq!(dev.api(index).get_text("a"), None);
     }
     dev.stop();
 }
 
 #[test]
-fn no_node_outlives_a_dev_that_is_killed() {
-    let mut dev = Dev::start();
-    let nodes: Vec<u32> = (1..=3).map(|number| dev.node(number).pid).collect();
+fn nodes_exit_when_dev_is_killed() {
+    let mut dev = DevCluster::start();
+    let pids: Vec<u32> = (1..=3).map(|number| dev.node_info(number).pid).collect();
     dev.child.kill().unwrap();
     dev.child.wait().unwrap();
-    until("no node is left", SOON, || {
-        let left: Vec<&u32> = nodes.iter().filter(|pid| is_running(**pid)).collect();
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
+    wait_until("no node is left", WAIT_TIMEOUT, || {
+        let survivors: Vec<&u32> = pids.iter().filter(|pid| is_running(**pid)).collect();
+        if survivors.is_empty() { Ok(()) } else { Err(format!("{survivors:?}")) }
     });
 }
 
 #[test]
-fn what_cannot_be_done_is_refused_in_one_line() {
-    let dev = Dev::start();
-    let refused = |dir: &Path, base: u16, says: &str| {
+fn rejects_busy_ports_and_foreign_directories() {
+    let dev = DevCluster::start();
+    let assert_refused = |dir: &Path, base_port: u16, expected: &str| {
         let mut command = mangrove();
-        command.args(["dev", "--fresh", "--http-base", &base.to_string(), "--dir"]).arg(dir);
-        let ran = run(&mut command, SOON).expect(2);
-        assert!(ran.stderr.lines().count() == 1 && ran.stderr.contains(says), "{says}: {}", ran.stderr);
+        command.args(["dev", "--fresh", "--http-base", &base_port.to_string(), "--dir"]).arg(dir);
+        let output = run(&mut command, WAIT_TIMEOUT).expect_code(2);
+        assert!(
+            output.stderr.lines().count() == 1 && output.stderr.contains(expected),
+            "{expected}: {}",
+            output.stderr
+        );
     };
-    let elsewhere = dev.home.path().join("elsewhere");
-    refused(&elsewhere, dev.base, "in use");
-    refused(&elsewhere, dev.base + 1, "in use");
-    assert!(!elsewhere.exists(), "refused before anything is made");
+    let other_dir = dev.temp_dir.path().join("elsewhere");
+    assert_refused(&other_dir, dev.base_port, "in use");
+    assert_refused(&other_dir, dev.base_port + 1, "in use");
+    assert!(!other_dir.exists(), "refused before anything is made");
     // A folder that somebody else keeps things in is not emptied.
-    let mut ports = Ports::reserve();
-    fs::create_dir(&elsewhere).unwrap();
-    fs::write(elsewhere.join("thesis"), "years").unwrap();
-    let free = ports.dev_base();
-    refused(&elsewhere, free, "not made by mangrove dev");
-    refused(&dev.dir, free, "in use");
-    assert_eq!(fs::read_to_string(elsewhere.join("thesis")).unwrap(), "years");
+    let mut ports = PortBlock::reserve();
+    fs::create_dir(&other_dir).unwrap();
+    fs::write(other_dir.join("thesis"), "years").unwrap();
+    let free_base_port = ports.next_dev_base();
+    assert_refused(&other_dir, free_base_port, "not made by mangrove dev");
+    assert_refused(&dev.dir, free_base_port, "in use");
+    assert_eq!(fs::read_to_string(other_dir.join("thesis")).unwrap(), "years");
     // And the cluster that runs has not noticed.
     dev.api(0).put("a", "1");
     wait_value(dev.api(2), "a", "1");

@@ -1,102 +1,105 @@
 //! Values that expire: when they do, they are gone everywhere, and a write in time renews them.
 
-use crate::support::{Cluster, QUICK, SOON, ask, fails, json, until};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, parse_json, run_cli, wait_until};
 use hyper::Method;
 use jiff::Timestamp;
 
-fn expires(answer: &crate::support::Answer) -> Option<Timestamp> {
-    answer.header("mangrove-expires").map(|text| text.parse().unwrap())
+fn parse_expires(response: &crate::support::Response) -> Option<Timestamp> {
+    response.header("mangrove-expires").map(|text| text.parse().unwrap())
 }
 
 #[test]
-fn a_value_with_a_ttl_is_hidden_by_every_node_once_it_has_expired() {
-    let cluster = Cluster::start(3, QUICK);
-    let (one, other) = (cluster.api(0), cluster.api(2));
+fn expired_value_is_hidden_on_every_node() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
     let before = Timestamp::now();
-    let written = one.send(Method::PUT, "/v1/kv/session/1?ttl=4s", &[], "v").unwrap();
-    let time = expires(&written).unwrap();
-    let lived = time.duration_since(before).as_millis();
+    let put_response = api1.send(Method::PUT, "/v1/kv/session/1?ttl=4s", &[], "v").unwrap();
+    let expires_at = parse_expires(&put_response).unwrap();
+    let ttl_ms = expires_at.duration_since(before).as_millis();
     // Expiries are in whole milliseconds.
-    assert!((3_999..60_000).contains(&lived), "{lived} ms");
-    one.send(Method::PUT, "/v1/kv/session/2?ttl=1h", &[], "v").unwrap();
-    one.put("session/3", "stays");
+    assert!((3_999..60_000).contains(&ttl_ms), "{ttl_ms} ms");
+    api1.send(Method::PUT, "/v1/kv/session/2?ttl=1h", &[], "v").unwrap();
+    api1.put("session/3", "stays");
     cluster.wait_everywhere("session/3", Some("stays"));
-    let seen = until("the value is told on", SOON, || {
-        let answer = other.fetch("/v1/kv/session/1")?;
-        let gone = answer.status != 200 && Timestamp::now() >= time;
-        (answer.status == 200 || gone).then_some(answer).ok_or("not there yet".into())
+    let replicated = wait_until("the value is told on", WAIT_TIMEOUT, || {
+        let response = api3.fetch("/v1/kv/session/1")?;
+        let has_expired = response.status != 200 && Timestamp::now() >= expires_at;
+        (response.status == 200 || has_expired).then_some(response).ok_or("not there yet".into())
     });
-    if seen.status == 200 {
-        assert_eq!((seen.text(), expires(&seen)), ("v".into(), Some(time)));
+    if replicated.status == 200 {
+        assert_eq!((replicated.text(), parse_expires(&replicated)), ("v".into(), Some(expires_at)));
     }
     for api in cluster.apis() {
-        let gone = until("it expires", SOON, || {
-            let answer = api.fetch("/v1/kv/session/1")?;
-            (answer.status == 404).then_some(answer).ok_or("it is still shown".into())
+        let not_found = wait_until("it expires", WAIT_TIMEOUT, || {
+            let response = api.fetch("/v1/kv/session/1")?;
+            (response.status == 404).then_some(response).ok_or("it is still shown".into())
         });
-        assert!(Timestamp::now() >= time);
-        assert_eq!(gone.problem().as_deref(), Some("key-not-found"));
+        assert!(Timestamp::now() >= expires_at);
+        assert_eq!(not_found.problem_type().as_deref(), Some("key-not-found"));
         assert_eq!(api.send(Method::HEAD, "/v1/kv/session/1", &[], "").unwrap().status, 404);
-        let listed = api.fetch("/v1/kv?prefix=session/").unwrap().json();
+        let listing = api.fetch("/v1/kv?prefix=session/").unwrap().json();
         let keys: Vec<_> =
-            listed["items"].as_array().unwrap().iter().map(|item| item["key"].clone()).collect();
+            listing["items"].as_array().unwrap().iter().map(|item| item["key"].clone()).collect();
         assert_eq!(keys, ["session/2", "session/3"]);
-        assert!(listed["items"][0]["expires"].is_string() && listed["items"][1]["expires"].is_null());
+        assert!(listing["items"][0]["expires"].is_string() && listing["items"][1]["expires"].is_null());
     }
     // What has expired is no value that was there.
-    assert_eq!(one.send(Method::PUT, "/v1/kv/session/1?ttl=1h", &[], "again").unwrap().status, 201);
+    assert_eq!(api1.send(Method::PUT, "/v1/kv/session/1?ttl=1h", &[], "again").unwrap().status, 201);
     cluster.wait_everywhere("session/1", Some("again"));
 }
 
 #[test]
-fn a_write_renews_a_value_or_makes_it_lasting() {
-    let cluster = Cluster::start(1, QUICK);
+fn write_renews_or_removes_ttl() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);
-    let put = |target: &str| expires(&api.send(Method::PUT, target, &[], "v").unwrap());
+    let put = |target: &str| parse_expires(&api.send(Method::PUT, target, &[], "v").unwrap());
     let first = put("/v1/kv/k?ttl=2s").unwrap();
     let second = put("/v1/kv/k?ttl=1h").unwrap();
     assert!(second > first);
     put("/v1/kv/lasting?ttl=2s").unwrap();
     assert_eq!(put("/v1/kv/lasting"), None);
     put("/v1/kv/control?ttl=2s").unwrap();
-    until("the first times have passed", SOON, || {
+    wait_until("the first times have passed", WAIT_TIMEOUT, || {
         (api.fetch("/v1/kv/control")?.status == 404).then_some(()).ok_or("not yet".into())
     });
-    assert_eq!((expires(&api.get("k")), expires(&api.get("lasting"))), (Some(second), None));
+    assert_eq!((parse_expires(&api.get("k")), parse_expires(&api.get("lasting"))), (Some(second), None));
     assert_eq!(api.try_delete("control").unwrap().status, 204);
     assert_eq!(api.fetch("/v1/kv/control").unwrap().status, 404);
 }
 
 #[test]
-fn a_ttl_that_no_value_can_have_is_refused() {
-    let cluster = Cluster::start(1, QUICK);
+fn rejects_invalid_ttl() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);
     for ttl in
         ["0s", "0ms", "1us", "-1s", "30", "", "soon", "1M", "2y", "101years", "36526d", "999999999999999999w"]
     {
-        let answer = api.send(Method::PUT, &format!("/v1/kv/k?ttl={ttl}"), &[], "v").unwrap();
-        assert_eq!((answer.status, answer.problem().as_deref()), (400, Some("bad-ttl")), "{ttl}");
+        let response = api.send(Method::PUT, &format!("/v1/kv/k?ttl={ttl}"), &[], "v").unwrap();
+        assert_eq!((response.status, response.problem_type().as_deref()), (400, Some("bad-ttl")), "{ttl}");
     }
     assert_eq!(api.fetch("/v1/kv/k").unwrap().status, 404);
     assert_eq!(api.send(Method::PUT, "/v1/kv/k?ttl=36525d", &[], "v").unwrap().status, 201);
-    fails(ask(api, &["put", "k", "v", "--ttl", "0s"]), 1, "100 years");
+    assert_fails(run_cli(api, &["put", "k", "v", "--ttl", "0s"]), 1, "100 years");
     for ttl in ["30", "-1s", "1M", "1y"] {
-        let refused = ask(api, &["put", "k", "v", "--ttl", ttl]).expect(2);
-        assert!(refused.stderr.contains("a number with its unit"), "{ttl}: {}", refused.stderr);
+        let rejection = run_cli(api, &["put", "k", "v", "--ttl", ttl]).expect_code(2);
+        assert!(rejection.stderr.contains("a number with its unit"), "{ttl}: {}", rejection.stderr);
     }
 }
 
 #[test]
-fn the_commands_say_when_a_value_expires() {
-    let cluster = Cluster::start(1, QUICK);
+fn commands_show_expiry_time() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);
-    let put = json(&ask(api, &["put", "k", "v", "--ttl", "7d", "--json"]).expect(0));
-    let time = put["expires"].as_str().unwrap();
-    ask(api, &["put", "lasting", "v"]).expect(0);
-    assert_eq!(ask(api, &["get", "k"]).expect(0).text(), "v");
-    assert_eq!(json(&ask(api, &["get", "k", "--json"]).expect(0))["siblings"][0]["expires"], time);
-    assert!(ask(api, &["get", "k", "--siblings"]).expect(0).text().contains(time));
-    let long = ask(api, &["list", "--long"]).expect(0).text();
-    let ends: Vec<_> = long.lines().map(|line| line.rsplit('\t').next().unwrap()).collect();
-    assert_eq!(ends, [time, "never"]);
+    let put = parse_json(&run_cli(api, &["put", "k", "v", "--ttl", "7d", "--json"]).expect_code(0));
+    let expires_at = put["expires"].as_str().unwrap();
+    run_cli(api, &["put", "lasting", "v"]).expect_code(0);
+    assert_eq!(run_cli(api, &["get", "k"]).expect_code(0).stdout_text(), "v");
+    assert_eq!(
+        parse_json(&run_cli(api, &["get", "k", "--json"]).expect_code(0))["siblings"][0]["expires"],
+        expires_at
+    );
+    assert!(run_cli(api, &["get", "k", "--siblings"]).expect_code(0).stdout_text().contains(expires_at));
+    let long_listing = run_cli(api, &["list", "--long"]).expect_code(0).stdout_text();
+    let expiries: Vec<_> = long_listing.lines().map(|line| line.rsplit('\t').next().unwrap()).collect();
+    assert_eq!(expiries, [expires_at, "never"]);
 }

@@ -2,139 +2,162 @@
 //! their members are members still. The forms of single records and frames are held beside the code, by the other files of
 //! `tests/frozen`.
 
+mod json_output;
 mod lines;
 mod mixed;
 mod openapi;
-mod released;
-mod shown;
+mod releases;
 
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Cluster, SOON, ask, json, mangrove, run};
+use crate::support::{Cluster, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli};
 use http_api::METRICS;
 use hyper::Method;
-use released::Release;
+use releases::Release;
 use serde_json::Value;
 
 /// One cluster for all that takes one: three nodes on what three of 37c3c73 have left.
 #[test]
-fn a_cluster_of_37c3c73_goes_on() {
-    let cluster = opened_whole(&released::OF_37C3C73);
+fn is_compatible_with_release_37c3c73() {
+    let cluster = start_and_verify_release(&releases::RELEASE_37C3C73);
     let description = cluster.api(0).fetch("/openapi.json").unwrap().json();
-    let broken = [
-        lines::broken("openapi.txt", &openapi::lines(&description)),
-        lines::broken("json.txt", &shown::lines(cluster)),
+    let violations = [
+        lines::check_frozen("openapi.txt", &openapi::contract_lines(&description)),
+        lines::check_frozen("json.txt", &json_output::collect_field_paths(cluster)),
     ];
-    assert!(broken.iter().all(String::is_empty), "{}", broken.concat());
+    assert!(violations.iter().all(String::is_empty), "{}", violations.concat());
 }
 
 #[test]
-fn a_cluster_of_2b7d561_goes_on() {
-    opened_whole(&released::OF_2B7D561);
+fn is_compatible_with_release_2b7d561() {
+    start_and_verify_release(&releases::RELEASE_2B7D561);
 }
 
 /// Starts a cluster on the data of a release, and checks that its values, its context token and its export still work.
-fn opened_whole(release: &Release) -> Cluster {
-    let cluster = released::cluster(release);
-    let home = cluster.home();
-    let wanted =
-        |name: &str| -> Value { serde_json::from_slice(&fs::read(home.join(name)).unwrap()).unwrap() };
+fn start_and_verify_release(release: &Release) -> Cluster {
+    let cluster = releases::start_cluster(release);
+    let temp_dir = cluster.temp_dir();
+    let expected_json =
+        |name: &str| -> Value { serde_json::from_slice(&fs::read(temp_dir.join(name)).unwrap()).unwrap() };
     for node in &cluster.nodes {
-        let holds = |target: &str| node.api().fetch(target).unwrap().json();
+        let get_json = |target: &str| node.api().fetch(target).unwrap().json();
         assert_eq!(node.view().root, release.root, "{} has another root than before", node.name);
         // Repair would hide a store that has lost records while it opened.
-        assert_eq!(holds("/v1/cluster")["damage"], Value::Null, "{}", node.name);
-        assert!(holds(LIST) == wanted("list.json"), "{} lists other keys or values than before", node.name);
-        assert_eq!(holds("/v1/kv/a/siblings?siblings=true"), wanted("siblings.json"), "{}", node.name);
+        assert_eq!(get_json("/v1/cluster")["damage"], Value::Null, "{}", node.name);
+        assert!(
+            get_json(LIST_TARGET) == expected_json("list.json"),
+            "{} lists other keys or values than before",
+            node.name
+        );
+        assert_eq!(
+            get_json("/v1/kv/a/siblings?siblings=true"),
+            expected_json("siblings.json"),
+            "{}",
+            node.name
+        );
     }
 
-    let token = fs::read_to_string(home.join("context-token.a-plain")).unwrap();
-    let plain = "/v1/kv/a/plain";
-    let read = cluster.api(1).send(Method::GET, plain, &[("mangrove-context", token.trim())], "").unwrap();
-    assert_eq!(read.status, 200, "a read with an old context token: {}", read.text());
-    let write =
-        cluster.api(2).send(Method::PUT, plain, &[("mangrove-context", token.trim())], "new").unwrap();
-    assert_eq!((write.status, write.header("mangrove-siblings")), (204, Some("1")), "{}", write.text());
+    let context_token = fs::read_to_string(temp_dir.join("context-token.a-plain")).unwrap();
+    let plain_path = "/v1/kv/a/plain";
+    let read_response = cluster
+        .api(1)
+        .send(Method::GET, plain_path, &[("mangrove-context", context_token.trim())], "")
+        .unwrap();
+    assert_eq!(read_response.status, 200, "a read with an old context token: {}", read_response.text());
+    let write_response = cluster
+        .api(2)
+        .send(Method::PUT, plain_path, &[("mangrove-context", context_token.trim())], "new")
+        .unwrap();
+    assert_eq!(
+        (write_response.status, write_response.header("mangrove-siblings")),
+        (204, Some("1")),
+        "{}",
+        write_response.text()
+    );
 
-    the_export_comes_back(release, home, &wanted("list.json"));
+    assert_export_imports(release, temp_dir, &expected_json("list.json"));
     cluster
 }
 
-const LIST: &str = "/v1/kv?values=true&limit=1000";
+const LIST_TARGET: &str = "/v1/kv?values=true&limit=1000";
 
 /// An empty node holds the same after an import, but for what belongs to one cluster.
 #[track_caller]
-fn the_export_comes_back(release: &Release, home: &Path, wanted: &Value) {
-    let empty = Cluster::start(1, &[]);
-    let told = json(
-        &ask(empty.api(0), &["import", home.join("all.mangrove").to_str().unwrap(), "--json"]).expect(0),
+fn assert_export_imports(release: &Release, temp_dir: &Path, expected: &Value) {
+    let empty_cluster = Cluster::start(1, &[]);
+    let report = parse_json(
+        &run_cli(
+            empty_cluster.api(0),
+            &["import", temp_dir.join("all.mangrove").to_str().unwrap(), "--json"],
+        )
+        .expect_code(0),
     );
     assert_eq!(
-        (&told["brought"], &told["refused"]),
-        (&release.values.into(), &Value::Array(Vec::new())),
-        "{told}"
+        (&report["brought"], &report["refused"]),
+        (&release.value_count.into(), &Value::Array(Vec::new())),
+        "{report}"
     );
     let contents = |list: &Value| -> Vec<Value> {
-        let item = |item: &Value| {
-            ["key", "value", "content_type", "siblings", "expires"].map(|name| item[name].clone())
+        let item_fields = |item_fields: &Value| {
+            ["key", "value", "content_type", "siblings", "expires"].map(|name| item_fields[name].clone())
         };
-        list["items"].as_array().unwrap().iter().map(|one| item(one).into()).collect()
+        list["items"].as_array().unwrap().iter().map(|entry| item_fields(entry).into()).collect()
     };
-    let now = empty.api(0).fetch(LIST).unwrap().json();
-    assert!(contents(&now) == contents(wanted), "an import of an old export gives something else");
+    let actual = empty_cluster.api(0).fetch(LIST_TARGET).unwrap().json();
+    assert!(contents(&actual) == contents(expected), "an import of an old export gives something else");
 }
 
 #[test]
-fn every_metric_that_was_promised_is_there() {
+fn frozen_metrics_still_exist() {
     let metrics = METRICS.iter().flat_map(|group| group.metrics);
     let lines = metrics.flat_map(|metric| {
         let labels = metric.labels.iter().map(|label| format!("{}{{{label}}}", metric.name));
         labels.chain([format!("{} is a {}", metric.name, metric.kind.name())]).collect::<Vec<_>>()
     });
-    let broken = lines::broken("metrics.txt", &lines.collect());
-    assert!(broken.is_empty(), "{broken}");
+    let violations = lines::check_frozen("metrics.txt", &lines.collect());
+    assert!(violations.is_empty(), "{violations}");
 }
 
 /// Every setting with a value that it took, in a file, as a variable and as a flag; and where a node is that was told nothing.
 #[test]
-fn every_setting_that_was_promised_is_taken() {
+fn frozen_settings_are_still_accepted() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen/settings.toml");
     let text = fs::read_to_string(&file).unwrap();
-    let said: Vec<(&str, &str)> = text
+    let settings: Vec<(&str, &str)> = text
         .lines()
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| line.split_once(" = "))
         .map(|(key, value)| (key, value.trim_matches('"')))
         .collect();
-    let flags = said.iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));
-    let variables = said.iter().map(|(key, value)| (format!("MANGROVE_{}", key.to_uppercase()), value));
-    for (how, command) in [
+    let flags = settings.iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-")));
+    let variables = settings.iter().map(|(key, value)| (format!("MANGROVE_{}", key.to_uppercase()), value));
+    for (source, command) in [
         ("file", mangrove().args(["serve", "--config"]).arg(&file)),
         ("flag", mangrove().arg("serve").args(flags)),
         ("environment", mangrove().arg("serve").envs(variables)),
     ] {
-        let ran = run(command.args(["--print-config", "--json"]), SOON);
+        let output = run(command.args(["--print-config", "--json"]), WAIT_TIMEOUT);
         assert_eq!(
-            ran.code(),
+            output.code(),
             Some(0),
-            "{}\na setting by {how} is not taken any more: {}",
-            promise(&text),
-            ran.stderr
+            "{}\na setting by {source} is not taken any more: {}",
+            failure_header(&text),
+            output.stderr
         );
-        let rows = json(&ran);
-        for (key, value) in &said {
+        let rows = parse_json(&output);
+        for (key, value) in &settings {
             let row = rows.as_array().unwrap().iter().find(|row| row["key"] == *key);
-            let holds = row.is_some_and(|row| row["value"] == *value && row["source"] == how);
-            assert!(holds, "{}\n{key} = {value}, said by {how}, is {row:?}", promise(&text));
+            let is_applied = row.is_some_and(|row| row["value"] == *value && row["source"] == source);
+            assert!(is_applied, "{}\n{key} = {value}, said by {source}, is {row:?}", failure_header(&text));
         }
     }
     // The one that can be said by its variable alone, and where a node is found that was told nothing.
-    let untold = run(
-        mangrove().args(["serve", "--print-config", "--json"]).env("MANGROVE_SECRET", released::SECRET),
-        SOON,
+    let defaults = run(
+        mangrove().args(["serve", "--print-config", "--json"]).env("MANGROVE_SECRET", releases::SECRET),
+        WAIT_TIMEOUT,
     );
-    let rows = json(&untold.expect(0));
+    let rows = parse_json(&defaults.expect_code(0));
     for (key, value) in [
         ("secret", "(hidden)"),
         ("http", "127.0.0.1:7710"),
@@ -145,12 +168,12 @@ fn every_setting_that_was_promised_is_taken() {
         assert!(
             row.is_some_and(|row| row["value"] == value),
             "{}\nthe default {key} is {row:?}",
-            promise(&text)
+            failure_header(&text)
         );
     }
 }
 
-fn promise(file: &str) -> String {
+fn failure_header(file: &str) -> String {
     let lines = file.lines().filter_map(|line| line.strip_prefix("# "));
     format!("a promise is broken.\n{}\n", lines.collect::<Vec<_>>().join("\n"))
 }

@@ -1,13 +1,14 @@
 //! Nodes that leave, members that are evicted, and what becomes of what only they had.
 
-mod importing;
+mod quarantine_import;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Api, Cluster, Ran, SOON, ask, fails, json, mangrove, quarantine, quarantined, run, until,
+    Api, Cluster, CommandOutput, WAIT_TIMEOUT, assert_fails, mangrove, parse_json, quarantined_keys, run,
+    run_cli, run_quarantine, wait_until,
 };
 use hyper::Method;
 use jiff::Timestamp;
@@ -15,62 +16,66 @@ use jiff::Timestamp;
 const FLAGS: &[&str] = &["--repair-interval", "200ms", "--allow-drills"];
 
 /// Waits until a node sees the member as down for as long as it must to promise its removal.
-fn evict_once_down(api: Api, name: &str) -> Ran {
-    until(format!("{name} is removed"), SOON, || {
-        let ran = ask(api, &["evict", name, "--json"]);
-        if ran.code() == Some(0) { Ok(ran) } else { Err(ran.stderr) }
+fn evict_once_down(api: Api, name: &str) -> CommandOutput {
+    wait_until(format!("{name} is removed"), WAIT_TIMEOUT, || {
+        let output = run_cli(api, &["evict", name, "--json"]);
+        if output.code() == Some(0) { Ok(output) } else { Err(output.stderr) }
     })
 }
 
 #[test]
-fn a_node_leaves_under_writes_and_nothing_is_lost() {
+fn leave_under_load_loses_no_writes() {
     let mut cluster = Cluster::start(3, FLAGS);
-    let all = cluster.apis();
-    let workload = cluster.workload(2, "leave");
-    workload.wait_more(&all, 30);
-    let left = json(&ask(cluster.api(2), &["leave", "--yes", "--json"]).expect(0));
-    assert_eq!((&left["state"], &left["node"]), (&"left".into(), &"n3".into()));
-    assert_eq!(cluster.nodes[2].wait_end().code(), Some(0), "its process ends by itself");
+    let apis = cluster.apis();
+    let workload = cluster.start_workload(2, "leave");
+    workload.wait_more_writes(&apis, 30);
+    let report = parse_json(&run_cli(cluster.api(2), &["leave", "--yes", "--json"]).expect_code(0));
+    assert_eq!((&report["state"], &report["node"]), (&"left".into(), &"n3".into()));
+    assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0), "its process ends by itself");
     let others = cluster.apis();
-    workload.wait_more(&others, 30);
+    workload.wait_more_writes(&others, 30);
     let ledger = workload.finish();
     cluster.wait_equal_roots();
-    ledger.assert_kept_by(&others);
+    ledger.assert_no_violations(&others);
     for node in &cluster.nodes[..2] {
         node.wait_view("two members", |view| view.members.len() == 2 && view.member("n3").is_none());
     }
     // On the same data it has left still: it says so, and ends again.
     cluster.nodes[2].start();
-    assert_eq!(cluster.nodes[2].wait_end().code(), Some(0));
+    assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0));
 }
 
 #[test]
-fn what_would_lose_data_is_refused_and_changes_nothing() {
+fn rejects_unsafe_evict_and_leave_requests() {
     let mut cluster = Cluster::start(2, FLAGS);
-    let (one, two) = (cluster.api(0), cluster.api(1));
-    let live = ask(one, &["evict", "n2"]);
-    assert!(live.stderr.contains("may then be lost to the others"), "{}", live.stderr);
-    fails(live, 1, "n2 answers");
-    let oneself = ask(one, &["evict", "n1"]);
+    let (api1, api2) = (cluster.api(0), cluster.api(1));
+    let evict_live = run_cli(api1, &["evict", "n2"]);
+    assert!(evict_live.stderr.contains("may then be lost to the others"), "{}", evict_live.stderr);
+    assert_fails(evict_live, 1, "n2 answers");
+    let evict_self = run_cli(api1, &["evict", "n1"]);
     assert!(
-        oneself.stderr.contains("--force") && oneself.stderr.contains("quarantine file"),
+        evict_self.stderr.contains("--force") && evict_self.stderr.contains("quarantine file"),
         "{}",
-        oneself.stderr
+        evict_self.stderr
     );
-    fails(oneself, 1, "mangrove leave");
-    fails(ask(one, &["evict", "n9"]), 1, "no member is called n9; the members are: n1, n2");
+    assert_fails(evict_self, 1, "mangrove leave");
+    assert_fails(run_cli(api1, &["evict", "n9"]), 1, "no member is called n9; the members are: n1, n2");
     // What asks nobody must be said twice where no person can be asked.
-    one.put("k", "v");
+    api1.put("k", "v");
     cluster.wait_equal_roots();
-    let asked = ask(one, &["evict", "n2", "--force"]);
-    assert!(asked.stderr.contains("n2 (alive) is removed"), "{}", asked.stderr);
-    assert!(asked.stderr.contains("since it was last proven identical to n1"), "{}", asked.stderr);
-    fails(asked, 2, "say --yes");
-    let asked = ask(one, &["leave", "--force"]);
-    assert!(asked.stderr.contains("handing nothing over"), "{}", asked.stderr);
-    fails(asked, 2, "say --yes");
+    let unconfirmed = run_cli(api1, &["evict", "n2", "--force"]);
+    assert!(unconfirmed.stderr.contains("n2 (alive) is removed"), "{}", unconfirmed.stderr);
+    assert!(
+        unconfirmed.stderr.contains("since it was last proven identical to n1"),
+        "{}",
+        unconfirmed.stderr
+    );
+    assert_fails(unconfirmed, 2, "say --yes");
+    let unconfirmed = run_cli(api1, &["leave", "--force"]);
+    assert!(unconfirmed.stderr.contains("handing nothing over"), "{}", unconfirmed.stderr);
+    assert_fails(unconfirmed, 2, "say --yes");
     let send = |target: &str, body: &str| {
-        one.send(Method::POST, target, &[("content-type", "application/json")], body.to_owned()).unwrap()
+        api1.send(Method::POST, target, &[("content-type", "application/json")], body.to_owned()).unwrap()
     };
     for (target, body, problem) in [
         ("/v1/cluster/evict", r#"{"member": "n2"}"#, "member-answers"),
@@ -80,159 +85,169 @@ fn what_would_lose_data_is_refused_and_changes_nothing() {
         ("/v1/cluster/leave", r#"{"force": "yes"}"#, "bad-field"),
         ("/v1/cluster/leave", r#"{"farce": true}"#, "unknown-field"),
     ] {
-        assert_eq!(send(target, body).problem().as_deref(), Some(problem), "{target} {body}");
+        assert_eq!(send(target, body).problem_type().as_deref(), Some(problem), "{target} {body}");
     }
-    let looked = one.fetch("/v1/cluster/leave").unwrap();
-    assert_eq!((looked.status, &looked.json()["state"]), (200, &"member".into()), "to look changes nothing");
+    let leave_state = api1.fetch("/v1/cluster/leave").unwrap();
+    assert_eq!(
+        (leave_state.status, &leave_state.json()["state"]),
+        (200, &"member".into()),
+        "to look changes nothing"
+    );
     assert_eq!(cluster.nodes[0].view().members.len(), 2);
     // One of two is no majority, and the last one has nobody to hand over to.
     cluster.nodes[1].kill9();
-    until("too few can promise it", SOON, || {
-        let ran = ask(one, &["evict", "n2"]);
-        let said =
-            ran.stderr.contains("1 of 2 could promise it, 2 are needed") && ran.stderr.contains("--force");
-        if said && ran.code() == Some(1) { Ok(()) } else { Err(ran.stderr) }
+    wait_until("too few can promise it", WAIT_TIMEOUT, || {
+        let output = run_cli(api1, &["evict", "n2"]);
+        let has_message = output.stderr.contains("1 of 2 could promise it, 2 are needed")
+            && output.stderr.contains("--force");
+        if has_message && output.code() == Some(1) { Ok(()) } else { Err(output.stderr) }
     });
-    let forced = json(&ask(one, &["evict", "n2", "--force", "--yes", "--json"]).expect(0));
+    let forced = parse_json(&run_cli(api1, &["evict", "n2", "--force", "--yes", "--json"]).expect_code(0));
     assert_eq!((&forced["forced"], &forced["promised"]), (&true.into(), &serde_json::Value::Null));
-    fails(ask(one, &["leave"]), 1, "the last member of its cluster");
-    fails(ask(one, &["evict", "n1"]), 1, "the last member of its cluster");
-    assert_eq!(one.text("k").as_deref(), Some("v"));
+    assert_fails(run_cli(api1, &["leave"]), 1, "the last member of its cluster");
+    assert_fails(run_cli(api1, &["evict", "n1"]), 1, "the last member of its cluster");
+    assert_eq!(api1.get_text("k").as_deref(), Some("v"));
     // The removed one is told when it comes.
     cluster.nodes[1].start();
-    until("it knows", SOON, || {
-        let answer = two.fetch("/readyz")?;
-        if answer.text().contains("was removed from the cluster") { Ok(()) } else { Err(answer.text()) }
+    wait_until("it knows", WAIT_TIMEOUT, || {
+        let response = api2.fetch("/readyz")?;
+        if response.text().contains("was removed from the cluster") { Ok(()) } else { Err(response.text()) }
     });
 }
 
 /// A leaving node that nobody answers says for whom it waits, takes no writes, and a restart does not make it forget.
 #[test]
-fn a_leaving_node_waits_for_somebody_to_hand_over_to() {
+fn leaving_node_waits_for_peer_to_hand_over_data() {
     let mut cluster = Cluster::start(2, FLAGS);
-    let (one, two) = (cluster.api(0), cluster.api(1));
+    let (api1, api2) = (cluster.api(0), cluster.api(1));
     cluster.nodes[1].kill9();
-    cluster.nodes[0].wait_view("n2 is down", |view| view.others_are("down"));
-    one.put("k", "handed over");
-    let leaving = |force: &str| {
+    cluster.nodes[0].wait_view("n2 is down", |view| view.all_peers_are("down"));
+    api1.put("k", "handed over");
+    let post_leave = |force: &str| {
         let body = format!(r#"{{"force": {force}}}"#);
-        one.send(Method::POST, "/v1/cluster/leave", &[("content-type", "application/json")], body).unwrap()
+        api1.send(Method::POST, "/v1/cluster/leave", &[("content-type", "application/json")], body).unwrap()
     };
-    let answer = leaving("false");
-    let told = answer.json();
-    assert_eq!((answer.status, &told["state"]), (202, &"leaving".into()), "{told}");
-    assert_eq!(told["waits_for"], serde_json::json!(["n2"]));
-    assert_eq!(told["keys_alone"], 1, "{told}");
+    let response = post_leave("false");
+    let state = response.json();
+    assert_eq!((response.status, &state["state"]), (202, &"leaving".into()), "{state}");
+    assert_eq!(state["waits_for"], serde_json::json!(["n2"]));
+    assert_eq!(state["keys_alone"], 1, "{state}");
     // Asked again, and only looked at, it says the same.
-    let again = leaving("false");
-    assert_eq!((again.status, again.json()), (202, told.clone()));
-    assert_eq!(one.fetch("/v1/cluster/leave").unwrap().json(), told);
-    let asked = ask(one, &["leave", "--force"]);
-    fails(asked, 2, "up to 1 of its keys have values that nobody else is known to hold");
-    assert_eq!(one.try_put("k", "no").unwrap().problem().as_deref(), Some("not-ready"));
-    assert_eq!(one.text("k").as_deref(), Some("handed over"), "it still reads");
+    let repeated = post_leave("false");
+    assert_eq!((repeated.status, repeated.json()), (202, state.clone()));
+    assert_eq!(api1.fetch("/v1/cluster/leave").unwrap().json(), state);
+    let unconfirmed = run_cli(api1, &["leave", "--force"]);
+    assert_fails(unconfirmed, 2, "up to 1 of its keys have values that nobody else is known to hold");
+    assert_eq!(api1.try_put("k", "no").unwrap().problem_type().as_deref(), Some("not-ready"));
+    assert_eq!(api1.get_text("k").as_deref(), Some("handed over"), "it still reads");
     cluster.nodes[0].kill9();
     cluster.nodes[0].start();
-    until("it is leaving still", SOON, || {
-        let answer = one.fetch("/readyz")?;
-        if answer.text().contains("is leaving the cluster") { Ok(()) } else { Err(answer.text()) }
+    wait_until("it is leaving still", WAIT_TIMEOUT, || {
+        let response = api1.fetch("/readyz")?;
+        if response.text().contains("is leaving the cluster") { Ok(()) } else { Err(response.text()) }
     });
     cluster.nodes[1].start();
-    assert_eq!(cluster.nodes[0].wait_end().code(), Some(0));
+    assert_eq!(cluster.nodes[0].wait_exit().code(), Some(0));
     cluster.nodes[1].wait_ready();
-    assert_eq!(two.text("k").as_deref(), Some("handed over"));
+    assert_eq!(api2.get_text("k").as_deref(), Some("handed over"));
     cluster.nodes[1].wait_view("alone", |view| view.members.len() == 1);
 }
 
 /// A cluster whose n3 took writes while it was apart, was evicted, and has come back.
-fn evicted_and_back() -> Cluster {
+fn cluster_with_evicted_node() -> Cluster {
     let mut cluster = Cluster::start(3, FLAGS);
-    let (one, three) = (cluster.api(0), cluster.api(2));
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
     for number in 0..50 {
-        one.put(&format!("known/{number}"), "known to all");
+        api1.put(&format!("known/{number}"), "known to all");
     }
     // Until n3 is known to have heard of n2, n2's promise to evict it would not count.
-    cluster.wait_proven(Timestamp::now());
-    ask(three, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect(0);
-    three.put("only/there", "precious");
-    three.put("both", "theirs");
-    one.put("both", "ours");
+    cluster.wait_in_sync(Timestamp::now());
+    run_cli(api3, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect_code(0);
+    api3.put("only/there", "precious");
+    api3.put("both", "theirs");
+    api1.put("both", "ours");
     // Deleted by everybody else while n3 was away: it is back by a person's hand alone.
-    three.put("known/0", "changed there");
-    one.delete("known/0");
+    api3.put("known/0", "changed there");
+    api1.delete("known/0");
     cluster.nodes[2].kill9();
-    let evicted = json(&evict_once_down(one, "n3"));
-    assert_eq!((&evicted["promised"], &evicted["needed"]), (&2.into(), &2.into()));
+    let eviction = parse_json(&evict_once_down(api1, "n3"));
+    assert_eq!((&eviction["promised"], &eviction["needed"]), (&2.into(), &2.into()));
     cluster.nodes[2].start();
-    until("it serves nothing, and says so", SOON, || {
-        let answer = three.fetch("/v1/kv/only/there")?;
-        let said =
-            answer.text().contains("was removed") && answer.text().contains("mangrove quarantine list");
-        if answer.status == 503 && said { Ok(()) } else { Err(answer.text()) }
+    wait_until("it serves nothing, and says so", WAIT_TIMEOUT, || {
+        let response = api3.fetch("/v1/kv/only/there")?;
+        let has_message =
+            response.text().contains("was removed") && response.text().contains("mangrove quarantine list");
+        if response.status == 503 && has_message { Ok(()) } else { Err(response.text()) }
     });
     cluster
 }
 
 #[test]
-fn a_removed_node_says_so_wherever_it_is_asked() {
-    let mut cluster = evicted_and_back();
-    let (one, three) = (cluster.api(0), cluster.api(2));
+fn evicted_node_reports_its_removal_everywhere() {
+    let mut cluster = cluster_with_evicted_node();
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
     // It is asked for the cluster: what it knows of the others is not how they are.
-    let shown = json(&ask(three, &["status", "--json"]).expect(0));
-    assert_eq!(shown["identical"], false, "{shown}");
-    let own = shown["members"].as_array().unwrap().iter().find(|row| row["name"] == "n3").cloned().unwrap();
+    let cluster_status = parse_json(&run_cli(api3, &["status", "--json"]).expect_code(0));
+    assert_eq!(cluster_status["identical"], false, "{cluster_status}");
+    let own_row = cluster_status["members"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .find(|row| row["name"] == "n3")
+        .cloned()
+        .unwrap();
     assert_eq!(
-        (&own["liveness"], &own["asked"], &own["ready"]),
+        (&own_row["liveness"], &own_row["asked"], &own_row["ready"]),
         (&"removed".into(), &true.into(), &false.into())
     );
-    let text = ask(three, &["status"]).expect(0).text();
+    let text = run_cli(api3, &["status"]).expect_code(0).stdout_text();
     assert!(text.contains("n3 is no member any more") && text.contains("was removed"), "{text}");
     assert!(!text.contains("mangrove evict"), "it knows nothing of the others any more: {text}");
-    assert!(ask(three, &["members"]).expect(0).text().contains("removed"));
+    assert!(run_cli(api3, &["members"]).expect_code(0).stdout_text().contains("removed"));
     let send = |body: &str| {
-        three.send(
-            Method::POST,
-            "/v1/cluster/leave",
-            &[("content-type", "application/json")],
-            body.to_owned(),
-        )
+        api3.send(Method::POST, "/v1/cluster/leave", &[("content-type", "application/json")], body.to_owned())
     };
-    let refused = send("{}").unwrap();
+    let rejection = send("{}").unwrap();
     assert_eq!(
-        (refused.status, refused.problem().as_deref()),
+        (rejection.status, rejection.problem_type().as_deref()),
         (409, Some("not-a-member")),
         "no other node is to leave"
     );
-    fails(ask(three, &["leave", "--yes"]), 1, "This node was removed from the cluster");
+    assert_fails(run_cli(api3, &["leave", "--yes"]), 1, "This node was removed from the cluster");
     let evict = |api: Api, member: &str| {
         let body = format!(r#"{{"member": "{member}", "force": true}}"#);
-        let json = [("content-type", "application/json")];
-        api.send(Method::POST, "/v1/cluster/evict", &json, body).unwrap()
+        let headers = [("content-type", "application/json")];
+        api.send(Method::POST, "/v1/cluster/evict", &headers, body).unwrap()
     };
-    assert_eq!(evict(three, "n1").problem().as_deref(), Some("not-a-member"), "nor does it remove others");
-    let members = json(&ask(one, &["members", "--json"]).expect(0));
+    assert_eq!(
+        evict(api3, "n1").problem_type().as_deref(),
+        Some("not-a-member"),
+        "nor does it remove others"
+    );
+    let members = parse_json(&run_cli(api1, &["members", "--json"]).expect_code(0));
     assert_eq!(members["removed"][0]["name"], "n3", "{members}");
     // Whoever would remove it once more is told that it was done, and by whom.
-    fails(ask(one, &["evict", "n3"]), 1, "is no member any more: n1 removed it at 20");
-    let again = evict(one, "n3").json();
+    assert_fails(run_cli(api1, &["evict", "n3"]), 1, "is no member any more: n1 removed it at 20");
+    let repeated = evict(api1, "n3").json();
     assert!(
-        again["detail"].as_str().unwrap().contains("is no member any more: n1 removed it at 20"),
-        "{again}"
+        repeated["detail"].as_str().unwrap().contains("is no member any more: n1 removed it at 20"),
+        "{repeated}"
     );
     // A restart does not make it forget what it has put aside.
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
-    until("it says so again", SOON, || {
-        let answer = three.fetch("/readyz")?;
-        if answer.text().contains("mangrove quarantine list") { Ok(()) } else { Err(answer.text()) }
+    wait_until("it says so again", WAIT_TIMEOUT, || {
+        let response = api3.fetch("/readyz")?;
+        if response.text().contains("mangrove quarantine list") { Ok(()) } else { Err(response.text()) }
     });
-    let restarted = until("its log says so again", SOON, || {
-        let restarted = cluster.nodes[2].log().rsplit(" starting ").next().unwrap_or_default().to_owned();
-        let says = restarted.contains("was removed from the cluster") && restarted.contains("by=n1");
-        if says { Ok(restarted) } else { Err(restarted) }
+    let restart_log = wait_until("its log says so again", WAIT_TIMEOUT, || {
+        let restart_log = cluster.nodes[2].log().rsplit(" starting ").next().unwrap_or_default().to_owned();
+        let has_message =
+            restart_log.contains("was removed from the cluster") && restart_log.contains("by=n1");
+        if has_message { Ok(restart_log) } else { Err(restart_log) }
     });
-    assert!(!restarted.contains("addresses could not be made known"), "{restarted}");
-    let metrics = three.fetch("/metrics").unwrap().text();
+    assert!(!restart_log.contains("addresses could not be made known"), "{restart_log}");
+    let metrics = api3.fetch("/metrics").unwrap().text();
     assert!(
         metrics.contains("\nmangrove_quarantine_bytes ")
             && !metrics.contains("\nmangrove_quarantine_bytes 0\n"),
@@ -242,120 +257,124 @@ fn a_removed_node_says_so_wherever_it_is_asked() {
 
 /// What an evicted member alone had comes back by a person's hand, beside what was written meanwhile (H18).
 #[test]
-fn what_only_an_evicted_member_had_can_be_brought_back() {
-    let cluster = evicted_and_back();
-    let one = cluster.api(0);
-    let home = cluster.nodes[2].data_dir.clone();
-    let listed = json(&quarantine(&["list", "--json"], &home).expect(0));
-    let keys: Vec<&str> = listed.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
+fn quarantined_values_of_evicted_node_can_be_imported() {
+    let cluster = cluster_with_evicted_node();
+    let api1 = cluster.api(0);
+    let data_dir = cluster.nodes[2].data_dir.clone();
+    let listing = parse_json(&run_quarantine(&["list", "--json"], &data_dir).expect_code(0));
+    let keys: Vec<&str> =
+        listing.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap()).collect();
     assert!(["only/there", "both", "known/0"].iter().all(|key| keys.contains(key)), "{keys:?}");
-    let shown = run(mangrove().args(["quarantine", "show"]).arg(&home).arg("only/there"), SOON).expect(0);
-    assert_eq!(shown.text(), "precious");
+    let show_output =
+        run(mangrove().args(["quarantine", "show"]).arg(&data_dir).arg("only/there"), WAIT_TIMEOUT)
+            .expect_code(0);
+    assert_eq!(show_output.stdout_text(), "precious");
 
     // It shows what it would bring, and without a word brings nothing.
-    let import = |more: &[&str]| {
+    let import = |extra_args: &[&str]| {
         let mut command = mangrove();
-        command.args(["quarantine", "import"]).arg(&home).args(more);
-        run(command.args(["--endpoint", &format!("http://{}", one.address)]), SOON)
+        command.args(["quarantine", "import"]).arg(&data_dir).args(extra_args);
+        run(command.args(["--endpoint", &format!("http://{}", api1.address)]), WAIT_TIMEOUT)
     };
-    assert!(import(&["--dry-run"]).expect(0).text().contains("added: the key has no value now"));
-    import(&[]).expect(2);
-    assert_eq!((one.text("only/there"), one.text("known/0")), (None, None));
-    let done = json(&import(&["--yes", "--json"]).expect(0));
-    assert!(done["brought"].as_u64().unwrap() >= 2, "{done}");
-    assert_eq!(one.text("only/there").as_deref(), Some("precious"));
-    assert_eq!(one.text("known/0").as_deref(), Some("changed there"));
-    let mut both: Vec<String> = one.siblings("both").values.into_iter().collect();
-    both.sort();
-    assert_eq!(both, ["ours", "theirs"], "nothing was replaced");
-    let again = json(&import(&["--yes", "--json"]).expect(0));
+    assert!(import(&["--dry-run"]).expect_code(0).stdout_text().contains("added: the key has no value now"));
+    import(&[]).expect_code(2);
+    assert_eq!((api1.get_text("only/there"), api1.get_text("known/0")), (None, None));
+    let report = parse_json(&import(&["--yes", "--json"]).expect_code(0));
+    assert!(report["brought"].as_u64().unwrap() >= 2, "{report}");
+    assert_eq!(api1.get_text("only/there").as_deref(), Some("precious"));
+    assert_eq!(api1.get_text("known/0").as_deref(), Some("changed there"));
+    let mut siblings: Vec<String> = api1.siblings("both").values.into_iter().collect();
+    siblings.sort();
+    assert_eq!(siblings, ["ours", "theirs"], "nothing was replaced");
+    let repeated = parse_json(&import(&["--yes", "--json"]).expect_code(0));
     assert_eq!(
-        (&again["brought"], &again["there"]),
-        (&0.into(), &done["values"].as_array().unwrap().len().into())
+        (&repeated["brought"], &repeated["there"]),
+        (&0.into(), &report["values"].as_array().unwrap().len().into())
     );
 
     // A file that is cut or altered is refused, with the place, and nothing of it is used.
-    let file = home.join("quarantine");
-    let good = std::fs::read(&file).unwrap();
-    let bad = cluster.home().join("bad");
-    std::fs::write(&bad, &good[..good.len() - 1]).unwrap();
-    let cut = quarantine(&["list"], &bad);
+    let file = data_dir.join("quarantine");
+    let original = std::fs::read(&file).unwrap();
+    let damaged_file = cluster.temp_dir().join("bad");
+    std::fs::write(&damaged_file, &original[..original.len() - 1]).unwrap();
+    let truncated = run_quarantine(&["list"], &damaged_file);
     assert!(
-        cut.stderr.contains("is damaged at byte ") && cut.stderr.contains("it is cut short"),
+        truncated.stderr.contains("is damaged at byte ") && truncated.stderr.contains("it is cut short"),
         "{}",
-        cut.stderr
+        truncated.stderr
     );
-    fails(cut, 2, "say --up-to-damage");
-    let whole = json(&quarantine(&["list", "--json", "--up-to-damage"], &bad).expect(0));
-    assert_eq!(whole, listed, "only the end of the last append is missing");
-    let mut altered = good;
+    assert_fails(truncated, 2, "say --up-to-damage");
+    let readable_rows =
+        parse_json(&run_quarantine(&["list", "--json", "--up-to-damage"], &damaged_file).expect_code(0));
+    assert_eq!(readable_rows, listing, "only the end of the last append is missing");
+    let mut altered = original;
     altered[100] ^= 1;
-    std::fs::write(&bad, altered).unwrap();
-    let refused = run(mangrove().args(["quarantine", "import", "--yes"]).arg(&bad), SOON);
-    fails(refused, 2, "is damaged at byte 56");
-    let none = quarantine(&["list"], &cluster.nodes[0].data_dir).expect(0);
-    assert_eq!(none.text(), "nothing is in quarantine there\n");
-    let nowhere = cluster.home().join("empty");
-    std::fs::create_dir(&nowhere).unwrap();
-    fails(quarantine(&["list"], &nowhere), 2, "is no data directory of a node");
+    std::fs::write(&damaged_file, altered).unwrap();
+    let rejection = run(mangrove().args(["quarantine", "import", "--yes"]).arg(&damaged_file), WAIT_TIMEOUT);
+    assert_fails(rejection, 2, "is damaged at byte 56");
+    let no_quarantine = run_quarantine(&["list"], &cluster.nodes[0].data_dir).expect_code(0);
+    assert_eq!(no_quarantine.stdout_text(), "nothing is in quarantine there\n");
+    let empty_dir = cluster.temp_dir().join("empty");
+    std::fs::create_dir(&empty_dir).unwrap();
+    assert_fails(run_quarantine(&["list"], &empty_dir), 2, "is no data directory of a node");
 }
 
 /// A disk that takes no more as values are put aside: nobody may be told that they all are in the file, since the data
 /// directory would be deleted by that.
 #[test]
-fn values_that_could_not_be_put_aside_are_not_said_to_be() {
+fn failed_quarantine_write_is_reported() {
     let mut cluster = Cluster::start(3, FLAGS);
-    let (one, three) = (cluster.api(0), cluster.api(2));
-    let home = cluster.nodes[2].data_dir.clone();
-    ask(three, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect(0);
-    three.put("only/there", "precious");
-    let file = home.join("quarantine");
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
+    let data_dir = cluster.nodes[2].data_dir.clone();
+    run_cli(api3, &["drill", "isolate", "--node", "n3", "--for", "5m"]).expect_code(0);
+    api3.put("only/there", "precious");
+    let file = data_dir.join("quarantine");
     std::fs::create_dir(&file).unwrap();
-    ask(one, &["evict", "n3", "--force", "--yes"]).expect(0);
+    run_cli(api1, &["evict", "n3", "--force", "--yes"]).expect_code(0);
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
-    let is_said = |text: &str| {
+    let has_warning = |text: &str| {
         ["not all in its file quarantine", "restart the node", "Do not delete"]
             .iter()
-            .all(|t| text.contains(t))
+            .all(|fragment| text.contains(fragment))
     };
-    until("it says that not all is in the file", SOON, || {
-        let text = three.fetch("/readyz")?.text();
-        if is_said(&text) { Ok(()) } else { Err(text) }
+    wait_until("it says that not all is in the file", WAIT_TIMEOUT, || {
+        let text = api3.fetch("/readyz")?.text();
+        if has_warning(&text) { Ok(()) } else { Err(text) }
     });
-    let status = ask(three, &["status"]).expect(0).text();
-    assert!(is_said(&status.replace('\n', " ")), "{status}");
-    let refused = ask(three, &["leave", "--yes"]);
-    assert!(refused.code() == Some(1) && is_said(&refused.stderr), "{}", refused.stderr);
-    let metrics = three.fetch("/metrics").unwrap().text();
+    let status = run_cli(api3, &["status"]).expect_code(0).stdout_text();
+    assert!(has_warning(&status.replace('\n', " ")), "{status}");
+    let rejection = run_cli(api3, &["leave", "--yes"]);
+    assert!(rejection.code() == Some(1) && has_warning(&rejection.stderr), "{}", rejection.stderr);
+    let metrics = api3.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("\nmangrove_quarantine_bytes 0\n"), "a folder's own size counts for nothing");
     // What it asks for is enough.
     std::fs::remove_dir(&file).unwrap();
     cluster.nodes[2].kill9();
     cluster.nodes[2].start();
-    wait_searched(three);
-    assert_eq!(quarantined(&home), BTreeSet::from(["only/there".to_owned()]));
+    wait_quarantine_scan(api3);
+    assert_eq!(quarantined_keys(&data_dir), BTreeSet::from(["only/there".to_owned()]));
 }
 
 /// Waits until a node that was removed has looked through all that it holds.
-fn wait_searched(api: Api) {
-    until("it has looked through all that it holds", SOON, || {
+fn wait_quarantine_scan(api: Api) {
+    wait_until("it has looked through all that it holds", WAIT_TIMEOUT, || {
         let text = api.fetch("/readyz")?.text();
         if text.contains("Its data directory is kept") { Ok(()) } else { Err(text) }
     });
 }
 
 /// Writes keys of their own to a node all the time, and has `act` done once some were acknowledged; gives all that were.
-fn acknowledged_during(api: Api, act: impl FnOnce()) -> BTreeSet<String> {
-    let (stop, count, began) = (AtomicBool::new(false), AtomicUsize::new(0), Instant::now());
+fn acknowledged_during(api: Api, action: impl FnOnce()) -> BTreeSet<String> {
+    let (stop, count, started_at) = (AtomicBool::new(false), AtomicUsize::new(0), Instant::now());
     // Not for ever, so that a test that fails meanwhile ends.
-    let goes_on = || !stop.load(Ordering::Relaxed) && began.elapsed() < 5 * SOON;
+    let should_continue = || !stop.load(Ordering::Relaxed) && started_at.elapsed() < 5 * WAIT_TIMEOUT;
     let write = |writer: u32| {
         let keys = (0..).map(|number| format!("w/{writer}/{number}"));
-        let going = keys.take_while(|_| goes_on());
-        going
+        let pending_keys = keys.take_while(|_| should_continue());
+        pending_keys
             .filter(|key| match api.try_put(key, "v") {
-                Ok(answer) if answer.is_success() => {
+                Ok(response) if response.is_success() => {
                     count.fetch_add(1, Ordering::Relaxed);
                     true
                 }
@@ -369,11 +388,11 @@ fn acknowledged_during(api: Api, act: impl FnOnce()) -> BTreeSet<String> {
     };
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..4).map(|writer| scope.spawn(move || write(writer))).collect();
-        until("some writes are acknowledged", SOON, || match count.load(Ordering::Relaxed) {
-            few @ 0..=50 => Err(few.to_string()),
+        wait_until("some writes are acknowledged", WAIT_TIMEOUT, || match count.load(Ordering::Relaxed) {
+            acknowledged @ 0..=50 => Err(acknowledged.to_string()),
             _ => Ok(()),
         });
-        act();
+        action();
         stop.store(true, Ordering::Relaxed);
         writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
     })
@@ -381,64 +400,70 @@ fn acknowledged_during(api: Api, act: impl FnOnce()) -> BTreeSet<String> {
 
 /// A write that was let in lands before the search for what only the removed node holds, or is not acknowledged.
 #[test]
-fn what_is_acknowledged_as_its_node_is_removed_is_at_another_or_in_quarantine() {
-    for way in ["evict", "leave"] {
+fn writes_acknowledged_during_removal_are_replicated_or_quarantined() {
+    for method in ["evict", "leave"] {
         let mut cluster = Cluster::start(3, FLAGS);
-        let (one, two, three) = (cluster.api(0), cluster.api(1), cluster.api(2));
-        let acknowledged = acknowledged_during(three, || match way {
-            "evict" => drop(ask(one, &["evict", "n3", "--force", "--yes"]).expect(0)),
-            _ => drop(ask(three, &["leave", "--force", "--yes"]).expect(0)),
+        let (api1, api2, api3) = (cluster.api(0), cluster.api(1), cluster.api(2));
+        let acknowledged = acknowledged_during(api3, || match method {
+            "evict" => drop(run_cli(api1, &["evict", "n3", "--force", "--yes"]).expect_code(0)),
+            _ => drop(run_cli(api3, &["leave", "--force", "--yes"]).expect_code(0)),
         });
-        match way {
-            "evict" => wait_searched(three),
-            _ => assert_eq!(cluster.nodes[2].wait_end().code(), Some(0)),
+        match method {
+            "evict" => wait_quarantine_scan(api3),
+            _ => assert_eq!(cluster.nodes[2].wait_exit().code(), Some(0)),
         }
-        let mut held: BTreeSet<String> = one.keys("w/").into_iter().chain(two.keys("w/")).collect();
-        held.extend(quarantined(&cluster.nodes[2].data_dir));
-        assert!(acknowledged.len() > 50, "{way}: {} writes were acknowledged", acknowledged.len());
-        let lost: Vec<_> = acknowledged.difference(&held).collect();
-        assert!(lost.is_empty(), "{way}: of {} acknowledged writes lost: {lost:?}", acknowledged.len());
+        let mut surviving: BTreeSet<String> =
+            api1.list_keys("w/").into_iter().chain(api2.list_keys("w/")).collect();
+        surviving.extend(quarantined_keys(&cluster.nodes[2].data_dir));
+        assert!(acknowledged.len() > 50, "{method}: {} writes were acknowledged", acknowledged.len());
+        let lost: Vec<_> = acknowledged.difference(&surviving).collect();
+        assert!(lost.is_empty(), "{method}: of {} acknowledged writes lost: {lost:?}", acknowledged.len());
     }
 }
 
 /// While a member is down deletes wait for it; to evict it ends that.
 #[test]
-fn deletes_wait_for_a_member_that_is_down_until_it_is_evicted() {
+fn tombstone_gc_waits_for_down_member_until_evicted() {
     let mut flags = FLAGS.to_vec();
     flags.extend(["--forget-deletes", "on"]);
-    let began = Timestamp::now();
+    let started_at = Timestamp::now();
     let mut cluster = Cluster::start(3, &flags);
-    let one = cluster.api(0);
-    cluster.wait_proven(Timestamp::now());
+    let api1 = cluster.api(0);
+    cluster.wait_in_sync(Timestamp::now());
     cluster.nodes[2].kill9();
-    let killed = Timestamp::now();
-    cluster.nodes[0].wait_view("n3 is down", |view| view.member("n3").is_some_and(|m| m.liveness == "down"));
-    one.put("k", "v");
-    one.delete("k");
+    let killed_at = Timestamp::now();
+    cluster.nodes[0]
+        .wait_view("n3 is down", |view| view.member("n3").is_some_and(|member| member.liveness == "down"));
+    api1.put("k", "v");
+    api1.delete("k");
     // The watermark of a cluster in which nothing waited would never lie so far behind.
-    let told = until("it waits for n3", 2 * SOON, || {
-        let status = json(&ask(one, &["status", "--json"]));
-        let told = status["members"].as_array().unwrap().iter().find(|row| row["asked"] == true).unwrap();
-        let waits = &told["forgetting"]["waits_for"];
-        let is_n3 = waits["name"] == "n3" && waits["why"] == "down";
-        let is_stuck = told["forgetting"]["watermark_lag_ms"].as_u64().is_some_and(|lag| lag > 50_000);
-        if is_n3 && is_stuck { Ok(told["forgetting"].clone()) } else { Err(told.to_string()) }
+    let gc_status = wait_until("it waits for n3", 2 * WAIT_TIMEOUT, || {
+        let status = parse_json(&run_cli(api1, &["status", "--json"]));
+        let member_row =
+            status["members"].as_array().unwrap().iter().find(|row| row["asked"] == true).unwrap();
+        let waits_for = &member_row["forgetting"]["waits_for"];
+        let is_n3 = waits_for["name"] == "n3" && waits_for["why"] == "down";
+        let is_stuck = member_row["forgetting"]["watermark_lag_ms"].as_u64().is_some_and(|lag| lag > 50_000);
+        if is_n3 && is_stuck { Ok(member_row["forgetting"].clone()) } else { Err(member_row.to_string()) }
     });
-    assert_eq!(told["waiting"]["tombstones"], 1, "{told}");
-    assert!(told["waiting"]["tombstone_bytes"].as_u64().unwrap() > 0, "{told}");
-    let since: Timestamp = told["waits_for"]["since"].as_str().unwrap().parse().unwrap();
-    assert!(since > began && since < killed + Duration::from_secs(2), "{began} {since} {killed}");
-    until("status says for whom, since when, and how to end it", 2 * SOON, || {
-        let text = ask(one, &["status"]).expect(0).text().replace('\n', " ");
+    assert_eq!(gc_status["waiting"]["tombstones"], 1, "{gc_status}");
+    assert!(gc_status["waiting"]["tombstone_bytes"].as_u64().unwrap() > 0, "{gc_status}");
+    let since: Timestamp = gc_status["waits_for"]["since"].as_str().unwrap().parse().unwrap();
+    assert!(
+        since > started_at && since < killed_at + Duration::from_secs(2),
+        "{started_at} {since} {killed_at}"
+    );
+    wait_until("status says for whom, since when, and how to end it", 2 * WAIT_TIMEOUT, || {
+        let text = run_cli(api1, &["status"]).expect_code(0).stdout_text().replace('\n', " ");
         let parts = ["1 tombstone (", ") waits for n3, last heard of ", "mangrove evict n3"];
         if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
     });
-    let metrics = one.fetch("/metrics").unwrap().text();
+    let metrics = api1.fetch("/metrics").unwrap().text();
     assert!(metrics.contains("mangrove_members{state=\"down\"} 1\n"), "{metrics}");
-    let forgetting = || one.fetch("/v1/cluster").unwrap().json()["forgetting"]["waiting"].clone();
-    evict_once_down(one, "n3");
-    until("the tombstone has left", SOON, || {
-        let forgetting = forgetting();
-        if forgetting["tombstones"] == 0 { Ok(()) } else { Err(forgetting.to_string()) }
+    let gc_backlog = || api1.fetch("/v1/cluster").unwrap().json()["forgetting"]["waiting"].clone();
+    evict_once_down(api1, "n3");
+    wait_until("the tombstone has left", WAIT_TIMEOUT, || {
+        let backlog = gc_backlog();
+        if backlog["tombstones"] == 0 { Ok(()) } else { Err(backlog.to_string()) }
     });
 }

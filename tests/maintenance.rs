@@ -6,23 +6,23 @@ use std::path::{Path, PathBuf};
 
 use walkdir::WalkDir;
 
-use crate::support::{Cluster, Ran, SOON, mangrove, noise, run};
-use crate::volumes::{Mounted, contents, stopped_node};
+use crate::support::{Cluster, CommandOutput, WAIT_TIMEOUT, mangrove, random_bytes, run};
+use crate::volumes::{BindMount, file_hashes, stopped_node};
 
 /// The user and the group of a service.
-const SERVICE: (u32, u32) = (7710, 7711);
+const SERVICE_OWNER: (u32, u32) = (7710, 7711);
 
-fn convert(dir: &Path, arguments: &[&str]) -> Ran {
-    run(mangrove().arg("convert").arg(dir).args(arguments), SOON)
+fn convert(dir: &Path, arguments: &[&str]) -> CommandOutput {
+    run(mangrove().arg("convert").arg(dir).args(arguments), WAIT_TIMEOUT)
 }
 
-fn all_below(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn walk_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
     WalkDir::new(dir).into_iter().map(|entry| entry.unwrap().into_path())
 }
 
 /// Returns false if this user may not change owners.
-fn give_to(dir: &Path, (uid, gid): (u32, u32)) -> bool {
-    all_below(dir).all(|path| lchown(path, Some(uid), Some(gid)).is_ok())
+fn chown_recursive(dir: &Path, (uid, gid): (u32, u32)) -> bool {
+    walk_paths(dir).all(|path| lchown(path, Some(uid), Some(gid)).is_ok())
 }
 
 fn mode(path: &Path) -> u32 {
@@ -30,50 +30,53 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn root_converts_as_the_owner_of_the_data_and_may_not_serve_it() {
+fn root_converts_as_data_owner_but_cannot_serve() {
     let mut cluster = stopped_node("sled", 2);
     // Like systemd's /var/lib/private, the parent is closed to the service.
-    fs::set_permissions(cluster.home(), Permissions::from_mode(0o700)).unwrap();
+    fs::set_permissions(cluster.temp_dir(), Permissions::from_mode(0o700)).unwrap();
     let node = &mut cluster.nodes[0];
     let dir = node.data_dir.clone();
-    if !give_to(&dir, SERVICE) {
+    if !chown_recursive(&dir, SERVICE_OWNER) {
         println!("SKIPPED: only root can give files to another user");
         return;
     }
-    let before = contents(&dir);
-    let refused = run(&mut node.command(), SOON).expect(2).stderr;
-    assert!(refused.contains("belongs to the user with id 7710"), "{refused}");
-    assert_eq!(contents(&dir), before);
+    let before = file_hashes(&dir);
+    let rejection = run(&mut node.command(), WAIT_TIMEOUT).expect_code(2).stderr;
+    assert!(rejection.contains("belongs to the user with id 7710"), "{rejection}");
+    assert_eq!(file_hashes(&dir), before);
 
     for arguments in [&["fjall"][..], &["fjall", "--compact"], &["sled"]] {
-        let said = convert(&dir, arguments).expect(0).text();
-        assert!(said.starts_with(dir.to_str().unwrap()) && said.contains("copied and compared"), "{said}");
-        for path in all_below(&dir) {
-            let found = fs::metadata(&path).unwrap();
-            assert_eq!((found.uid(), found.gid()), SERVICE, "{}", path.display());
+        let stdout = convert(&dir, arguments).expect_code(0).stdout_text();
+        assert!(
+            stdout.starts_with(dir.to_str().unwrap()) && stdout.contains("copied and compared"),
+            "{stdout}"
+        );
+        for path in walk_paths(&dir) {
+            let metadata = fs::metadata(&path).unwrap();
+            assert_eq!((metadata.uid(), metadata.gid()), SERVICE_OWNER, "{}", path.display());
         }
     }
-    assert!(give_to(&dir, (0, 0)));
-    node.start_ready();
-    assert_eq!(node.api().keys(""), ["k0", "k1"]);
+    assert!(chown_recursive(&dir, (0, 0)));
+    node.start_and_wait();
+    assert_eq!(node.api().list_keys(""), ["k0", "k1"]);
 }
 
 #[test]
-fn a_converted_or_repaired_store_keeps_the_mode_of_its_folder() {
+fn convert_and_recovery_preserve_directory_mode() {
     let mut cluster = stopped_node("sled", 1);
     let node = &mut cluster.nodes[0];
     let engine = node.data_dir.join("engine");
     fs::set_permissions(&engine, Permissions::from_mode(0o750)).unwrap();
-    convert(&node.data_dir, &["fjall"]).expect(0);
+    convert(&node.data_dir, &["fjall"]).expect_code(0);
     assert_eq!(mode(&engine), 0o750);
-    damage_the_journal(&engine);
-    node.start_ready();
+    corrupt_journal(&engine);
+    node.start_and_wait();
     assert!(node.data_dir.join("engine.damaged.1").exists());
     assert_eq!(mode(&engine), 0o750);
 }
 
 /// Breaks the last batch, which records the last flush. The batches before it can still be read.
-fn damage_the_journal(engine: &Path) {
+fn corrupt_journal(engine: &Path) {
     let mut bytes = fs::read(engine.join("0.jnl")).unwrap();
     bytes.truncate(bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1);
     *bytes.last_mut().unwrap() ^= 1;
@@ -81,53 +84,56 @@ fn damage_the_journal(engine: &Path) {
 }
 
 #[test]
-fn a_store_with_a_link_or_a_mount_point_is_neither_converted_nor_moved_aside() {
-    for (name, mounts) in
+fn store_with_symlink_or_mount_point_is_not_converted_or_moved() {
+    for (name, use_mount) in
         [("engine", false), ("engine/keyspaces", false), ("engine", true), ("engine/keyspaces", true)]
     {
         let cluster = stopped_node("fjall", 1);
         let node = &cluster.nodes[0];
-        let (path, other_disk) = (node.data_dir.join(name), cluster.home().join("other-disk"));
-        damage_the_journal(&node.data_dir.join("engine"));
+        let (path, other_disk) = (node.data_dir.join(name), cluster.temp_dir().join("other-disk"));
+        corrupt_journal(&node.data_dir.join("engine"));
         fs::rename(&path, &other_disk).unwrap();
-        let (_mounted, what) = if mounts {
+        let (_mount, expected) = if use_mount {
             fs::create_dir(&path).unwrap();
-            let Some(mounted) = Mounted::bind(&other_disk, &path) else {
+            let Some(mount) = BindMount::bind(&other_disk, &path) else {
                 println!("SKIPPED: mounting is not allowed here");
                 return;
             };
-            (Some(mounted), format!("{name} is a mount point"))
+            (Some(mount), format!("{name} is a mount point"))
         } else {
             symlink(&other_disk, &path).unwrap();
             (None, format!("{name} is a symbolic link"))
         };
-        let state = || (contents(&other_disk), all_below(&node.data_dir).count(), path.is_symlink());
+        let state = || (file_hashes(&other_disk), walk_paths(&node.data_dir).count(), path.is_symlink());
         let before = state();
-        for refused in [convert(&node.data_dir, &["sled"]), run(&mut node.command(), SOON)] {
-            let refused = refused.expect(2).stderr;
-            assert!(refused.contains(&what) && !refused.contains("/proc/"), "{refused}");
+        for rejection in [convert(&node.data_dir, &["sled"]), run(&mut node.command(), WAIT_TIMEOUT)] {
+            let rejection = rejection.expect_code(2).stderr;
+            assert!(rejection.contains(&expected) && !rejection.contains("/proc/"), "{rejection}");
             assert_eq!(state(), before);
         }
     }
 }
 
 #[test]
-fn compacting_gives_the_space_of_deleted_values_back() {
+fn compaction_reclaims_space_of_deleted_values() {
     const VALUES: u64 = 24;
     for engine in ["sled", "fjall"] {
         let mut cluster = Cluster::start(1, &["--engine", engine]);
         let node = &mut cluster.nodes[0];
-        (0..VALUES).for_each(|number| drop(node.api().put(&format!("k{number}"), noise(number, 500_000))));
+        (0..VALUES)
+            .for_each(|number| drop(node.api().put(&format!("k{number}"), random_bytes(number, 500_000))));
         (1..VALUES).for_each(|number| drop(node.api().delete(&format!("k{number}"))));
         node.stop();
         let dir = node.data_dir.clone();
-        assert!(convert(&dir, &[engine]).expect(0).text().contains("already"));
-        assert!(convert(&dir, &[engine, "--compact"]).expect(0).text().contains("is compacted"));
-        let used: u64 =
-            all_below(&dir.join("engine")).map(|path| fs::metadata(path).unwrap().blocks() * 512).sum();
-        assert!(used < 5_000_000, "{engine} still uses {used} bytes");
-        node.start_ready();
-        assert_eq!(node.api().keys(""), ["k0"]);
-        assert!(node.api().value("k0") == Some(noise(0, 500_000)) && !node.log().contains("ERROR"));
+        assert!(convert(&dir, &[engine]).expect_code(0).stdout_text().contains("already"));
+        assert!(convert(&dir, &[engine, "--compact"]).expect_code(0).stdout_text().contains("is compacted"));
+        let used_bytes: u64 =
+            walk_paths(&dir.join("engine")).map(|path| fs::metadata(path).unwrap().blocks() * 512).sum();
+        assert!(used_bytes < 5_000_000, "{engine} still uses {used_bytes} bytes");
+        node.start_and_wait();
+        assert_eq!(node.api().list_keys(""), ["k0"]);
+        assert!(
+            node.api().get_value("k0") == Some(random_bytes(0, 500_000)) && !node.log().contains("ERROR")
+        );
     }
 }

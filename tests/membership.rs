@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::support::{Api, Cluster, QUICK, SOON, ask, fails, until};
+use crate::support::{Api, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, run_cli, wait_until};
 use jiff::Timestamp;
 
 /// Keys `k/0` and on, through a node.
@@ -13,56 +13,61 @@ fn fill(api: Api, count: usize) {
 
 fn assert_filled(api: Api, count: usize) {
     for number in 0..count {
-        assert_eq!(api.text(&format!("k/{number}")), Some(format!("value {number}")), "at {}", api.address);
+        assert_eq!(
+            api.get_text(&format!("k/{number}")),
+            Some(format!("value {number}")),
+            "at {}",
+            api.address
+        );
     }
 }
 
 #[test]
-fn a_wiped_node_comes_back_under_its_name_and_gets_everything_back() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn wiped_node_rejoins_under_same_name_and_recovers_all_data() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     fill(cluster.api(0), 1_000);
     cluster.api(1).put("deleted", "x");
     cluster.wait_equal_roots();
     cluster.api(0).delete("deleted");
     cluster.wait_equal_roots();
-    let before = cluster.nodes[2].view().node.id;
+    let old_id = cluster.nodes[2].view().node.id;
     cluster.nodes[2].kill9();
     cluster.nodes[2].wipe();
     cluster.nodes[2].start();
     // Until it has everything it says that it has nothing to say, and never that there is no such key.
     let api = cluster.api(2);
-    let mut unready = 0;
-    until("the wiped node answers again", SOON, || {
-        let answer = api.fetch("/v1/kv/k/999")?;
-        match answer.status {
+    let mut unready_count = 0;
+    wait_until("the wiped node answers again", WAIT_TIMEOUT, || {
+        let response = api.fetch("/v1/kv/k/999")?;
+        match response.status {
             200 => return Ok(()),
-            503 => unready += 1,
-            status => panic!("a node without its data answered {status} {}", answer.text()),
+            503 => unready_count += 1,
+            status => panic!("a node without its data answered {status} {}", response.text()),
         }
         let listing = api.fetch("/v1/kv?limit=1000")?;
-        let listed = (listing.status == 200).then(|| listing.json()["items"].as_array().unwrap().len());
-        assert!(listing.status == 503 || listed == Some(1_000), "listed {listed:?} of 1000 keys");
-        Err(answer.text())
+        let listed_count = (listing.status == 200).then(|| listing.json()["items"].as_array().unwrap().len());
+        assert!(listing.status == 503 || listed_count == Some(1_000), "listed {listed_count:?} of 1000 keys");
+        Err(response.text())
     });
-    println!("503 was answered {unready} times");
-    let returned = Timestamp::now();
+    println!("503 was answered {unready_count} times");
+    let restarted_at = Timestamp::now();
     cluster.nodes[2].wait_ready();
     assert_filled(api, 1_000);
-    assert_eq!(api.text("deleted"), None);
+    assert_eq!(api.get_text("deleted"), None);
     // Not the same root as before: the tombstone may have been forgotten meanwhile.
-    cluster.wait_proven(returned);
+    cluster.wait_in_sync(restarted_at);
     assert_eq!(cluster.nodes[2].view().keys, 1_000);
     for node in &cluster.nodes {
         let view = node.wait_view("three members, all alive", |view| {
-            view.members.len() == 3 && view.others_are("alive")
+            view.members.len() == 3 && view.all_peers_are("alive")
         });
-        assert_ne!(view.member("n3").unwrap().id, before, "a node without its data is another one");
+        assert_ne!(view.member("n3").unwrap().id, old_id, "a node without its data is another one");
     }
 }
 
 #[test]
-fn five_nodes_joined_through_one_seed_go_on_when_it_dies() {
-    let mut cluster = Cluster::planned(5, QUICK);
+fn cluster_survives_loss_of_its_only_seed() {
+    let mut cluster = Cluster::new(5, FAST_REPAIR);
     let seed = cluster.nodes[0].gossip;
     cluster.nodes[0].seeds.clear();
     cluster.nodes[1..].iter_mut().for_each(|node| node.seeds = vec![seed]);
@@ -81,15 +86,15 @@ fn five_nodes_joined_through_one_seed_go_on_when_it_dies() {
     // With nothing but a dead seed in its settings a member still finds the others: it knows them.
     cluster.nodes[3].stop();
     cluster.api(1).put("while%20n4%20was%20away", "1");
-    cluster.nodes[3].start_ready();
+    cluster.nodes[3].start_and_wait();
     cluster.nodes[4].kill9();
     cluster.api(2).put("while%20n5%20was%20away", "2");
-    cluster.nodes[4].start_ready();
-    cluster.wait_proven(Timestamp::now());
+    cluster.nodes[4].start_and_wait();
+    cluster.wait_in_sync(Timestamp::now());
 
-    cluster.nodes[0].start_ready();
-    let returned = Timestamp::now();
-    cluster.wait_proven(returned);
+    cluster.nodes[0].start_and_wait();
+    let restarted_at = Timestamp::now();
+    cluster.wait_in_sync(restarted_at);
     cluster.assert_everywhere("while%20n4%20was%20away", Some("1"));
     cluster.assert_everywhere("while%20n5%20was%20away", Some("2"));
     for api in cluster.apis() {
@@ -100,24 +105,24 @@ fn five_nodes_joined_through_one_seed_go_on_when_it_dies() {
 }
 
 #[test]
-fn a_node_with_another_address_and_the_same_data_is_the_same_member() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn node_keeps_identity_after_address_change() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     fill(cluster.api(0), 50);
     cluster.wait_equal_roots();
     let id = cluster.nodes[2].view().node.id;
-    let mut gone = BTreeSet::new();
+    let mut old_addresses = BTreeSet::new();
     // Once with seeds and once without: what it knows of the others must do.
     for (round, with_seeds) in [(0, true), (1, false)] {
         cluster.nodes[2].stop();
-        gone.insert(cluster.nodes[2].gossip.to_string());
-        let (http, gossip) = (cluster.ports.address(), cluster.ports.address());
+        old_addresses.insert(cluster.nodes[2].gossip.to_string());
+        let (http, gossip) = (cluster.ports.next_address(), cluster.ports.next_address());
         (cluster.nodes[2].http, cluster.nodes[2].gossip) = (http, gossip);
         if !with_seeds {
             cluster.nodes[2].seeds.clear();
         }
         cluster.api(0).put(&format!("missed/{round}"), "x");
-        cluster.nodes[2].start_ready();
-        cluster.wait_proven(Timestamp::now());
+        cluster.nodes[2].start_and_wait();
+        cluster.wait_in_sync(Timestamp::now());
         cluster.assert_everywhere(&format!("missed/{round}"), Some("x"));
         assert_eq!(cluster.nodes[2].view().node.id, id);
         for node in &cluster.nodes {
@@ -128,7 +133,7 @@ fn a_node_with_another_address_and_the_same_data_is_the_same_member() {
             let ids: BTreeSet<&str> = view.members.iter().map(|member| member.id.as_str()).collect();
             assert!(view.members.len() == 3 && ids.len() == 3 && ids.contains(id.as_str()));
             let addresses = view.members.iter().filter_map(|member| member.gossip.clone());
-            assert!(addresses.into_iter().all(|address| !gone.contains(&address)));
+            assert!(addresses.into_iter().all(|address| !old_addresses.contains(&address)));
         }
     }
     assert_filled(cluster.api(2), 50);
@@ -136,16 +141,16 @@ fn a_node_with_another_address_and_the_same_data_is_the_same_member() {
 
 /// So it is where HTTP is on 127.0.0.1 of each machine: there every node is known at the address of whichever is asked from.
 #[test]
-fn a_node_that_answers_at_the_address_of_another_is_not_taken_for_it() {
-    let mut cluster = Cluster::start(3, &[QUICK, &["--allow-drills"]].concat());
+fn node_at_another_members_address_is_not_mistaken_for_it() {
+    let mut cluster = Cluster::start(3, &[FAST_REPAIR, &["--allow-drills"]].concat());
     cluster.nodes[1].stop();
     cluster.nodes[0].stop();
     cluster.nodes[0].http = cluster.nodes[1].http;
-    cluster.nodes[0].start_ready();
-    let asked =
+    cluster.nodes[0].start_and_wait();
+    let commands =
         [&["leave", "--node", "n2", "--yes"][..], &["drill", "isolate", "--node", "n2", "--for", "1s"]];
-    for arguments in asked {
-        fails(ask(cluster.api(2), arguments), 1, "another node answers there, n1");
+    for arguments in commands {
+        assert_fails(run_cli(cluster.api(2), arguments), 1, "another node answers there, n1");
     }
     cluster.nodes[2].wait_view("n1 is a member as before", |view| {
         view.members.len() == 3 && view.member("n1").is_some_and(|n1| n1.liveness == "alive")
@@ -153,81 +158,81 @@ fn a_node_that_answers_at_the_address_of_another_is_not_taken_for_it() {
 }
 
 #[test]
-fn a_cluster_that_moved_as_a_whole_finds_itself_through_its_seeds() {
-    let mut cluster = Cluster::start(3, QUICK);
+fn cluster_reconnects_through_seed_after_all_addresses_change() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     fill(cluster.api(0), 20);
     let root = cluster.wait_equal_roots();
     let ids: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
     for number in 0..3 {
         cluster.nodes[number].stop();
-        let (http, gossip) = (cluster.ports.address(), cluster.ports.address());
+        let (http, gossip) = (cluster.ports.next_address(), cluster.ports.next_address());
         (cluster.nodes[number].http, cluster.nodes[number].gossip) = (http, gossip);
     }
     // Only the one that all others have as a seed is known at its new address.
     let seed = cluster.nodes[1].gossip;
     cluster.nodes.iter_mut().for_each(|node| node.seeds = vec![seed]);
     cluster.start_all();
-    assert_eq!(cluster.wait_proven(Timestamp::now()), root);
-    let again: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
-    assert_eq!(again, ids);
+    assert_eq!(cluster.wait_in_sync(Timestamp::now()), root);
+    let ids_after_move: Vec<String> = cluster.nodes.iter().map(|node| node.view().node.id).collect();
+    assert_eq!(ids_after_move, ids);
     assert_filled(cluster.api(2), 20);
 }
 
 #[test]
-fn a_killed_node_is_detected_as_down() {
+fn killed_node_is_detected_as_down() {
     // By default settings: five seconds are promised, and noise is allowed for.
     let mut cluster = Cluster::start(3, &[]);
     cluster.nodes[1].kill9();
-    let killed = Instant::now();
+    let killed_at = Instant::now();
     for node in [&cluster.nodes[0], &cluster.nodes[2]] {
         node.wait_view("n2 down", |view| view.member("n2").is_some_and(|n2| n2.liveness == "down"));
     }
-    let took = killed.elapsed();
-    println!("both others saw the killed node as down after {took:.2?}");
-    assert!(took < Duration::from_secs(12), "down was detected only after {took:?}");
-    cluster.nodes[1].start_ready();
+    let elapsed = killed_at.elapsed();
+    println!("both others saw the killed node as down after {elapsed:.2?}");
+    assert!(elapsed < Duration::from_secs(12), "down was detected only after {elapsed:?}");
+    cluster.nodes[1].start_and_wait();
     for node in &cluster.nodes {
-        node.wait_view("all alive", |view| view.others_are("alive"));
+        node.wait_view("all alive", |view| view.all_peers_are("alive"));
     }
 }
 
 #[test]
-fn nodes_that_start_together_found_one_cluster() {
-    let mut cluster = Cluster::planned(4, QUICK);
+fn concurrent_founders_form_one_cluster() {
+    let mut cluster = Cluster::new(4, FAST_REPAIR);
     // Several that may found and see each other, as where everybody is given the same settings.
-    cluster.nodes[2].found = true;
-    cluster.nodes[3].found = true;
+    cluster.nodes[2].is_founder = true;
+    cluster.nodes[3].is_founder = true;
     cluster.start_all();
-    let founded: BTreeSet<_> = cluster.nodes.iter().map(|node| node.view().cluster.unwrap()).collect();
-    assert_eq!(founded.len(), 1);
+    let cluster_ids: BTreeSet<_> = cluster.nodes.iter().map(|node| node.view().cluster.unwrap()).collect();
+    assert_eq!(cluster_ids.len(), 1);
     for number in 0..4 {
         cluster.api(number).put(&format!("by/{number}"), "x");
     }
-    cluster.wait_proven(Timestamp::now());
-    assert_eq!(cluster.api(0).keys("by/").len(), 4);
+    cluster.wait_in_sync(Timestamp::now());
+    assert_eq!(cluster.api(0).list_keys("by/").len(), 4);
 }
 
 #[test]
-fn a_node_that_has_not_joined_waits_and_says_so() {
-    let mut cluster = Cluster::planned(2, QUICK);
+fn node_is_not_ready_until_it_has_joined() {
+    let mut cluster = Cluster::new(2, FAST_REPAIR);
     // Seeds may be names.
     let seed = format!("localhost:{}", cluster.nodes[0].gossip.port());
     cluster.nodes[1].seeds.clear();
     cluster.nodes[1].flags.extend(["--join".to_owned(), seed]);
     cluster.nodes[1].start();
     let api = cluster.api(1);
-    until("an answer while not joined", SOON, || {
-        let answer = api.fetch("/readyz")?;
-        assert_eq!(answer.status, 503, "{}", answer.text());
+    wait_until("an answer while not joined", WAIT_TIMEOUT, || {
+        let response = api.fetch("/readyz")?;
+        assert_eq!(response.status, 503, "{}", response.text());
         Ok(())
     });
-    for answer in [api.fetch("/v1/kv/a"), api.try_put("a", "1"), api.try_delete("a"), api.fetch("/v1/kv")] {
-        let answer = answer.unwrap();
+    for response in [api.fetch("/v1/kv/a"), api.try_put("a", "1"), api.try_delete("a"), api.fetch("/v1/kv")] {
+        let response = response.unwrap();
         assert_eq!(
-            (answer.status, answer.problem().as_deref()),
+            (response.status, response.problem_type().as_deref()),
             (503, Some("not-ready")),
             "{}",
-            answer.text()
+            response.text()
         );
     }
     assert_eq!(api.fetch("/healthz").unwrap().status, 200);
@@ -236,103 +241,105 @@ fn a_node_that_has_not_joined_waits_and_says_so() {
     cluster.nodes[1].stop();
     cluster.nodes[1].start();
     // Its seed comes up later than itself.
-    cluster.nodes[0].start_ready();
+    cluster.nodes[0].start_and_wait();
     cluster.nodes[1].wait_ready();
     api.put("a", "1");
     cluster.wait_everywhere("a", Some("1"));
 }
 
 #[test]
-fn a_joiner_gets_what_was_there_and_a_cluster_of_one_without_keys_dissolves_into_another() {
-    let mut cluster = Cluster::planned(1, QUICK);
-    cluster.nodes[0].start_ready();
+fn joiner_receives_existing_data_and_empty_singleton_joins_seed_cluster() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    cluster.nodes[0].start_and_wait();
     fill(cluster.api(0), 50);
-    cluster.add("late", QUICK).start_ready();
+    cluster.add_node("late", FAST_REPAIR).start_and_wait();
     assert_filled(cluster.api(1), 50);
 
     // Founded alone, without a key: nothing is lost by leaving that cluster for another.
-    let alone = cluster.add("alone", QUICK);
-    let seeds = std::mem::take(&mut alone.seeds);
-    alone.start_ready();
-    let founded = alone.view().cluster;
-    alone.stop();
-    alone.seeds = seeds;
-    alone.start_ready();
-    let view =
-        alone.wait_view("the other cluster", |view| view.cluster != founded && view.members.len() == 3);
+    let singleton = cluster.add_node("alone", FAST_REPAIR);
+    let seeds = std::mem::take(&mut singleton.seeds);
+    singleton.start_and_wait();
+    let own_cluster_id = singleton.view().cluster;
+    singleton.stop();
+    singleton.seeds = seeds;
+    singleton.start_and_wait();
+    let view = singleton
+        .wait_view("the other cluster", |view| view.cluster != own_cluster_id && view.members.len() == 3);
     assert_eq!(view.cluster, cluster.nodes[0].view().cluster);
-    cluster.wait_proven(Timestamp::now());
+    cluster.wait_in_sync(Timestamp::now());
     assert_filled(cluster.api(2), 50);
 }
 
 #[test]
-fn what_is_acknowledged_while_a_cluster_of_one_gives_way_is_not_lost() {
-    let mut cluster = Cluster::planned(1, QUICK);
-    cluster.nodes[0].start_ready();
+fn singleton_loses_no_acknowledged_writes_when_it_finds_another_cluster() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    cluster.nodes[0].start_and_wait();
     fill(cluster.api(0), 1);
-    let (seeds, mut in_all) = (vec![cluster.nodes[0].gossip], 0);
-    let of_seeds = cluster.nodes[0].view().cluster;
+    let (seeds, mut total_acknowledged) = (vec![cluster.nodes[0].gossip], 0);
+    let seed_cluster_id = cluster.nodes[0].view().cluster;
     for attempt in 0..4 {
-        let alone = cluster.add(&format!("alone{attempt}"), QUICK);
-        alone.seeds.clear();
-        alone.start_ready();
-        alone.stop();
-        alone.seeds.clone_from(&seeds);
-        alone.start();
+        let singleton = cluster.add_node(&format!("alone{attempt}"), FAST_REPAIR);
+        singleton.seeds.clear();
+        singleton.start_and_wait();
+        singleton.stop();
+        singleton.seeds.clone_from(&seeds);
+        singleton.start();
         // Each node by a client that begins a little later, so that one of them hits the moment.
-        let (api, mut acknowledged) = (alone.api(), Vec::new());
+        let (api, mut acknowledged) = (singleton.api(), Vec::new());
         std::thread::sleep(Duration::from_millis(attempt * 30));
-        let began = Instant::now();
+        let started_at = Instant::now();
         // For a second, and on until there is something to lose.
-        while began.elapsed() < Duration::from_secs(1) || (acknowledged.is_empty() && alone.is_alive()) {
-            assert!(began.elapsed() < SOON, "no write was acknowledged");
-            let key = format!("attempt/{attempt}/{}", began.elapsed().as_micros());
-            if api.try_put(&key, "x").is_ok_and(|answer| answer.is_success()) {
+        while started_at.elapsed() < Duration::from_secs(1)
+            || (acknowledged.is_empty() && singleton.is_alive())
+        {
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "no write was acknowledged");
+            let key = format!("attempt/{attempt}/{}", started_at.elapsed().as_micros());
+            if api.try_put(&key, "x").is_ok_and(|response| response.is_success()) {
                 acknowledged.push(key);
             }
         }
-        until("it has given way, goes on alone, or has ended", SOON, || {
-            let goes_on = alone.log().contains("the seed is of another cluster");
-            if !alone.is_alive() || goes_on || api.view()?.cluster == of_seeds {
+        wait_until("it has given way, goes on alone, or has ended", WAIT_TIMEOUT, || {
+            let stays_separate = singleton.log().contains("the seed is of another cluster");
+            if !singleton.is_alive() || stays_separate || api.view()?.cluster == seed_cluster_id {
                 Ok(())
             } else {
-                Err(alone.log())
+                Err(singleton.log())
             }
         });
-        if !alone.is_alive() {
+        if !singleton.is_alive() {
             // It had keys before it heard that its seeds are of another cluster: then that is a mistake.
-            assert_eq!(alone.wait_end().code(), Some(2));
-            alone.seeds.clear();
-            alone.start();
+            assert_eq!(singleton.wait_exit().code(), Some(2));
+            singleton.seeds.clear();
+            singleton.start();
         }
-        alone.wait_ready();
-        println!("{} acknowledged, then {}", acknowledged.len(), alone.view().summary());
-        in_all += acknowledged.len();
+        singleton.wait_ready();
+        println!("{} acknowledged, then {}", acknowledged.len(), singleton.view().summary());
+        total_acknowledged += acknowledged.len();
         for key in acknowledged {
-            assert_eq!(api.text(&key).as_deref(), Some("x"), "{key}");
+            assert_eq!(api.get_text(&key).as_deref(), Some("x"), "{key}");
         }
     }
-    assert_ne!(in_all, 0, "nothing was acknowledged, so nothing could be lost");
+    assert_ne!(total_acknowledged, 0, "nothing was acknowledged, so nothing could be lost");
 }
 
 #[test]
-fn a_name_that_a_live_member_has_is_refused() {
-    let mut cluster = Cluster::start(2, QUICK);
+fn rejects_join_with_name_of_live_member() {
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
     cluster.api(0).put("a", "1");
-    let twin = cluster.add("twin", QUICK);
-    twin.name = "n2".to_owned();
-    twin.start();
-    let api = twin.api();
+    let duplicate = cluster.add_node("twin", FAST_REPAIR);
+    duplicate.name = "n2".to_owned();
+    duplicate.start();
+    let api = duplicate.api();
     // It goes on asking, and must not get in while n2 answers: watched over several attempts.
-    let began = Instant::now();
-    until("a while without being let in", SOON, || {
+    let started_at = Instant::now();
+    wait_until("a while without being let in", WAIT_TIMEOUT, || {
         let ready = api.fetch("/readyz")?;
         assert_eq!(ready.status, 503, "{}", ready.text());
-        if began.elapsed() > Duration::from_secs(4) { Ok(()) } else { Err("not over".to_owned()) }
+        if started_at.elapsed() > Duration::from_secs(4) { Ok(()) } else { Err("not over".to_owned()) }
     });
     for node in &cluster.nodes[..2] {
         let view = node.view();
-        assert!(view.members.len() == 2 && view.others_are("alive"), "{}", view.summary());
+        assert!(view.members.len() == 2 && view.all_peers_are("alive"), "{}", view.summary());
     }
     assert!(cluster.nodes[2].is_alive());
 }

@@ -9,13 +9,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, QUICK, SOON, run, until};
+use crate::support::{Cluster, FAST_REPAIR, WAIT_TIMEOUT, run, wait_until};
 use http_api::{METRICS, MetricKind};
 use serde::Deserialize;
 use serde_json::Value;
 
 /// Absent where all is well, or for the first minute.
-const NOT_ALWAYS: [&str; 5] = [
+const OPTIONAL_METRICS: [&str; 5] = [
     "mangrove_certificate_expiry_timestamp_seconds",
     "mangrove_repair_failures_total",
     "mangrove_repair_limit_bytes_per_second",
@@ -23,92 +23,93 @@ const NOT_ALWAYS: [&str; 5] = [
     "mangrove_watermark_lag_seconds",
 ];
 /// Prometheus' own labels, and those that it gives to whatever it scrapes.
-const SCRAPED: [&str; 3] = ["instance", "job", "le"];
+const SCRAPE_LABELS: [&str; 3] = ["instance", "job", "le"];
 
 #[derive(Deserialize)]
-struct Rules {
-    groups: Vec<Group>,
+struct RuleFile {
+    groups: Vec<RuleGroup>,
 }
 
 #[derive(Deserialize)]
-struct Group {
-    rules: Vec<Rule>,
+struct RuleGroup {
+    rules: Vec<AlertRule>,
 }
 
 #[derive(Deserialize)]
-struct Rule {
+struct AlertRule {
     alert: String,
     expr: String,
     labels: BTreeMap<String, String>,
     annotations: BTreeMap<String, String>,
 }
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-fn text(path: &str) -> String {
-    fs::read_to_string(root().join(path)).unwrap()
+fn read_file(path: &str) -> String {
+    fs::read_to_string(repo_root().join(path)).unwrap()
 }
 
-fn alerts() -> Vec<Rule> {
-    let rules: Rules = yaml::read(&text("deploy/prometheus/alerts.yaml"));
+fn load_alerts() -> Vec<AlertRule> {
+    let rules: RuleFile = yaml::parse(&read_file("deploy/prometheus/alerts.yaml"));
     rules.groups.into_iter().flat_map(|group| group.rules).collect()
 }
 
 /// Every series that a node may have, with its labels.
-fn series() -> BTreeMap<String, &'static [&'static str]> {
+fn known_series() -> BTreeMap<String, &'static [&'static str]> {
     let mut series =
         BTreeMap::from([("up".to_owned(), &[][..]), ("ALERTS".into(), &["alertstate", "severity"][..])]);
     for metric in METRICS.iter().flat_map(|group| group.metrics) {
-        let parts =
+        let suffixes =
             if metric.kind == MetricKind::Histogram { &["_bucket", "_sum", "_count"][..] } else { &[""] };
-        series.extend(parts.iter().map(|part| (format!("{}{part}", metric.name), metric.labels)));
+        series.extend(suffixes.iter().map(|suffix| (format!("{}{suffix}", metric.name), metric.labels)));
     }
     series
 }
 
 /// Fails where an expression names a series or a label that no node has. Says which labels its series have.
 #[track_caller]
-fn names_what_is_served(whose: &str, expression: &str) -> BTreeSet<String> {
-    let series = series();
-    let named = promql::named(expression);
-    assert!(!named.is_empty(), "{whose}: {expression}");
-    let mut labels: BTreeSet<String> = SCRAPED.map(str::to_owned).into();
-    for promql::Named { name, labels: chosen } in named {
-        let has = series.get(&name).unwrap_or_else(|| panic!("{whose} names {name}, which no node serves"));
-        for label in chosen {
+fn assert_known_series(source: &str, expression: &str) -> BTreeSet<String> {
+    let series = known_series();
+    let selectors = promql::parse_selectors(expression);
+    assert!(!selectors.is_empty(), "{source}: {expression}");
+    let mut labels: BTreeSet<String> = SCRAPE_LABELS.map(str::to_owned).into();
+    for promql::Selector { name, labels: used_labels } in selectors {
+        let known_labels =
+            series.get(&name).unwrap_or_else(|| panic!("{source} names {name}, which no node serves"));
+        for label in used_labels {
             assert!(
-                has.contains(&&*label) || SCRAPED.contains(&&*label),
-                "{whose}: {name} has no label {label}"
+                known_labels.contains(&&*label) || SCRAPE_LABELS.contains(&&*label),
+                "{source}: {name} has no label {label}"
             );
         }
-        labels.extend(has.iter().map(|label| (*label).to_owned()));
+        labels.extend(known_labels.iter().map(|label| (*label).to_owned()));
     }
     labels
 }
 
 #[test]
-fn a_node_serves_the_metrics_of_the_table() {
-    let cluster = Cluster::start(2, QUICK);
+fn node_serves_all_declared_metrics() {
+    let cluster = Cluster::start(2, FAST_REPAIR);
     let api = cluster.api(0);
     api.put("a", "1");
     cluster.wait_equal_roots();
-    let table: BTreeSet<&str> =
+    let declared: BTreeSet<&str> =
         METRICS.iter().flat_map(|group| group.metrics).map(|metric| metric.name).collect();
-    let metrics = until("both agree, and all is measured", SOON, || {
+    let metrics = wait_until("both agree, and all is measured", WAIT_TIMEOUT, || {
         let text = api.fetch("/metrics").unwrap().text();
-        let served = |name: &&&str| text.lines().any(|line| line.starts_with(**name));
+        let is_served = |name: &&&str| text.lines().any(|line| line.starts_with(**name));
         let missing: Vec<&&str> =
-            table.iter().filter(|name| !served(name) && !NOT_ALWAYS.contains(name)).collect();
-        let agree = text.contains("\nmangrove_converged 1\n");
-        if agree && missing.is_empty() {
+            declared.iter().filter(|name| !is_served(name) && !OPTIONAL_METRICS.contains(name)).collect();
+        let is_converged = text.contains("\nmangrove_converged 1\n");
+        if is_converged && missing.is_empty() {
             Ok(text.clone())
         } else {
             Err(format!("missing {missing:?} in {text}"))
         }
     });
-    for name in &table {
+    for name in &declared {
         assert_eq!(metrics.matches(&format!("# TYPE {name} ")).count(), 1, "{name}");
     }
     let value = |series: &str| -> f64 {
@@ -127,31 +128,32 @@ fn a_node_serves_the_metrics_of_the_table() {
 }
 
 #[test]
-fn every_alert_says_what_to_do() {
-    let (manual, cases) = (text("docs/runbook.md"), text("deploy/prometheus/alerts.test.yaml"));
-    let alerts = alerts();
-    for Rule { alert, expr, labels, annotations } in &alerts {
-        names_what_is_served(alert, expr);
+fn every_alert_has_runbook_section_and_test() {
+    let (runbook, cases) = (read_file("docs/runbook.md"), read_file("deploy/prometheus/alerts.test.yaml"));
+    let alerts = load_alerts();
+    for AlertRule { alert, expr, labels, annotations } in &alerts {
+        assert_known_series(alert, expr);
         assert!(["page", "ticket"].contains(&&*labels["severity"]), "{alert}: {labels:?}");
-        for said in ["summary", "description"] {
-            assert!(annotations[said].ends_with('.'), "{alert}: {said}");
+        for annotation in ["summary", "description"] {
+            assert!(annotations[annotation].ends_with('.'), "{alert}: {annotation}");
         }
         assert_eq!(annotations["runbook"], format!("docs/runbook.md#{}", alert.to_lowercase()));
-        let section =
-            manual.split_once(&format!("\n### {alert}\n")).map(|(_, rest)| rest.split("\n#").next().unwrap());
+        let section = runbook
+            .split_once(&format!("\n### {alert}\n"))
+            .map(|(_, rest)| rest.split("\n#").next().unwrap());
         assert!(section.is_some_and(|section| section.len() > 100), "docs/runbook.md has no section {alert}");
         assert!(
             cases.contains(&format!("\"{alert}\"")) || cases.contains(&format!("alertname: {alert}\n")),
             "no test of {alert}"
         );
     }
-    let sections = manual.lines().filter_map(|line| line.strip_prefix("### Mangrove")).count();
+    let sections = runbook.lines().filter_map(|line| line.strip_prefix("### Mangrove")).count();
     assert_eq!(sections, alerts.len(), "a section of docs/runbook.md is of no alert");
 }
 
 /// The panels of the dashboard, its rows aside, and every expression with what shows it.
-fn dashboard() -> (Vec<Value>, Vec<(String, String, String)>) {
-    let dashboard: Value = serde_json::from_str(&text("deploy/grafana/mangrove.json")).unwrap();
+fn load_dashboard() -> (Vec<Value>, Vec<(String, String, String)>) {
+    let dashboard: Value = serde_json::from_str(&read_file("deploy/grafana/mangrove.json")).unwrap();
     let panels: Vec<Value> = dashboard["panels"]
         .as_array()
         .unwrap()
@@ -159,65 +161,69 @@ fn dashboard() -> (Vec<Value>, Vec<(String, String, String)>) {
         .filter(|panel| panel["type"] != "row")
         .cloned()
         .collect();
-    let word = |value: &Value| value.as_str().unwrap().to_owned();
-    let mut shown = Vec::new();
+    let to_text = |value: &Value| value.as_str().unwrap().to_owned();
+    let mut queries = Vec::new();
     for panel in &panels {
         for target in panel["targets"].as_array().unwrap() {
-            shown.push((word(&panel["title"]), word(&target["expr"]), word(&target["legendFormat"])));
+            queries.push((
+                to_text(&panel["title"]),
+                to_text(&target["expr"]),
+                to_text(&target["legendFormat"]),
+            ));
         }
     }
-    for note in dashboard["annotations"]["list"].as_array().unwrap() {
-        shown.push((word(&note["name"]), word(&note["expr"]), String::new()));
+    for annotation in dashboard["annotations"]["list"].as_array().unwrap() {
+        queries.push((to_text(&annotation["name"]), to_text(&annotation["expr"]), String::new()));
     }
-    (panels, shown)
+    (panels, queries)
 }
 
 #[test]
-fn the_dashboard_shows_what_nodes_serve() {
-    let (panels, shown) = dashboard();
-    assert!(shown.len() > 30);
-    for (title, expression, legend) in &shown {
-        let labels = names_what_is_served(title, expression);
+fn grafana_dashboard_uses_only_served_metrics() {
+    let (panels, queries) = load_dashboard();
+    assert!(queries.len() > 30);
+    for (title, expression, legend) in &queries {
+        let labels = assert_known_series(title, expression);
         for label in legend.split("{{").skip(1).map(|rest| rest.split_once("}}").unwrap().0) {
             assert!(labels.contains(label), "{title}: no series has {label}");
         }
     }
     // No panel hides another, and each says what it shows.
-    let mut taken = BTreeSet::new();
+    let mut occupied = BTreeSet::new();
     for panel in &panels {
-        let at = |name: &str| panel["gridPos"][name].as_u64().unwrap();
+        let grid = |name: &str| panel["gridPos"][name].as_u64().unwrap();
         assert!(
-            at("x") + at("w") <= 24 && !panel["description"].as_str().unwrap().is_empty(),
+            grid("x") + grid("w") <= 24 && !panel["description"].as_str().unwrap().is_empty(),
             "{}",
             panel["title"]
         );
-        for (x, y) in
-            (at("x")..at("x") + at("w")).flat_map(|x| (at("y")..at("y") + at("h")).map(move |y| (x, y)))
+        for (x, y) in (grid("x")..grid("x") + grid("w"))
+            .flat_map(|x| (grid("y")..grid("y") + grid("h")).map(move |y| (x, y)))
         {
-            assert!(taken.insert((x, y)), "{} lies on another panel", panel["title"]);
+            assert!(occupied.insert((x, y)), "{} lies on another panel", panel["title"]);
         }
     }
 }
 
 fn promtool(arguments: &[&str]) -> Command {
     let mut promtool = Command::new("promtool");
-    promtool.args(arguments).current_dir(root());
+    promtool.args(arguments).current_dir(repo_root());
     promtool
 }
 
 #[test]
 #[ignore = "needs promtool: .ci/run runs it"]
-fn promtool_takes_metrics_rules_and_expressions() {
-    let home = tempfile::tempdir().unwrap();
+fn promtool_accepts_metrics_rules_and_queries() {
+    let temp_dir = tempfile::tempdir().unwrap();
     for arguments in [
         ["check", "rules", "deploy/prometheus/alerts.yaml"],
         ["check", "config", "deploy/prometheus/prometheus.yaml"],
         ["test", "rules", "deploy/prometheus/alerts.test.yaml"],
     ] {
-        run(&mut promtool(&arguments), SOON).expect(0);
+        run(&mut promtool(&arguments), WAIT_TIMEOUT).expect_code(0);
     }
     // What the dashboard asks, as rules: so promtool reads each expression.
-    let rules: Vec<Value> = dashboard()
+    let rules: Vec<Value> = load_dashboard()
         .1
         .iter()
         .enumerate()
@@ -226,15 +232,16 @@ fn promtool_takes_metrics_rules_and_expressions() {
             serde_json::json!({"record": format!("shown:{number}"), "expr": expression})
         })
         .collect();
-    let file = home.path().join("shown.yaml");
+    let file = temp_dir.path().join("shown.yaml");
     fs::write(&file, serde_json::json!({"groups": [{"name": "shown", "rules": rules}]}).to_string()).unwrap();
-    run(&mut promtool(&["check", "rules", file.to_str().unwrap()]), SOON).expect(0);
+    run(&mut promtool(&["check", "rules", file.to_str().unwrap()]), WAIT_TIMEOUT).expect_code(0);
     // What a node serves.
-    let cluster = Cluster::start(1, QUICK);
+    let cluster = Cluster::start(1, FAST_REPAIR);
     cluster.api(0).put("a", "1");
-    let served = home.path().join("metrics");
-    fs::write(&served, cluster.api(0).fetch("/metrics").unwrap().text()).unwrap();
+    let metrics_file = temp_dir.path().join("metrics");
+    fs::write(&metrics_file, cluster.api(0).fetch("/metrics").unwrap().text()).unwrap();
     let mut check = promtool(&["check", "metrics"]);
-    let said = run(check.stdin(fs::File::open(&served).unwrap()), SOON).expect(0).text();
-    assert_eq!(said, "", "promtool finds fault");
+    let findings =
+        run(check.stdin(fs::File::open(&metrics_file).unwrap()), WAIT_TIMEOUT).expect_code(0).stdout_text();
+    assert_eq!(findings, "", "promtool finds fault");
 }

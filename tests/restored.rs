@@ -5,39 +5,41 @@ use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::{Api, Cluster, SOON, copy_folder, quarantined, until};
+use crate::support::{Api, Cluster, WAIT_TIMEOUT, copy_dir, quarantined_keys, wait_until};
 use serde_json::Value;
 
 const FLAGS: &[&str] = &["--repair-interval", "200ms", "--forget-deletes", "on"];
 
-fn forgetting(api: Api) -> Result<Value, String> {
+fn gc_status(api: Api) -> Result<Value, String> {
     Ok(api.fetch("/v1/cluster")?.json()["forgetting"].clone())
 }
 
 /// Until every member knows every write up to now, and no tombstone is in any tree.
-fn wait_forgotten(cluster: &Cluster) {
+fn wait_tombstones_collected(cluster: &Cluster) {
     let now = jiff::Timestamp::now();
     // The watermark of an idle cluster stops once it has passed the last write.
     cluster.api(0).put("marker", "");
     cluster.api(0).delete("marker");
     for api in cluster.apis() {
-        until("the watermark has passed", 2 * SOON, || {
-            let told = forgetting(api)?;
-            let at = told["watermark"].as_str().and_then(|at| at.parse::<jiff::Timestamp>().ok());
-            let is_past = at.is_some_and(|at| at > now) && told["waiting"]["tombstones"] == 0;
-            if is_past { Ok(()) } else { Err(told.to_string()) }
+        wait_until("the watermark has passed", 2 * WAIT_TIMEOUT, || {
+            let status = gc_status(api)?;
+            let watermark =
+                status["watermark"].as_str().and_then(|watermark| watermark.parse::<jiff::Timestamp>().ok());
+            let is_past =
+                watermark.is_some_and(|watermark| watermark > now) && status["waiting"]["tombstones"] == 0;
+            if is_past { Ok(()) } else { Err(status.to_string()) }
         });
     }
 }
 
 /// Reads keys of one node all the time until `act` is done: all codes that it answered with.
-fn codes_during(api: Api, keys: &[String], act: impl FnOnce()) -> BTreeSet<u16> {
+fn status_codes_during(api: Api, keys: &[String], action: impl FnOnce()) -> BTreeSet<u16> {
     let done = AtomicBool::new(false);
     let read = || {
         let mut codes = BTreeSet::new();
         for key in keys.iter().cycle().take_while(|_| !done.load(Ordering::Relaxed)) {
             match api.fetch(&format!("/v1/kv/{key}")) {
-                Ok(answer) => drop(codes.insert(answer.status)),
+                Ok(response) => drop(codes.insert(response.status)),
                 Err(_) => std::thread::sleep(Duration::from_millis(2)),
             }
         }
@@ -45,85 +47,88 @@ fn codes_during(api: Api, keys: &[String], act: impl FnOnce()) -> BTreeSet<u16> 
     };
     std::thread::scope(|scope| {
         let reader = scope.spawn(read);
-        act();
+        action();
         done.store(true, Ordering::Relaxed);
         reader.join().unwrap()
     })
 }
 
 /// Keys that n1 deleted while a backup of n3 lay aside, and n3 put back to that: how it went, and the answers of n3 meanwhile.
-fn put_back(flags: &[&str], wait: impl Fn(&Cluster)) -> (Cluster, Vec<String>, BTreeSet<u16>) {
+fn restore_old_backup(
+    flags: &[&str],
+    before_restore: impl Fn(&Cluster),
+) -> (Cluster, Vec<String>, BTreeSet<u16>) {
     let mut cluster = Cluster::start(3, flags);
-    let (one, three) = (cluster.api(0), cluster.api(2));
-    let gone: Vec<String> = (0..20).map(|number| format!("gone/{number:02}")).collect();
-    gone.iter().for_each(|key| drop(one.put(key, "deleted since")));
-    one.put("kept", "old");
+    let (api1, api3) = (cluster.api(0), cluster.api(2));
+    let deleted_keys: Vec<String> = (0..20).map(|number| format!("gone/{number:02}")).collect();
+    deleted_keys.iter().for_each(|key| drop(api1.put(key, "deleted since")));
+    api1.put("kept", "old");
     cluster.wait_equal_roots();
-    wait_forgotten(&cluster);
-    let (dir, backup) = (cluster.nodes[2].data_dir.clone(), cluster.home().join("backup"));
+    wait_tombstones_collected(&cluster);
+    let (dir, backup) = (cluster.nodes[2].data_dir.clone(), cluster.temp_dir().join("backup"));
     cluster.nodes[2].stop();
-    copy_folder(&dir, &backup);
+    copy_dir(&dir, &backup);
     cluster.start_all();
-    gone.iter().for_each(|key| drop(one.delete(key)));
-    let context = one.get("kept").header("mangrove-context").unwrap().to_owned();
-    one.put_over("kept", "new", &context);
+    deleted_keys.iter().for_each(|key| drop(api1.delete(key)));
+    let context = api1.get("kept").header("mangrove-context").unwrap().to_owned();
+    api1.put_with_context("kept", "new", &context);
     for number in 0..2_000 {
-        one.put(&format!("later/{number:04}"), "x".repeat(1_000));
+        api1.put(&format!("later/{number:04}"), "x".repeat(1_000));
     }
     cluster.wait_equal_roots();
-    wait_forgotten(&cluster);
-    wait(&cluster);
+    wait_tombstones_collected(&cluster);
+    before_restore(&cluster);
 
     cluster.nodes[2].kill9();
     fs::remove_dir_all(&dir).unwrap();
-    copy_folder(&backup, &dir);
-    let codes = codes_during(three, &gone, || {
+    copy_dir(&backup, &dir);
+    let codes = status_codes_during(api3, &deleted_keys, || {
         cluster.nodes[2].start();
-        let log = |text: &str| cluster.nodes[2].log().contains(text);
-        until("it knows that its disk is an old one", SOON, || {
-            if log("as after a restored backup") { Ok(()) } else { Err("it does not".to_owned()) }
+        let log_contains = |text: &str| cluster.nodes[2].log().contains(text);
+        wait_until("it knows that its disk is an old one", WAIT_TIMEOUT, || {
+            if log_contains("as after a restored backup") { Ok(()) } else { Err("it does not".to_owned()) }
         });
         cluster.nodes[2].wait_ready();
     });
-    (cluster, gone, codes)
+    (cluster, deleted_keys, codes)
 }
 
 /// Nobody reads, anywhere, what was deleted, and all is there that was written since.
-fn assert_healed(cluster: &Cluster, gone: &[String]) {
+fn assert_recovered(cluster: &Cluster, deleted_keys: &[String]) {
     cluster.wait_everywhere("kept", Some("new"));
     cluster.wait_equal_roots();
-    wait_forgotten(cluster);
-    for key in gone {
+    wait_tombstones_collected(cluster);
+    for key in deleted_keys {
         cluster.wait_everywhere(key, None);
     }
-    assert!(cluster.apis().into_iter().all(|api| api.keys("").len() == 2_001));
+    assert!(cluster.apis().into_iter().all(|api| api.list_keys("").len() == 2_001));
 }
 
 #[test]
-fn an_old_backup_is_noticed_refused_to_clients_and_healed() {
-    let (cluster, gone, codes) = put_back(FLAGS, |_| {});
+fn restored_old_backup_is_detected_and_repaired() {
+    let (cluster, deleted_keys, codes) = restore_old_backup(FLAGS, |_| {});
     // Until it met the others it could not know; from then on it answered nobody, and from when it was healed as they do.
     assert!(codes.contains(&503), "{codes:?}");
-    assert_healed(&cluster, &gone);
+    assert_recovered(&cluster, &deleted_keys);
 }
 
 /// As above, once no disk has the tombstones any more: then only the watermark tells. Takes the grace: more than six minutes.
 #[test]
 #[ignore = "takes seven minutes"]
-fn what_nobody_remembers_to_have_deleted_goes_to_the_quarantine_file() {
+fn restored_keys_with_purged_tombstones_are_quarantined() {
     let mut flags = FLAGS.to_vec();
     flags.extend(["--forget-grace", "6m"]);
-    let (cluster, gone, codes) = put_back(&flags, |cluster| {
+    let (cluster, deleted_keys, codes) = restore_old_backup(&flags, |cluster| {
         for api in cluster.apis() {
-            until("the tombstones have left the disk", Duration::from_secs(480), || {
-                let waiting = forgetting(api)?["waiting"].clone();
-                if waiting["purged"] == 0 { Ok(()) } else { Err(waiting.to_string()) }
+            wait_until("the tombstones have left the disk", Duration::from_secs(480), || {
+                let backlog = gc_status(api)?["waiting"].clone();
+                if backlog["purged"] == 0 { Ok(()) } else { Err(backlog.to_string()) }
             });
         }
     });
     assert!(codes.contains(&503), "{codes:?}");
-    assert_healed(&cluster, &gone);
-    let told = forgetting(cluster.api(2)).unwrap();
-    assert_eq!(told["quarantined"], 20, "{told}");
-    assert_eq!(quarantined(&cluster.nodes[2].data_dir), gone.into_iter().collect());
+    assert_recovered(&cluster, &deleted_keys);
+    let status = gc_status(cluster.api(2)).unwrap();
+    assert_eq!(status["quarantined"], 20, "{status}");
+    assert_eq!(quarantined_keys(&cluster.nodes[2].data_dir), deleted_keys.into_iter().collect());
 }

@@ -6,20 +6,20 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Command;
 
-use crate::support::{Cluster, SOON, until};
+use crate::support::{Cluster, WAIT_TIMEOUT, wait_until};
 
 #[test]
-fn the_state_is_reported_to_a_socket_with_a_path_or_an_abstract_name() {
+fn reports_state_to_path_and_abstract_notify_sockets() {
     for is_abstract in [false, true] {
-        let mut cluster = Cluster::planned(1, &[]);
-        let name = cluster.home().join("notify").display().to_string();
+        let mut cluster = Cluster::new(1, &[]);
+        let name = cluster.temp_dir().join("notify").display().to_string();
         let address = if is_abstract {
             SocketAddr::from_abstract_name(&name)
         } else {
             SocketAddr::from_pathname(&name)
         };
         let manager = UnixDatagram::bind_addr(&address.unwrap()).unwrap();
-        manager.set_read_timeout(Some(SOON)).unwrap();
+        manager.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         let wait_for = |state: &str| {
             let mut message = [0; 4_096];
             loop {
@@ -31,7 +31,7 @@ fn the_state_is_reported_to_a_socket_with_a_path_or_an_abstract_name() {
         };
         let mut command = cluster.nodes[0].command();
         command.env("NOTIFY_SOCKET", if is_abstract { format!("@{name}") } else { name });
-        cluster.nodes[0].start_by(command);
+        cluster.nodes[0].start_with(command);
         wait_for("READY=1");
         wait_for("STATUS=serves reads and writes");
         cluster.nodes[0].terminate();
@@ -40,13 +40,13 @@ fn the_state_is_reported_to_a_socket_with_a_path_or_an_abstract_name() {
 }
 
 #[test]
-fn the_soft_limit_of_open_files_is_raised_and_idle_connections_do_not_starve_probes() {
-    let mut cluster = Cluster::planned(1, &[]);
-    let own = cluster.nodes[0].command();
+fn raises_open_file_limit_and_idle_connections_do_not_starve_probes() {
+    let mut cluster = Cluster::new(1, &[]);
+    let serve_command = cluster.nodes[0].command();
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -Sn 100; ulimit -Hn 300; exec \"$0\" \"$@\""]);
-    command.arg(own.get_program()).args(own.get_args());
-    cluster.nodes[0].start_by(command);
+    command.arg(serve_command.get_program()).args(serve_command.get_args());
+    cluster.nodes[0].start_with(command);
     cluster.nodes[0].wait_ready();
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", cluster.nodes[0].pid())).unwrap();
     let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).unwrap();
@@ -55,7 +55,7 @@ fn the_soft_limit_of_open_files_is_raised_and_idle_connections_do_not_starve_pro
     // 300 files allow 44 connections, 33 of them from one address.
     let api = cluster.api(0);
     let mut idle: Vec<TcpStream> = (0..33).map(|_| TcpStream::connect(api.address).unwrap()).collect();
-    until("a probe on a new connection succeeds", SOON, || {
+    wait_until("a probe on a new connection succeeds", WAIT_TIMEOUT, || {
         let mut probe = TcpStream::connect(api.address).unwrap();
         probe.write_all(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
         let mut status = [0; 12];

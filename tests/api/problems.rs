@@ -3,44 +3,45 @@
 use hyper::Method;
 
 use super::JSON;
-use crate::support::{Answer, Api, Cluster};
+use crate::support::{Api, Cluster, Response};
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
 #[track_caller]
-fn refused(
+fn assert_problem(
     api: Api,
     method: &Method,
     target: &str,
     headers: Headers,
     body: &str,
     status: u16,
-    kind: &str,
-) -> Answer {
-    let answer = api.send(method.clone(), target, headers, body.to_owned()).unwrap();
-    let seen = (answer.status, answer.problem());
-    assert_eq!(seen, (status, Some(kind.to_owned())), "{method} {target}: {}", answer.text());
-    answer
+    problem_type: &str,
+) -> Response {
+    let response = api.send(method.clone(), target, headers, body.to_owned()).unwrap();
+    let actual = (response.status, response.problem_type());
+    assert_eq!(actual, (status, Some(problem_type.to_owned())), "{method} {target}: {}", response.text());
+    response
 }
 
-pub fn each(cluster: &Cluster) {
-    let [one, two, three] = [0, 1, 2].map(|node| cluster.api(node));
+pub fn check_all(cluster: &Cluster) {
+    let [api1, api2, api3] = [0, 1, 2].map(|node| cluster.api(node));
     let (get, put, delete, post) = (&Method::GET, &Method::PUT, &Method::DELETE, &Method::POST);
-    one.put("k", "v");
+    api1.put("k", "v");
     cluster.wait_everywhere("k", Some("v"));
-    let other = one.put("other", "v").header("mangrove-context").unwrap().to_owned();
-    let (long, longer) = (format!("/v1/kv/{}", "k".repeat(1_025)), format!("/v1/kv/{}", "k".repeat(17_000)));
-    let headers = "h".repeat(33_000);
+    let foreign_context = api1.put("other", "v").header("mangrove-context").unwrap().to_owned();
+    let (long_key_path, long_uri) =
+        (format!("/v1/kv/{}", "k".repeat(1_025)), format!("/v1/kv/{}", "k".repeat(17_000)));
+    let oversized = "h".repeat(33_000);
     let cases: &[(u16, &str, &Method, &str, Headers, &str)] = &[
         (400, "key-empty", put, "/v1/kv/", &[], "v"),
-        (400, "key-too-long", get, &long, &[], ""),
+        (400, "key-too-long", get, &long_key_path, &[], ""),
         (400, "key-missing", put, "/v1/kv", &[], "v"),
         (400, "key-missing", delete, "/v1/kv", &[], ""),
         (400, "bad-percent-encoding", get, "/v1/kv/%z", &[], ""),
         (400, "unknown-parameter", put, "/v1/kv/k?tll=3s", &[], "v"),
         (400, "duplicate-parameter", get, "/v1/kv?limit=1&limit=2", &[], ""),
         (400, "bad-limit", get, "/v1/kv?limit=0", &[], ""),
-        (400, "bad-context", put, "/v1/kv/k", &[("mangrove-context", &other)], "v"),
+        (400, "bad-context", put, "/v1/kv/k", &[("mangrove-context", &foreign_context)], "v"),
         (400, "bad-ttl", put, "/v1/kv/k?ttl=30", &[], "v"),
         (400, "bad-path", get, "/v1/tree/xyz", &[], ""),
         (
@@ -65,12 +66,12 @@ pub fn each(cluster: &Cluster) {
         (409, "oneself", post, "/v1/cluster/evict", &[JSON], r#"{"member": "n1"}"#),
         (409, "member-answers", post, "/v1/cluster/evict", &[JSON], r#"{"member": "n2"}"#),
         (412, "condition-failed", delete, "/v1/kv/k", &[("if-match", "\"another\"")], ""),
-        (413, "body-too-large", post, "/v1/drills", &[JSON], &headers),
-        (414, "uri-too-long", get, &longer, &[], ""),
+        (413, "body-too-large", post, "/v1/drills", &[JSON], &oversized),
+        (414, "uri-too-long", get, &long_uri, &[], ""),
         (415, "unsupported-encoding", put, "/v1/kv/k", &[("content-encoding", "gzip")], "v"),
         (415, "unsupported-media-type", post, "/v1/drills", &[], "{}"),
         (421, "unknown-host", get, "/v1/kv/k", &[("host", "store.example")], ""),
-        (431, "headers-too-large", get, "/v1/kv/k", &[("x-long", &headers)], ""),
+        (431, "headers-too-large", get, "/v1/kv/k", &[("x-long", &oversized)], ""),
         (
             501,
             "unsupported-condition",
@@ -80,15 +81,15 @@ pub fn each(cluster: &Cluster) {
             "v",
         ),
     ];
-    for (status, kind, method, target, headers, body) in cases {
-        refused(one, method, target, headers, body, *status, kind);
+    for (status, problem_type, method, target, headers, body) in cases {
+        assert_problem(api1, method, target, headers, body, *status, problem_type);
     }
-    refused(three, post, "/v1/drills", &[JSON], r#"{"isolate": "30s"}"#, 403, "drills-not-allowed");
-    refused(two, put, "/v1/kv/k", &[], &"v".repeat((1 << 20) + 1), 413, "value-too-large");
+    assert_problem(api3, post, "/v1/drills", &[JSON], r#"{"isolate": "30s"}"#, 403, "drills-not-allowed");
+    assert_problem(api2, put, "/v1/kv/k", &[], &"v".repeat((1 << 20) + 1), 413, "value-too-large");
     for _ in 0..63 {
-        two.put("many?add=true", "v");
+        api2.put("many?add=true", "v");
     }
-    two.put("many?add=true", "the last one");
-    refused(two, put, "/v1/kv/many?add=true", &[], "one more", 409, "too-many-siblings");
+    api2.put("many?add=true", "the last one");
+    assert_problem(api2, put, "/v1/kv/many?add=true", &[], "one more", 409, "too-many-siblings");
     cluster.assert_everywhere("k", Some("v"));
 }

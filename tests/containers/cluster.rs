@@ -5,24 +5,24 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::support::until;
+use crate::support::wait_until;
 
 /// The nodes of the compose file.
 pub const NODES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// A container beside those of the compose file. It goes when this is dropped, which must be before the cluster does.
-pub struct Extra {
+pub struct ExtraContainer {
     container: String,
 }
 
-impl Extra {
+impl ExtraContainer {
     /// The exit code, once it has ended by itself.
-    pub fn wait(&self) -> String {
+    pub fn wait_exit(&self) -> String {
         docker(&["wait", &self.container])
     }
 }
 
-impl Drop for Extra {
+impl Drop for ExtraContainer {
     fn drop(&mut self) {
         if let Err(error) = run(Command::new("docker").args(["rm", "-f", "-v", &self.container])) {
             eprintln!("{error}");
@@ -31,44 +31,44 @@ impl Drop for Extra {
 }
 
 /// A cluster that is up. It is taken down, volumes included, when this is dropped.
-pub struct Cluster {
+pub struct ComposeCluster {
     project: String,
     ports: [u16; 3],
-    compose: Vec<&'static str>,
+    compose_program: Vec<&'static str>,
 }
 
-impl Cluster {
+impl ComposeCluster {
     /// Builds the image where it is not built, brings the cluster up and waits until all three are healthy.
     pub fn up(test: &str) -> Self {
         let cluster = Self {
             project: format!("mangrove-{test}-{}", std::process::id()),
             ports: free_ports(),
-            compose: compose_command(),
+            compose_program: compose_command(),
         };
-        let began = Instant::now();
+        let started_at = Instant::now();
         // The gate has just built it, with a program that was there.
-        let builds = std::env::var_os("IMAGE_IS_BUILT").is_none().then_some("--build");
-        cluster.compose(&["up", "-d"].into_iter().chain(builds).collect::<Vec<_>>());
-        let started = Instant::now();
+        let build_flag = std::env::var_os("IMAGE_IS_BUILT").is_none().then_some("--build");
+        cluster.compose(&["up", "-d"].into_iter().chain(build_flag).collect::<Vec<_>>());
+        let up_at = Instant::now();
         for node in NODES {
             cluster.wait_healthy(node, Duration::from_secs(60));
         }
-        println!("{test}: up after {:.1?}, healthy {:.1?} later", started - began, started.elapsed());
+        println!("{test}: up after {:.1?}, healthy {:.1?} later", up_at - started_at, up_at.elapsed());
         cluster
     }
 
     /// Where a node's HTTP is published.
     pub fn url(&self, node: &str) -> String {
-        format!("http://127.0.0.1:{}", self.ports[index(node)])
+        format!("http://127.0.0.1:{}", self.ports[node_index(node)])
     }
 
     /// Cuts a node off from the others; its published port is cut with it.
-    pub fn cut(&self, node: &str) {
+    pub fn disconnect(&self, node: &str) {
         docker(&["network", "disconnect", &self.network(), &self.container(node)]);
     }
 
     /// Connects a node again, under its name.
-    pub fn heal(&self, node: &str) {
+    pub fn reconnect(&self, node: &str) {
         docker(&["network", "connect", "--alias", node, &self.network(), &self.container(node)]);
     }
 
@@ -90,7 +90,7 @@ impl Cluster {
     }
 
     /// Starts one more node than the compose file has, as docs/members.md does.
-    pub fn grow(&self, name: &str) -> Extra {
+    pub fn add_node(&self, name: &str) -> ExtraContainer {
         let container = format!("{}_{name}", self.project);
         let (network, secret) = (self.network(), format!("{}_secret:/secret:ro", self.project));
         let settings = [
@@ -105,27 +105,27 @@ impl Cluster {
         settings.iter().for_each(|setting| arguments.extend(["--env", setting]));
         arguments.push("mangrove:local");
         docker(&arguments);
-        Extra { container }
+        ExtraContainer { container }
     }
 
     /// Takes a node's container and its disk away.
-    pub fn lose(&self, node: &str) {
+    pub fn destroy(&self, node: &str) {
         self.compose(&["rm", "-f", "-s", node]);
         docker(&["volume", "rm", &format!("{}_{node}", self.project)]);
     }
 
     /// Starts a node again from the compose file.
-    pub fn renew(&self, node: &str) {
+    pub fn recreate(&self, node: &str) {
         self.compose(&["up", "-d", "--no-deps", node]);
     }
 
     /// Runs the program inside a node, where neither network nor published port is needed.
-    pub fn inside(&self, node: &str, arguments: &[&str]) -> String {
-        self.try_inside(node, arguments).unwrap_or_else(|error| panic!("{error}"))
+    pub fn exec(&self, node: &str, arguments: &[&str]) -> String {
+        self.try_exec(node, arguments).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// The same of a command that may fail.
-    pub fn try_inside(&self, node: &str, arguments: &[&str]) -> Result<String, String> {
+    pub fn try_exec(&self, node: &str, arguments: &[&str]) -> Result<String, String> {
         let container = self.container(node);
         run(Command::new("docker").args(["exec", &container, "mangrove"]).args(arguments))
     }
@@ -135,9 +135,9 @@ impl Cluster {
         self.try_compose(&["logs", "--no-color", node]).unwrap_or_else(|error| error)
     }
 
-    pub fn wait_healthy(&self, node: &str, at_most: Duration) {
+    pub fn wait_healthy(&self, node: &str, timeout: Duration) {
         let container = self.container(node);
-        until(format!("{node} is healthy"), at_most, || {
+        wait_until(format!("{node} is healthy"), timeout, || {
             let health = docker(&["inspect", "-f", "{{.State.Status}} {{.State.Health.Status}}", &container]);
             if health == "running healthy" { Ok(()) } else { Err(health) }
         });
@@ -158,9 +158,9 @@ impl Cluster {
     }
 
     fn try_compose(&self, arguments: &[&str]) -> Result<String, String> {
-        let mut command = Command::new(self.compose[0]);
+        let mut command = Command::new(self.compose_program[0]);
         command
-            .args(&self.compose[1..])
+            .args(&self.compose_program[1..])
             .args(["-p", &self.project, "-f"])
             .arg(repo_root().join("deploy/compose.yaml"));
         for (name, port) in ["N1_PORT", "N2_PORT", "N3_PORT"].into_iter().zip(self.ports) {
@@ -170,7 +170,7 @@ impl Cluster {
     }
 }
 
-impl Drop for Cluster {
+impl Drop for ComposeCluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for node in NODES {
@@ -188,7 +188,7 @@ impl Drop for Cluster {
     }
 }
 
-fn index(node: &str) -> usize {
+fn node_index(node: &str) -> usize {
     NODES.iter().position(|name| *name == node).unwrap()
 }
 
@@ -220,7 +220,7 @@ fn run(command: &mut Command) -> Result<String, String> {
     if output.status.success() {
         return Ok(text(&output.stdout));
     }
-    let (said, complained) = (text(&output.stdout), text(&output.stderr));
-    let last: Vec<&str> = said.lines().chain(complained.lines()).collect();
-    Err(format!("{command:?}: {}\n{}", output.status, last[last.len().saturating_sub(30)..].join("\n")))
+    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let lines: Vec<&str> = stdout.lines().chain(stderr.lines()).collect();
+    Err(format!("{command:?}: {}\n{}", output.status, lines[lines.len().saturating_sub(30)..].join("\n")))
 }

@@ -1,29 +1,29 @@
 //! Reading a page's blocks of commands, and comparing what a command says with what the page says.
 //!
-//! A comment right above a block, which no reader sees, tells how it is run: see [`How`]. One that reads `<!-- file NAME -->` has
+//! A comment right above a block, which no reader sees, tells how it is run: see [`RunMode`]. One that reads `<!-- file NAME -->` has
 //! the block, whatever its language, written into a file, as a reader saves it.
 
-use super::samples::kinds;
+use super::placeholders::normalize;
 
 /// How the commands of a block are run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum How {
+pub enum RunMode {
     /// In the page's own shell, one after the other.
     Once,
     /// `<!-- soon -->`: the same, but each again until it says what the page says. For what takes a moment to be so.
-    Soon,
+    Retry,
     /// `<!-- terminal NAME -->`: in another terminal, where the last command goes on. The page goes on once all has been
     /// said that the block says. A block without a command has what the terminal said since.
     Terminal(String),
     /// `<!-- not run: REASON -->`
-    Not(String),
+    Skip(String),
 }
 
 /// The end of what a command writes into a file.
 const END_OF_FILE: &str = "---end of file";
 
 /// Stands for the language of a block that is saved.
-const SAVED: &str = "saved as a file";
+const FILE_BLOCK: &str = "saved as a file";
 
 /// A command of a page, and what it is said to print.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub struct Step {
     /// What follows `$ `, with the lines that continue it. Empty: a command before goes on.
     pub command: String,
     /// The lines up to the next command. `...` stands for anything: within a line, or alone for any lines.
-    pub says: Vec<String>,
+    pub expected: Vec<String>,
 }
 
 /// A block of commands.
@@ -41,162 +41,173 @@ pub struct Step {
 pub struct Block {
     /// The line of the page on which it begins, from 1 on.
     pub line: usize,
-    pub how: How,
+    pub mode: RunMode,
     pub steps: Vec<Step>,
 }
 
 /// All ```` ```console ```` and ```` ```sh ```` blocks of a page, in order, and those that are saved as a file. In `sh` every line is
 /// a command, which may say anything.
-pub fn blocks(page: &str) -> Vec<Block> {
+pub fn parse_blocks(page: &str) -> Vec<Block> {
     let mut blocks: Vec<Block> = Vec::new();
-    let (mut above, mut fence) = ("", None::<&str>);
-    for (at, text) in page.lines().enumerate() {
-        let line = at + 1;
+    let (mut previous_line, mut fence) = ("", None::<&str>);
+    for (index, text) in page.lines().enumerate() {
+        let line = index + 1;
         match fence {
             None if text.starts_with("```") => {
                 fence = Some(&text[3..]);
-                if let Some(name) = inner(above).and_then(|inner| inner.strip_prefix("file ")) {
+                if let Some(name) =
+                    comment_text(previous_line).and_then(|directive| directive.strip_prefix("file "))
+                {
                     let command = format!("cat > {name} <<'{END_OF_FILE}'\n");
                     blocks.push(Block {
                         line,
-                        how: How::Once,
-                        steps: vec![Step { line, command, says: Vec::new() }],
+                        mode: RunMode::Once,
+                        steps: vec![Step { line, command, expected: Vec::new() }],
                     });
-                    fence = Some(SAVED);
+                    fence = Some(FILE_BLOCK);
                 } else if let "```console" | "```sh" = text {
-                    blocks.push(Block { line, how: how(above), steps: Vec::new() });
+                    blocks.push(Block { line, mode: parse_run_mode(previous_line), steps: Vec::new() });
                 }
             }
             None => {}
             Some(language) if text == "```" => {
-                if language == SAVED {
+                if language == FILE_BLOCK {
                     blocks.last_mut().unwrap().steps[0].command.push_str(END_OF_FILE);
                 }
                 fence = None;
             }
-            Some(SAVED) => blocks.last_mut().unwrap().steps[0].command.push_str(&format!("{text}\n")),
-            Some("console") => add(&mut blocks.last_mut().unwrap().steps, line, text),
+            Some(FILE_BLOCK) => blocks.last_mut().unwrap().steps[0].command.push_str(&format!("{text}\n")),
+            Some("console") => parse_console_line(&mut blocks.last_mut().unwrap().steps, line, text),
             Some("sh") => {
-                let (command, says) = (text.to_owned(), vec!["...".to_owned()]);
-                blocks.last_mut().unwrap().steps.push(Step { line, command, says });
+                let (command, expected) = (text.to_owned(), vec!["...".to_owned()]);
+                blocks.last_mut().unwrap().steps.push(Step { line, command, expected });
             }
             Some(_) => {}
         }
-        above = text;
+        previous_line = text;
     }
     blocks
 }
 
 /// One line of a `console` block.
-fn add(steps: &mut Vec<Step>, line: usize, text: &str) {
+fn parse_console_line(steps: &mut Vec<Step>, line: usize, text: &str) {
     if let Some(command) = text.strip_prefix("$ ") {
-        steps.push(Step { line, command: command.to_owned(), says: Vec::new() });
+        steps.push(Step { line, command: command.to_owned(), expected: Vec::new() });
         return;
     }
     if steps.is_empty() {
-        steps.push(Step { line, command: String::new(), says: Vec::new() });
+        steps.push(Step { line, command: String::new(), expected: Vec::new() });
     }
     let step = steps.last_mut().unwrap();
     // As a shell asks for the rest of a command; or as a page breaks a long one.
-    let more = text.strip_prefix("> ").or_else(|| step.command.ends_with('\\').then_some(text));
-    match more.filter(|_| step.says.is_empty()) {
-        Some(more) => step.command += &format!("\n{more}"),
-        None => step.says.push(text.to_owned()),
+    let continuation = text.strip_prefix("> ").or_else(|| step.command.ends_with('\\').then_some(text));
+    match continuation.filter(|_| step.expected.is_empty()) {
+        Some(continuation) => step.command += &format!("\n{continuation}"),
+        None => step.expected.push(text.to_owned()),
     }
 }
 
 /// What a comment says.
-fn inner(comment: &str) -> Option<&str> {
+fn comment_text(comment: &str) -> Option<&str> {
     comment.strip_prefix("<!-- ")?.strip_suffix(" -->")
 }
 
-fn how(comment: &str) -> How {
-    match inner(comment).map(|inner| (inner, inner.split_once(' '))) {
-        Some(("soon", _)) => How::Soon,
-        Some((_, Some(("terminal", name)))) => How::Terminal(name.to_owned()),
-        Some((inner, _)) if inner.starts_with("not run: ") => How::Not(inner[9..].to_owned()),
-        _ => How::Once,
+fn parse_run_mode(comment: &str) -> RunMode {
+    match comment_text(comment).map(|directive| (directive, directive.split_once(' '))) {
+        Some(("soon", _)) => RunMode::Retry,
+        Some((_, Some(("terminal", name)))) => RunMode::Terminal(name.to_owned()),
+        Some((directive, _)) if directive.starts_with("not run: ") => {
+            RunMode::Skip(directive[9..].to_owned())
+        }
+        _ => RunMode::Once,
     }
 }
 
 /// Whether what was printed is what a page says, its examples aside. Blank lines at the end do not count, and a long line of
 /// JSON may be broken on the page: what goes on begins with a blank.
-pub fn fits(says: &[String], printed: &str) -> bool {
-    let mut whole: Vec<String> = Vec::new();
-    for line in kinds(&says.join("\n")).trim_end().lines() {
-        match whole.last_mut().filter(|above| above.starts_with(['{', '[']) || above.starts_with("data: {")) {
-            Some(above) if line.starts_with(' ') => above.push_str(line.trim_start()),
-            _ => whole.push(line.to_owned()),
+pub fn output_matches(expected: &[String], actual: &str) -> bool {
+    let mut joined_lines: Vec<String> = Vec::new();
+    for line in normalize(&expected.join("\n")).trim_end().lines() {
+        match joined_lines.last_mut().filter(|previous_line| {
+            previous_line.starts_with(['{', '[']) || previous_line.starts_with("data: {")
+        }) {
+            Some(previous_line) if line.starts_with(' ') => previous_line.push_str(line.trim_start()),
+            _ => joined_lines.push(line.to_owned()),
         }
     }
-    lines_fit(&whole, &kinds(printed.trim_end()).lines().collect::<Vec<_>>())
+    lines_match(&joined_lines, &normalize(actual.trim_end()).lines().collect::<Vec<_>>())
 }
 
-fn lines_fit(says: &[String], printed: &[&str]) -> bool {
-    let Some((first, rest)) = says.split_first() else { return printed.is_empty() };
+fn lines_match(expected: &[String], actual: &[&str]) -> bool {
+    let Some((first, rest)) = expected.split_first() else { return actual.is_empty() };
     if first.trim() == "..." {
-        return (0..=printed.len()).any(|skipped| lines_fit(rest, &printed[skipped..]));
+        return (0..=actual.len()).any(|skipped| lines_match(rest, &actual[skipped..]));
     }
-    printed.split_first().is_some_and(|(line, printed)| line_fits(first, line) && lines_fit(rest, printed))
+    actual.split_first().is_some_and(|(line, actual)| line_matches(first, line) && lines_match(rest, actual))
 }
 
 /// Whether a line is the one that a page says; blanks at its end do not count.
-fn line_fits(says: &str, printed: &str) -> bool {
-    let printed = printed.trim_end();
-    let mut parts = says.trim_end().split("...");
+fn line_matches(expected: &str, actual: &str) -> bool {
+    let actual = actual.trim_end();
+    let mut parts = expected.trim_end().split("...");
     let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = printed.strip_prefix(first) else { return false };
+    let Some(mut rest) = actual.strip_prefix(first) else { return false };
     let mut last = None;
     for part in parts {
-        if let Some(before) = last.replace(part) {
-            let Some(at) = rest.find(before) else { return false };
-            rest = &rest[at + before.len()..];
+        if let Some(previous_part) = last.replace(part) {
+            let Some(offset) = rest.find(previous_part) else { return false };
+            rest = &rest[offset + previous_part.len()..];
         }
     }
     last.map_or(rest.is_empty(), |end| rest.ends_with(end))
 }
 
 #[test]
-fn commands_are_read_with_what_they_say_and_how_they_run() {
+fn parses_commands_expected_output_and_run_modes() {
     let page = "# A\n```console\n$ one \\\n  two\nsays\n$ three\n> more\n```\n$ not this\n```text\n$ nor this\n```\n\
                 <!-- not run: needs root -->\n```sh\nfour\n```\n<!-- terminal b -->\n```console\ngoes on\n```\n\
                 <!-- soon -->\n```console\n```\n";
-    let step = |line, command: &str, says: &[&str]| Step {
+    let step = |line, command: &str, expected: &[&str]| Step {
         line,
         command: command.to_owned(),
-        says: says.iter().map(|line| (*line).to_owned()).collect(),
+        expected: expected.iter().map(|line| (*line).to_owned()).collect(),
     };
-    let block = |line, how, steps: &[Step]| Block { line, how, steps: steps.to_vec() };
+    let block = |line, mode, steps: &[Step]| Block { line, mode, steps: steps.to_vec() };
     assert_eq!(
-        blocks(page),
+        parse_blocks(page),
         [
-            block(2, How::Once, &[step(3, "one \\\n  two", &["says"]), step(6, "three\nmore", &[])]),
-            block(14, How::Not("needs root".into()), &[step(15, "four", &["..."])]),
-            block(18, How::Terminal("b".into()), &[step(19, "", &["goes on"])]),
-            block(22, How::Soon, &[]),
+            block(2, RunMode::Once, &[step(3, "one \\\n  two", &["says"]), step(6, "three\nmore", &[])]),
+            block(14, RunMode::Skip("needs root".into()), &[step(15, "four", &["..."])]),
+            block(18, RunMode::Terminal("b".into()), &[step(19, "", &["goes on"])]),
+            block(22, RunMode::Retry, &[]),
         ]
     );
 }
 
 #[test]
-fn a_block_that_is_saved_is_written_as_it_stands() {
+fn file_block_is_written_verbatim() {
     let page = "<!-- file a.py -->\n```python\nif x:\n    y(\"$z\")\n```\n```python\nnot this\n```\n";
     let command = "cat > a.py <<'---end of file'\nif x:\n    y(\"$z\")\n---end of file".to_owned();
-    let step = Step { line: 2, command, says: Vec::new() };
-    assert_eq!(blocks(page), [Block { line: 2, how: How::Once, steps: vec![step] }]);
+    let step = Step { line: 2, command, expected: Vec::new() };
+    assert_eq!(parse_blocks(page), [Block { line: 2, mode: RunMode::Once, steps: vec![step] }]);
 }
 
 #[test]
-fn dots_stand_for_anything_and_nothing_else_does() {
-    let fits = |says: &[&str], printed: &[&str]| {
-        fits(&says.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>(), &printed.join("\n"))
+fn ellipsis_is_the_only_wildcard() {
+    let matches = |expected: &[&str], actual: &[&str]| {
+        output_matches(
+            &expected.iter().map(|line| (*line).to_owned()).collect::<Vec<_>>(),
+            &actual.join("\n"),
+        )
     };
-    assert!(fits(&["a", "...", "z"], &["a", "b", "c", "z"]));
-    assert!(fits(&["a", "...", "z"], &["a", "z"]));
-    assert!(fits(&["etag: \"...\"", "x ... y ..."], &["etag: \"17\"", "x 1 y 2 "]));
-    assert!(fits(&["a... b...b"], &["aa b b"]));
-    assert!(fits(&["{\"a\":1,", " \"b\":...}", "  c"], &["{\"a\":1,\"b\":2}c"]));
-    assert!(fits(&["a", "  b"], &["a", "  b"]) && !fits(&["a", "  b"], &["ab"]));
-    assert!(!fits(&["a"], &["a", "b"]) && !fits(&["a", "b"], &["a"]) && !fits(&[], &["a"]));
-    assert!(!fits(&["x ... y"], &["x 1 z"]) && !fits(&["ab...b"], &["ab"]) && !fits(&["a"], &["ab"]));
+    assert!(matches(&["a", "...", "z"], &["a", "b", "c", "z"]));
+    assert!(matches(&["a", "...", "z"], &["a", "z"]));
+    assert!(matches(&["etag: \"...\"", "x ... y ..."], &["etag: \"17\"", "x 1 y 2 "]));
+    assert!(matches(&["a... b...b"], &["aa b b"]));
+    assert!(matches(&["{\"a\":1,", " \"b\":...}", "  c"], &["{\"a\":1,\"b\":2}c"]));
+    assert!(matches(&["a", "  b"], &["a", "  b"]) && !matches(&["a", "  b"], &["ab"]));
+    assert!(!matches(&["a"], &["a", "b"]) && !matches(&["a", "b"], &["a"]) && !matches(&[], &["a"]));
+    assert!(
+        !matches(&["x ... y"], &["x 1 z"]) && !matches(&["ab...b"], &["ab"]) && !matches(&["a"], &["ab"])
+    );
 }

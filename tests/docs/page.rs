@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::console::{Block, How, Step, blocks, fits};
-use super::terminal::{Terminal, without_ends};
-use crate::support::Ports;
+use super::console::{Block, RunMode, Step, output_matches, parse_blocks};
+use super::terminal::{Terminal, strip_end_markers};
+use crate::support::PortBlock;
 
 /// What pages call the addresses of their three nodes, and of two more that they may start: HTTP, then gossip, of each.
-pub const WRITTEN: [&str; 10] = [
+pub const DOCUMENTED_ADDRESSES: [&str; 10] = [
     "127.0.0.1:7710",
     "127.0.0.1:7711",
     "127.0.0.1:7720",
@@ -30,115 +30,122 @@ pub const GIT_CONFIG: &str = ".gitconfig";
 pub const INTERRUPT: &str = "^C";
 
 /// For one command, and for what another terminal is to say.
-const STEP_TAKES_MAX: Duration = Duration::from_secs(90);
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Where a page's commands run, and what stands on the page for what differs on each machine.
-pub struct Page<'a> {
+pub struct PageRunner<'a> {
     pub name: &'a str,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// What the page says, and what is meant here. Told to commands, and taken back from what they say.
-    pub meant: Vec<(String, String)>,
+    pub substitutions: Vec<(String, String)>,
     /// Ids of processes, in the same way, in commands alone: in what is said such a number may be anything.
     pids: Vec<(String, String)>,
     terminals: BTreeMap<String, Terminal>,
-    wrong: Vec<String>,
+    failures: Vec<String>,
 }
 
-impl<'a> Page<'a> {
-    /// A page for nodes at these addresses, in the order of [`WRITTEN`]; those that are not given are free ones.
-    pub fn new(name: &'a str, folder: &Path, addresses: &[SocketAddr], ports: &mut Ports) -> Self {
+impl<'a> PageRunner<'a> {
+    /// A page for nodes at these addresses, in the order of [`DOCUMENTED_ADDRESSES`]; those that are not given are free ones.
+    pub fn new(name: &'a str, dir: &Path, addresses: &[SocketAddr], ports: &mut PortBlock) -> Self {
         let mut addresses = addresses.to_vec();
-        addresses.resize_with(WRITTEN.len(), || ports.address());
+        addresses.resize_with(DOCUMENTED_ADDRESSES.len(), || ports.next_address());
         // In CI the checkout may be somebody else's, whom git would not trust.
-        std::fs::write(folder.join(GIT_CONFIG), "[safe]\ndirectory = *\n").unwrap();
+        std::fs::write(dir.join(GIT_CONFIG), "[safe]\ndirectory = *\n").unwrap();
         // What a terminal shows of curl: no meter.
-        std::fs::write(folder.join(".curlrc"), "no-progress-meter\n").unwrap();
-        let meant =
-            WRITTEN.iter().zip(addresses).map(|(said, meant)| ((*said).to_owned(), meant.to_string()));
+        std::fs::write(dir.join(".curlrc"), "no-progress-meter\n").unwrap();
+        let substitutions = DOCUMENTED_ADDRESSES
+            .iter()
+            .zip(addresses)
+            .map(|(documented, actual)| ((*documented).to_owned(), actual.to_string()));
         Self {
             name,
-            folder: folder.to_owned(),
-            meant: meant.collect(),
+            dir: dir.to_owned(),
+            substitutions: substitutions.collect(),
             pids: Vec::new(),
             terminals: BTreeMap::new(),
-            wrong: Vec::new(),
+            failures: Vec::new(),
         }
     }
 
     /// Runs all blocks that are to be run, and fails the test where a command says something else than the page.
     #[track_caller]
     pub fn run(mut self, text: &str) {
-        let blocks = blocks(text);
-        let mut ran = 0;
-        for block in blocks.iter().filter(|block| !matches!(block.how, How::Not(_))) {
-            ran += block.steps.len();
-            if !self.block(block) {
+        let blocks = parse_blocks(text);
+        let mut step_count = 0;
+        for block in blocks.iter().filter(|block| !matches!(block.mode, RunMode::Skip(_))) {
+            step_count += block.steps.len();
+            if !self.run_block(block) {
                 break;
             }
         }
-        assert!(ran > 0, "{} has no command", self.name);
-        assert!(self.wrong.is_empty(), "{}", self.wrong.join("\n"));
+        assert!(step_count > 0, "{} has no command", self.name);
+        assert!(self.failures.is_empty(), "{}", self.failures.join("\n"));
     }
 
     /// `false`: there is no use in going on.
-    fn block(&mut self, block: &Block) -> bool {
-        let name = if let How::Terminal(name) = &block.how { name.as_str() } else { "" };
+    fn run_block(&mut self, run_block: &Block) -> bool {
+        let name = if let RunMode::Terminal(name) = &run_block.mode { name.as_str() } else { "" };
         if !self.terminals.contains_key(name) {
             let variables = [
-                ("CURL_HOME", self.folder.display().to_string()),
-                ("GIT_CONFIG_GLOBAL", self.folder.join(GIT_CONFIG).display().to_string()),
-                ("MANGROVE_ENDPOINTS", format!("http://{}", self.meant[0].1)),
+                ("CURL_HOME", self.dir.display().to_string()),
+                ("GIT_CONFIG_GLOBAL", self.dir.join(GIT_CONFIG).display().to_string()),
+                ("MANGROVE_ENDPOINTS", format!("http://{}", self.substitutions[0].1)),
             ];
-            self.terminals.insert(name.to_owned(), Terminal::open(&self.folder, &variables));
+            self.terminals.insert(name.to_owned(), Terminal::open(&self.dir, &variables));
         }
-        let (last, first) = block.steps.split_last().unwrap();
-        let once = block.how != How::Soon;
-        first.iter().all(|step| self.step(name, step, once))
-            && if name.is_empty() { self.step(name, last, once) } else { self.goes_on(name, last) }
+        let (last, leading) = run_block.steps.split_last().unwrap();
+        let no_retry = run_block.mode != RunMode::Retry;
+        leading.iter().all(|step| self.run_step(name, step, no_retry))
+            && if name.is_empty() {
+                self.run_step(name, last, no_retry)
+            } else {
+                self.run_background_step(name, last)
+            }
     }
 
     /// A command that comes to its end.
-    fn step(&mut self, terminal: &str, step: &Step, once: bool) -> bool {
-        let command = self.here(&step.command);
-        let began = Instant::now();
+    fn run_step(&mut self, terminal: &str, run_step: &Step, no_retry: bool) -> bool {
+        let command = self.substitute(&run_step.command);
+        let started_at = Instant::now();
         loop {
-            let said = self.terminals.get_mut(terminal).unwrap().run(&command, STEP_TAKES_MAX);
-            let (ended, said) = (said.is_ok(), self.as_written(&said.unwrap_or_else(|said| said)));
-            let fits = ended && self.compare(step, &said);
-            if fits || !ended || once || began.elapsed() > STEP_TAKES_MAX {
-                if !fits {
-                    self.differs(step, &said, if ended { "" } else { " (and still runs)" });
+            let output = self.terminals.get_mut(terminal).unwrap().run(&command, STEP_TIMEOUT);
+            let (finished, output) =
+                (output.is_ok(), self.reverse_substitute(&output.unwrap_or_else(|output| output)));
+            let is_match = finished && self.check_output(run_step, &output);
+            if is_match || !finished || no_retry || started_at.elapsed() > STEP_TIMEOUT {
+                if !is_match {
+                    self.record_mismatch(run_step, &output, if finished { "" } else { " (and still runs)" });
                 }
-                return ended;
+                return finished;
             }
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     /// A command that goes on, or went on already: it has said all that the page says, and maybe more by now.
-    fn goes_on(&mut self, terminal: &str, step: &Step) -> bool {
-        let command = self.here(&step.command);
+    fn run_background_step(&mut self, terminal: &str, step: &Step) -> bool {
+        let command = self.substitute(&step.command);
         let shell = self.terminals.get_mut(terminal).unwrap();
-        let interrupts = command.is_empty() && step.says.first().is_some_and(|line| line == INTERRUPT);
+        let is_interrupt = command.is_empty() && step.expected.first().is_some_and(|line| line == INTERRUPT);
         match command.as_str() {
-            "" if interrupts => shell.interrupt(),
+            "" if is_interrupt => shell.interrupt(),
             "" => {}
-            command => shell.begin(command),
+            command => shell.send_command(command),
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let (said, bytes) = self.terminals[terminal].unseen();
+            let (output, bytes) = self.terminals[terminal].unread_output();
             // The end of a line may come after the line.
-            let said = without_ends(&said);
+            let output = strip_end_markers(&output);
             // What it had said before it was interrupted is no answer to that.
-            let from = if interrupts { said.find(INTERRUPT).unwrap_or_default() } else { 0 };
-            let said = self.as_written(said[from..].trim_start_matches('\n'));
-            if self.compare(step, &said) {
-                self.terminals.get_mut(terminal).unwrap().saw(bytes);
+            let offset = if is_interrupt { output.find(INTERRUPT).unwrap_or_default() } else { 0 };
+            let output = self.reverse_substitute(output[offset..].trim_start_matches('\n'));
+            if self.check_output(step, &output) {
+                self.terminals.get_mut(terminal).unwrap().consume(bytes);
                 return true;
             }
-            if began.elapsed() > STEP_TAKES_MAX {
-                self.differs(step, &said, &format!(" (in terminal {terminal})"));
+            if started_at.elapsed() > STEP_TIMEOUT {
+                self.record_mismatch(step, &output, &format!(" (in terminal {terminal})"));
                 return false;
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -146,47 +153,54 @@ impl<'a> Page<'a> {
     }
 
     /// Whether a command said what the page says, whatever the ids of processes are; these are kept in mind.
-    fn compare(&mut self, step: &Step, said: &str) -> bool {
-        let says: Vec<String> = step.says.iter().map(|line| without_pid(line)).collect();
-        if !fits(&says, said) {
+    fn check_output(&mut self, step: &Step, output: &str) -> bool {
+        let expected: Vec<String> = step.expected.iter().map(|line| mask_pid(line)).collect();
+        if !output_matches(&expected, output) {
             return false;
         }
-        for (head, written) in step.says.iter().filter_map(|line| pid(line)) {
-            let real = said.lines().filter_map(pid).find(|(of, _)| *of == head);
-            self.pids.extend(real.map(|(_, real)| (written.to_owned(), real.to_owned())));
+        for (prefix, documented) in step.expected.iter().filter_map(|line| split_pid(line)) {
+            let actual = output.lines().filter_map(split_pid).find(|(line_prefix, _)| *line_prefix == prefix);
+            self.pids.extend(actual.map(|(_, actual)| (documented.to_owned(), actual.to_owned())));
         }
         true
     }
 
-    fn here(&self, command: &str) -> String {
-        let all = self.meant.iter().chain(&self.pids);
-        all.fold(command.to_owned(), |command, (written, meant)| command.replace(written, meant))
+    fn substitute(&self, command: &str) -> String {
+        let replacements = self.substitutions.iter().chain(&self.pids);
+        replacements
+            .fold(command.to_owned(), |command, (documented, actual)| command.replace(documented, actual))
     }
 
-    fn as_written(&self, said: &str) -> String {
-        self.meant.iter().fold(said.to_owned(), |said, (written, meant)| said.replace(meant, written))
+    fn reverse_substitute(&self, output: &str) -> String {
+        self.substitutions
+            .iter()
+            .fold(output.to_owned(), |output, (documented, actual)| output.replace(actual, documented))
     }
 
-    fn differs(&mut self, step: &Step, said: &str, note: &str) {
-        let (name, line, command, says) = (self.name, step.line, &step.command, step.says.join("\n"));
-        self.wrong
-            .push(format!("{name}:{line}: $ {command}\nsays{note}:\n{said}\n\nthe page says:\n{says}\n"));
+    fn record_mismatch(&mut self, step: &Step, output: &str, note: &str) {
+        let (name, line, command, expected) = (self.name, step.line, &step.command, step.expected.join("\n"));
+        self.failures.push(format!(
+            "{name}:{line}: $ {command}\nsays{note}:\n{output}\n\nthe page says:\n{expected}\n"
+        ));
     }
 }
 
 /// What stands before `pid` in a line, and the number behind it.
-fn pid(line: &str) -> Option<(&str, &str)> {
-    let (head, pid) = line.split_once(" pid ")?;
-    (!pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit())).then_some((head, pid))
+fn split_pid(line: &str) -> Option<(&str, &str)> {
+    let (prefix, pid) = line.split_once(" pid ")?;
+    (!pid.is_empty() && pid.bytes().all(|byte| byte.is_ascii_digit())).then_some((prefix, pid))
 }
 
-fn without_pid(line: &str) -> String {
-    pid(line).map_or_else(|| line.to_owned(), |(head, _)| format!("{head} pid ..."))
+fn mask_pid(line: &str) -> String {
+    split_pid(line).map_or_else(|| line.to_owned(), |(prefix, _)| format!("{prefix} pid ..."))
 }
 
 #[test]
-fn a_process_of_the_page_is_one_of_the_machine() {
-    assert_eq!(pid("n3  http://127.0.0.1:7730  pid 21672"), Some(("n3  http://127.0.0.1:7730 ", "21672")));
-    assert_eq!(without_pid("n3  pid 21672"), "n3  pid ...");
-    assert_eq!((pid("its pid is 7"), pid("a pid ")), (None, None));
+fn parses_and_masks_pids() {
+    assert_eq!(
+        split_pid("n3  http://127.0.0.1:7730  pid 21672"),
+        Some(("n3  http://127.0.0.1:7730 ", "21672"))
+    );
+    assert_eq!(mask_pid("n3  pid 21672"), "n3  pid ...");
+    assert_eq!((split_pid("its pid is 7"), split_pid("a pid ")), (None, None));
 }

@@ -10,74 +10,78 @@ use std::fmt::{Debug, Write};
 const LINE_BYTES: usize = 60;
 
 /// One file of them, and what was found broken.
-pub struct Golden {
-    promise: String,
-    bytes: BTreeMap<String, Vec<u8>>,
-    broken: Vec<String>,
+pub struct GoldenFile {
+    header: String,
+    expected: BTreeMap<String, Vec<u8>>,
+    failures: Vec<String>,
 }
 
-impl Golden {
+impl GoldenFile {
     /// Of the text of a file.
-    pub fn of(file: &str) -> Self {
-        let promise = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
-        let mut bytes: Vec<(String, Vec<u8>)> = Vec::new();
+    pub fn parse(file: &str) -> Self {
+        let header = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
+        let mut cases: Vec<(String, Vec<u8>)> = Vec::new();
         for line in file.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            match (line.strip_prefix("  "), bytes.last_mut()) {
-                (Some(hex), Some((_, bytes))) => bytes.extend(read_hex(hex)),
-                _ => bytes.push((line.to_owned(), Vec::new())),
+            match (line.strip_prefix("  "), cases.last_mut()) {
+                (Some(hex), Some((_, bytes))) => bytes.extend(parse_hex(hex)),
+                _ => cases.push((line.to_owned(), Vec::new())),
             }
         }
-        let bytes = bytes.into_iter().collect();
-        Self { promise, bytes, broken: Vec::new() }
+        let expected = cases.into_iter().collect();
+        Self { header, expected, failures: Vec::new() }
     }
 
     /// These bytes are written; gives those that were promised.
-    pub fn writes(&mut self, name: &str, written: &[u8]) -> Option<Vec<u8>> {
-        let Some(promised) = self.bytes.remove(name) else {
-            self.broken
-                .push(format!("no bytes are kept of this one yet; add them:\n{name}\n{}", hex(written)));
+    pub fn check_encoding(&mut self, name: &str, actual: &[u8]) -> Option<Vec<u8>> {
+        let Some(expected) = self.expected.remove(name) else {
+            self.failures.push(format!(
+                "no bytes are kept of this one yet; add them:\n{name}\n{}",
+                format_hex(actual)
+            ));
             return None;
         };
-        if promised != written {
-            let (was, is) = (hex(&promised), hex(written));
-            self.broken.push(format!("\"{name}\" is written otherwise\n was:\n{was} is:\n{is}"));
+        if expected != actual {
+            let (expected_hex, actual_hex) = (format_hex(&expected), format_hex(actual));
+            self.failures
+                .push(format!("\"{name}\" is written otherwise\n was:\n{expected_hex} is:\n{actual_hex}"));
         }
-        Some(promised)
+        Some(expected)
     }
 
     /// This value is written as these bytes, and read back from those that were promised.
-    pub fn holds<T: PartialEq + Debug, E: Debug>(
+    pub fn check_round_trip<T: PartialEq + Debug, E: Debug>(
         &mut self,
         name: &str,
         value: &T,
-        written: &[u8],
-        read: impl FnOnce(&[u8]) -> Result<T, E>,
+        actual: &[u8],
+        decode: impl FnOnce(&[u8]) -> Result<T, E>,
     ) {
-        match self.writes(name, written).map(|promised| read(&promised)) {
-            Some(Ok(is)) if is == *value => {}
-            Some(is) => {
-                let was = format!(" was: {value:?}\n is:  {is:?}");
-                self.broken.push(format!("\"{name}\" is read as something else\n{was}"));
+        match self.check_encoding(name, actual).map(|expected| decode(&expected)) {
+            Some(Ok(decoded)) if decoded == *value => {}
+            Some(decoded) => {
+                let details = format!(" was: {value:?}\n is:  {decoded:?}");
+                self.failures.push(format!("\"{name}\" is read as something else\n{details}"));
             }
             None => {}
         }
     }
 
     /// What is broken, in words; empty where all promises hold.
-    pub fn broken(mut self) -> String {
-        let gone = self.bytes.into_keys().map(|name| format!("\"{name}\" is written by nobody any more"));
-        self.broken.extend(gone);
-        if self.broken.is_empty() {
+    pub fn into_report(mut self) -> String {
+        let unchecked =
+            self.expected.into_keys().map(|name| format!("\"{name}\" is written by nobody any more"));
+        self.failures.extend(unchecked);
+        if self.failures.is_empty() {
             return String::new();
         }
-        format!("a promise is broken.\n{}\n\n{}\n", self.promise, self.broken.join("\n"))
+        format!("a promise is broken.\n{}\n\n{}\n", self.header, self.failures.join("\n"))
     }
 
     /// Fails where a promise is broken.
     #[track_caller]
-    pub fn end(self) {
-        let broken = self.broken();
-        assert!(broken.is_empty(), "{broken}");
+    pub fn finish(self) {
+        let report = self.into_report();
+        assert!(report.is_empty(), "{report}");
     }
 }
 
@@ -94,7 +98,7 @@ macro_rules! each {
 #[allow(unused_imports)]
 pub(crate) use each;
 
-fn hex(bytes: &[u8]) -> String {
+fn format_hex(bytes: &[u8]) -> String {
     let mut text = String::new();
     for line in bytes.chunks(LINE_BYTES) {
         text.push_str("  ");
@@ -104,26 +108,26 @@ fn hex(bytes: &[u8]) -> String {
     text
 }
 
-fn read_hex(text: &str) -> Vec<u8> {
-    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(|at| byte(at).expect("hexadecimal digits")).collect()
+fn parse_hex(text: &str) -> Vec<u8> {
+    let byte = |offset| u8::from_str_radix(text.get(offset..offset + 2)?, 16).ok();
+    (0..text.len()).step_by(2).map(|offset| byte(offset).expect("hexadecimal digits")).collect()
 }
 
 #[test]
-fn what_is_written_or_read_otherwise_is_told() {
-    let golden = || Golden::of("# Promised to all.\n\na\n  0102\n  03\nempty\n");
-    let read = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
-    let mut kept = golden();
-    kept.holds("a", &vec![1, 2, 3], &[1, 2, 3], read);
-    kept.writes("empty", &[]);
-    assert_eq!(kept.broken(), "");
-    let mut other = golden();
-    other.holds("a", &vec![1, 2, 4], &[1, 2, 4], read);
-    other.writes("new", &[5]);
-    let told = other.broken();
-    for what in
+fn reports_changed_encoding_and_decoding() {
+    let golden = || GoldenFile::parse("# Promised to all.\n\na\n  0102\n  03\nempty\n");
+    let decode = |bytes: &[u8]| Ok::<_, ()>(bytes.to_vec());
+    let mut unchanged = golden();
+    unchanged.check_round_trip("a", &vec![1, 2, 3], &[1, 2, 3], decode);
+    unchanged.check_encoding("empty", &[]);
+    assert_eq!(unchanged.into_report(), "");
+    let mut changed = golden();
+    changed.check_round_trip("a", &vec![1, 2, 4], &[1, 2, 4], decode);
+    changed.check_encoding("new", &[5]);
+    let report = changed.into_report();
+    for fragment in
         ["Promised to all.", "\"a\" is written otherwise", "\"a\" is read as", "\"empty\" is", "new\n  05"]
     {
-        assert!(told.contains(what), "{what}: {told}");
+        assert!(report.contains(fragment), "{fragment}: {report}");
     }
 }

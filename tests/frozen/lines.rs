@@ -6,53 +6,53 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// What of the promised lines is missing today, in words; empty where all are there. `FREEZE=1` promises what is new, too.
-pub fn broken(name: &str, today: &BTreeSet<String>) -> String {
+pub fn check_frozen(name: &str, current: &BTreeSet<String>) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/frozen").join(name);
     let file = std::fs::read_to_string(&path).unwrap();
     if std::env::var_os("FREEZE").is_some() {
-        std::fs::write(&path, with_new(&file, today)).unwrap();
+        std::fs::write(&path, with_added_lines(&file, current)).unwrap();
     }
-    missing(&file, today)
+    report_missing(&file, current)
 }
 
-fn is_promise(line: &&str) -> bool {
+fn is_frozen_line(line: &&str) -> bool {
     !line.is_empty() && !line.starts_with('#')
 }
 
-fn missing(file: &str, today: &BTreeSet<String>) -> String {
-    let gone: Vec<String> = file
+fn report_missing(file: &str, current: &BTreeSet<String>) -> String {
+    let missing_lines: Vec<String> = file
         .lines()
-        .filter(|line| is_promise(line) && !today.contains(*line))
-        .map(|line| format!("gone: {line}\n  now: {}\n", nearest(line, today)))
+        .filter(|line| is_frozen_line(line) && !current.contains(*line))
+        .map(|line| format!("gone: {line}\n  now: {}\n", nearest(line, current)))
         .collect();
-    if gone.is_empty() {
+    if missing_lines.is_empty() {
         return String::new();
     }
-    let promise = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
-    format!("a promise is broken.\n{promise}\n\n{}\n", gone.concat())
+    let header = file.lines().filter_map(|line| line.strip_prefix("# ")).collect::<Vec<_>>().join("\n");
+    format!("a promise is broken.\n{header}\n\n{}\n", missing_lines.concat())
 }
 
 /// What may have come in its place: the line that begins most like it.
-fn nearest<'a>(gone: &str, today: &'a BTreeSet<String>) -> &'a str {
-    let alike =
-        |line: &&String| line.bytes().zip(gone.bytes()).take_while(|(one, other)| one == other).count();
-    today.iter().max_by_key(alike).map_or("nothing", String::as_str)
+fn nearest<'a>(missing_line: &str, current: &'a BTreeSet<String>) -> &'a str {
+    let common_prefix_len =
+        |line: &&String| line.bytes().zip(missing_line.bytes()).take_while(|(a, b)| a == b).count();
+    current.iter().max_by_key(common_prefix_len).map_or("nothing", String::as_str)
 }
 
-fn with_new(file: &str, today: &BTreeSet<String>) -> String {
-    let head = file.lines().filter(|line| !is_promise(line)).map(str::to_owned);
-    let promised: BTreeSet<String> = file.lines().filter(is_promise).map(str::to_owned).collect();
-    head.chain(promised.union(today).cloned()).map(|line| line + "\n").collect()
+fn with_added_lines(file: &str, current: &BTreeSet<String>) -> String {
+    let header = file.lines().filter(|line| !is_frozen_line(line)).map(str::to_owned);
+    let frozen: BTreeSet<String> = file.lines().filter(is_frozen_line).map(str::to_owned).collect();
+    header.chain(frozen.union(current).cloned()).map(|line| line + "\n").collect()
 }
 
 #[test]
-fn less_or_other_is_a_broken_promise_and_more_is_none() {
-    let today = |lines: &[&str]| lines.iter().map(|line| (*line).to_owned()).collect::<BTreeSet<_>>();
+fn removed_or_changed_lines_fail_and_added_lines_pass() {
+    let line_set = |lines: &[&str]| lines.iter().map(|line| (*line).to_owned()).collect::<BTreeSet<_>>();
     let file = "# Promised to all.\n\na is a string\nb\n";
-    assert_eq!(missing(file, &today(&["a is a string", "b", "c"])), "");
-    let less = missing(file, &today(&["a is a string"]));
-    assert!(less.contains("Promised to all.") && less.contains("gone: b\n"), "{less}");
-    let other = missing(file, &today(&["a is a number", "b"]));
-    assert!(other.contains("gone: a is a string\n  now: a is a number\n"), "{other}");
-    assert_eq!(with_new(file, &today(&["b", "c"])), format!("{file}c\n"));
+    assert_eq!(report_missing(file, &line_set(&["a is a string", "b", "c"])), "");
+    let removed = report_missing(file, &line_set(&["a is a string"]));
+    assert!(removed.contains("Promised to all.") && removed.contains("gone: b\n"), "{removed}");
+    let changed = report_missing(file, &line_set(&["a is a number", "b"]));
+    assert!(changed.contains("gone: a is a string\n  now: a is a number\n"), "{changed}");
+    assert_eq!(with_added_lines(file, &line_set(&["b", "c"])), format!("{file}c\n"));
 }

@@ -6,100 +6,105 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 /// All that the document promises.
-pub fn lines(document: &Value) -> BTreeSet<String> {
-    let mut promised = Promised { document, lines: BTreeSet::new() };
+pub fn contract_lines(document: &Value) -> BTreeSet<String> {
+    let mut collector = ContractCollector { document, lines: BTreeSet::new() };
     for (path, item) in fields(&document["paths"]) {
         for (method, operation) in fields(item) {
-            promised.operation(&format!("{} {path}", method.to_uppercase()), operation);
+            collector.visit_operation(&format!("{} {path}", method.to_uppercase()), operation);
         }
     }
-    promised.lines
+    collector.lines
 }
 
-struct Promised<'a> {
+struct ContractCollector<'a> {
     document: &'a Value,
     lines: BTreeSet<String>,
 }
 
-impl<'a> Promised<'a> {
-    fn says(&mut self, line: String) {
+impl<'a> ContractCollector<'a> {
+    fn push_line(&mut self, line: String) {
         self.lines.insert(line);
     }
 
-    fn operation(&mut self, at: &str, operation: &'a Value) {
-        self.says(at.to_owned());
+    fn visit_operation(&mut self, location: &str, visit_operation: &'a Value) {
+        self.push_line(location.to_owned());
         // Generated clients name their methods by it.
-        self.says(format!("{at} is called {}", text(&operation["operationId"])));
-        let parameters = items(&operation["parameters"]);
+        self.push_line(format!("{location} is called {}", text(&visit_operation["operationId"])));
+        let parameters = items(&visit_operation["parameters"]);
         for parameter in parameters.clone() {
-            let name = format!("{at} takes {} {}", text(&parameter["in"]), text(&parameter["name"]));
-            self.asked(&parameter["schema"], &name);
+            let name = format!("{location} takes {} {}", text(&parameter["in"]), text(&parameter["name"]));
+            self.visit_request_schema(&parameter["schema"], &name);
         }
-        let needed = parameters.filter(|parameter| parameter["required"] == true);
-        self.says(format!(
-            "{at} needs {:?}",
-            needed.map(|parameter| text(&parameter["name"])).collect::<Vec<_>>()
+        let required = parameters.filter(|parameter| parameter["required"] == true);
+        self.push_line(format!(
+            "{location} needs {:?}",
+            required.map(|parameter| text(&parameter["name"])).collect::<Vec<_>>()
         ));
-        for (kind, body) in fields(&operation["requestBody"]["content"]) {
-            self.asked(&body["schema"], &format!("{at} takes {kind}"));
+        for (media_type, body) in fields(&visit_operation["requestBody"]["content"]) {
+            self.visit_request_schema(&body["schema"], &format!("{location} takes {media_type}"));
         }
-        for (status, answer) in fields(&operation["responses"]) {
-            let at = format!("{at} answers {status}");
-            self.says(at.clone());
-            fields(&answer["headers"]).for_each(|(name, _)| self.says(format!("{at} with {name}")));
-            fields(&answer["content"]).for_each(|(kind, body)| {
-                let is_problem = kind == "application/problem+json";
-                let at = if is_problem { "a problem".to_owned() } else { format!("{at} {kind}") };
-                self.answered(&body["schema"], &at);
+        for (status, response) in fields(&visit_operation["responses"]) {
+            let location = format!("{location} answers {status}");
+            self.push_line(location.clone());
+            fields(&response["headers"])
+                .for_each(|(name, _)| self.push_line(format!("{location} with {name}")));
+            fields(&response["content"]).for_each(|(media_type, body)| {
+                let is_problem = media_type == "application/problem+json";
+                let location =
+                    if is_problem { "a problem".to_owned() } else { format!("{location} {media_type}") };
+                self.visit_response_schema(&body["schema"], &location);
             });
             // Kinds of problem stand in the description, a line each.
-            let problems = text(&answer["description"])
+            let problems = text(&response["description"])
                 .lines()
                 .filter_map(|line| line.strip_prefix("- `")?.split_once('`'));
-            problems.for_each(|(problem, _)| self.says(format!("{at} urn:mangrove:problem:{problem}")));
+            problems.for_each(|(problem, _)| {
+                self.push_line(format!("{location} urn:mangrove:problem:{problem}"))
+            });
         }
     }
 
     /// A value that clients send: each type is one that they may go on to send, and nothing more may be needed.
-    fn asked(&mut self, schema: &'a Value, at: &str) {
-        let shapes = self.shapes(schema);
-        types(&shapes).iter().for_each(|kind| self.says(format!("{at}: {kind}")));
-        for shape in shapes {
-            if shape["properties"].is_object() {
-                self.says(format!("{at} needs {}", shape["required"]));
+    fn visit_request_schema(&mut self, schema: &'a Value, location: &str) {
+        let schemas = self.alternatives(schema);
+        types(&schemas).iter().for_each(|type_name| self.push_line(format!("{location}: {type_name}")));
+        for alternative in schemas {
+            if alternative["properties"].is_object() {
+                self.push_line(format!("{location} needs {}", alternative["required"]));
             }
-            self.within(shape, at, Self::asked);
+            self.visit_children(alternative, location, Self::visit_request_schema);
         }
     }
 
     /// A value that clients are sent: nothing else may come, and what was always there must be.
-    fn answered(&mut self, schema: &'a Value, at: &str) {
-        let shapes = self.shapes(schema);
-        self.says(format!("{at}: {}", types(&shapes).join(" or ")));
-        for shape in shapes {
-            items(&shape["required"])
-                .for_each(|name| self.says(format!("{at}.{} is always there", text(name))));
-            self.within(shape, at, Self::answered);
+    fn visit_response_schema(&mut self, schema: &'a Value, location: &str) {
+        let schemas = self.alternatives(schema);
+        self.push_line(format!("{location}: {}", types(&schemas).join(" or ")));
+        for alternative in schemas {
+            items(&alternative["required"])
+                .for_each(|name| self.push_line(format!("{location}.{} is always there", text(name))));
+            self.visit_children(alternative, location, Self::visit_response_schema);
         }
     }
 
-    fn within(&mut self, shape: &'a Value, at: &str, each: fn(&mut Self, &'a Value, &str)) {
-        items(&shape["enum"]).for_each(|word| self.says(format!("{at}: {word}")));
-        fields(&shape["properties"]).for_each(|(name, inner)| each(self, inner, &format!("{at}.{name}")));
-        for (name, inner) in [("[]", &shape["items"]), (".*", &shape["additionalProperties"])] {
+    fn visit_children(&mut self, schema: &'a Value, location: &str, visit: fn(&mut Self, &'a Value, &str)) {
+        items(&schema["enum"]).for_each(|variant| self.push_line(format!("{location}: {variant}")));
+        fields(&schema["properties"])
+            .for_each(|(name, inner)| visit(self, inner, &format!("{location}.{name}")));
+        for (name, inner) in [("[]", &schema["items"]), (".*", &schema["additionalProperties"])] {
             if inner.is_object() {
-                each(self, inner, &format!("{at}{name}"));
+                visit(self, inner, &format!("{location}{name}"));
             }
         }
     }
 
     /// All that a value may look like.
-    fn shapes(&self, schema: &'a Value) -> Vec<&'a Value> {
+    fn alternatives(&self, schema: &'a Value) -> Vec<&'a Value> {
         if let Some(name) = schema["$ref"].as_str() {
-            return self.shapes(self.document.pointer(name.trim_start_matches('#')).unwrap());
+            return self.alternatives(self.document.pointer(name.trim_start_matches('#')).unwrap());
         }
-        let others = ["anyOf", "oneOf", "allOf"].into_iter().flat_map(|any| items(&schema[any]));
-        std::iter::once(schema).chain(others.flat_map(|other| self.shapes(other))).collect()
+        let subschemas = ["anyOf", "oneOf", "allOf"].into_iter().flat_map(|keyword| items(&schema[keyword]));
+        std::iter::once(schema).chain(subschemas.flat_map(|subschema| self.alternatives(subschema))).collect()
     }
 }
 
@@ -115,7 +120,8 @@ fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-fn types<'a>(shapes: &[&'a Value]) -> Vec<&'a str> {
-    let of = |shape: &&'a Value| shape["type"].as_str().into_iter().chain(items(&shape["type"]).map(text));
-    shapes.iter().flat_map(of).collect::<BTreeSet<_>>().into_iter().collect()
+fn types<'a>(schemas: &[&'a Value]) -> Vec<&'a str> {
+    let types_of =
+        |schema: &&'a Value| schema["type"].as_str().into_iter().chain(items(&schema["type"]).map(text));
+    schemas.iter().flat_map(types_of).collect::<BTreeSet<_>>().into_iter().collect()
 }

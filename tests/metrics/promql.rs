@@ -2,78 +2,81 @@
 
 /// A metric's name, and the labels that stand in its braces.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Named {
+pub struct Selector {
     pub name: String,
     pub labels: Vec<String>,
 }
 
 /// Words behind which a list of labels stands.
-const BEFORE_LABELS: [&str; 6] = ["by", "without", "on", "ignoring", "group_left", "group_right"];
-const WORDS: [&str; 5] = ["and", "or", "unless", "bool", "offset"];
+const LABEL_LIST_KEYWORDS: [&str; 6] = ["by", "without", "on", "ignoring", "group_left", "group_right"];
+const KEYWORDS: [&str; 5] = ["and", "or", "unless", "bool", "offset"];
 
-pub fn named(expression: &str) -> Vec<Named> {
-    let mut found: Vec<Named> = Vec::new();
+pub fn parse_selectors(expression: &str) -> Vec<Selector> {
+    let mut selectors: Vec<Selector> = Vec::new();
     let mut rest = expression;
     while let Some(first) = rest.chars().next() {
         if first.is_ascii_alphabetic() || first == '_' {
-            let word = word(rest);
+            let word = leading_identifier(rest);
             rest = rest[word.len()..].trim_start();
-            if BEFORE_LABELS.contains(&word) {
-                rest = rest.strip_prefix('(').map_or(rest, |list| behind(list, ')'));
+            if LABEL_LIST_KEYWORDS.contains(&word) {
+                rest = rest.strip_prefix('(').map_or(rest, |list| skip_past(list, ')'));
             } else if !rest.starts_with('(')
-                && !["by", "without"].contains(&self::word(rest))
-                && !WORDS.contains(&word)
+                && !["by", "without"].contains(&self::leading_identifier(rest))
+                && !KEYWORDS.contains(&word)
             {
-                found.push(Named { name: word.to_owned(), labels: Vec::new() });
+                selectors.push(Selector { name: word.to_owned(), labels: Vec::new() });
             }
         } else if first.is_ascii_digit() {
             rest = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '.');
         } else if let Some(matchers) = rest.strip_prefix('{') {
-            let (labels, after) = labels(matchers);
-            found.last_mut().expect("braces behind a name").labels.extend(labels);
+            let (labels, after) = parse_labels(matchers);
+            selectors.last_mut().expect("braces behind a name").labels.extend(labels);
             rest = after;
         } else if let Some(range) = rest.strip_prefix('[') {
-            rest = behind(range, ']');
+            rest = skip_past(range, ']');
         } else {
             rest = &rest[first.len_utf8()..];
         }
     }
-    found
+    selectors
 }
 
-fn word(text: &str) -> &str {
+fn leading_identifier(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != ':');
     &text[..end.unwrap_or(text.len())]
 }
 
-fn behind(text: &str, end: char) -> &str {
+fn skip_past(text: &str, end: char) -> &str {
     text.split_once(end).expect("what is opened is closed").1
 }
 
 /// The names in front of quoted texts, up to the closing brace.
-fn labels(mut rest: &str) -> (Vec<String>, &str) {
-    let mut found = Vec::new();
+fn parse_labels(mut rest: &str) -> (Vec<String>, &str) {
+    let mut names = Vec::new();
     loop {
         rest = rest.trim_start_matches([' ', ',']);
         if let Some(after) = rest.strip_prefix('}') {
-            return (found, after);
+            return (names, after);
         }
-        found.push(word(rest).to_owned());
-        rest = behind(behind(rest, '"'), '"');
+        names.push(leading_identifier(rest).to_owned());
+        rest = skip_past(skip_past(rest, '"'), '"');
     }
 }
 
 #[test]
-fn names_and_labels_are_found() {
-    let one = |name: &str, labels: &[&str]| Named {
+fn extracts_metric_names_and_labels() {
+    let selector = |name: &str, labels: &[&str]| Selector {
         name: name.into(),
         labels: labels.iter().map(|label| (*label).to_owned()).collect(),
     };
     assert_eq!(
-        named(
+        parse_selectors(
             r#"histogram_quantile(0.99, sum by (job, le) (rate(a_bucket{call=~"get|put", job="x}"}[5m]))) > 1e3 and on (job) b == 0"#
         ),
-        [one("a_bucket", &["call", "job"]), one("b", &[])]
+        [selector("a_bucket", &["call", "job"]), selector("b", &[])]
     );
-    assert_eq!(named("predict_linear(c[6h], 3 * 86400) < 0 or absent(d{})"), [one("c", &[]), one("d", &[])]);
+    assert_eq!(
+        parse_selectors("predict_linear(c[6h], 3 * 86400) < 0 or absent(d{})"),
+        [selector("c", &[]), selector("d", &[])]
+    );
 }

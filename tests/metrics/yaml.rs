@@ -6,14 +6,14 @@ use serde_json::{Map, Value};
 
 /// Reads the first document of a file.
 #[track_caller]
-pub fn read<T: DeserializeOwned>(text: &str) -> T {
+pub fn parse<T: DeserializeOwned>(text: &str) -> T {
     let mut events = Parser::new_from_str(text).map(|event| event.unwrap().0);
     assert!(events.any(|event| matches!(event, Event::DocumentStart(_))), "no document");
     let first = events.next().unwrap();
-    serde_json::from_value(value(first, &mut events)).unwrap()
+    serde_json::from_value(parse_value(first, &mut events)).unwrap()
 }
 
-fn value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>) -> Value {
+fn parse_value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>) -> Value {
     match first {
         Event::Scalar(text, ..) => Value::String(text.into_owned()),
         Event::SequenceStart(..) => {
@@ -21,7 +21,7 @@ fn value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>) -> Va
             loop {
                 match rest.next().unwrap() {
                     Event::SequenceEnd => return Value::Array(items),
-                    item => items.push(value(item, rest)),
+                    item => items.push(parse_value(item, rest)),
                 }
             }
         }
@@ -31,10 +31,10 @@ fn value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>) -> Va
                 match rest.next().unwrap() {
                     Event::MappingEnd => return Value::Object(fields),
                     key => {
-                        let key = value(key, rest).as_str().unwrap().to_owned();
+                        let key = parse_value(key, rest).as_str().unwrap().to_owned();
                         let next = rest.next().unwrap();
-                        let before = fields.insert(key.clone(), value(next, rest));
-                        assert!(before.is_none(), "{key} stands twice");
+                        let previous = fields.insert(key.clone(), parse_value(next, rest));
+                        assert!(previous.is_none(), "{key} stands twice");
                     }
                 }
             }
@@ -44,7 +44,7 @@ fn value<'a>(first: Event<'a>, rest: &mut impl Iterator<Item = Event<'a>>) -> Va
 }
 
 #[test]
-fn a_document_is_read() {
-    let read: Value = read("a: [1, \"b\"]\nc:\n  - d: |\n      e\n      f\n");
-    assert_eq!(read, serde_json::json!({"a": ["1", "b"], "c": [{"d": "e\nf\n"}]}));
+fn parses_nested_document() {
+    let parsed: Value = parse("a: [1, \"b\"]\nc:\n  - d: |\n      e\n      f\n");
+    assert_eq!(parsed, serde_json::json!({"a": ["1", "b"], "c": [{"d": "e\nf\n"}]}));
 }

@@ -6,32 +6,36 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{Api, Ran, SOON, mangrove, run};
+use super::{Api, CommandOutput, WAIT_TIMEOUT, mangrove, run};
 
 /// Runs a command against a node.
-pub fn ask(api: Api, arguments: &[impl AsRef<OsStr>]) -> Ran {
-    run(mangrove().args(arguments).args(["--endpoint", &format!("http://{}", api.address)]), SOON)
+pub fn run_cli(api: Api, arguments: &[impl AsRef<OsStr>]) -> CommandOutput {
+    run(mangrove().args(arguments).args(["--endpoint", &format!("http://{}", api.address)]), WAIT_TIMEOUT)
 }
 
-pub fn json(ran: &Ran) -> Value {
-    serde_json::from_slice(&ran.stdout).unwrap_or_else(|error| panic!("{error}: {}", ran.text()))
+pub fn parse_json(output: &CommandOutput) -> Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", output.stdout_text()))
 }
 
 /// The exit code, and one line on stderr that says this.
 #[track_caller]
-pub fn fails(ran: Ran, code: i32, says: &str) {
-    let ran = ran.expect(code);
-    assert!(ran.stdout.is_empty(), "{}", ran.text());
-    assert!(ran.stderr.lines().count() == 1 && ran.stderr.contains(says), "{says}: {}", ran.stderr);
+pub fn assert_fails(output: CommandOutput, code: i32, expected: &str) {
+    let output = output.expect_code(code);
+    assert!(output.stdout.is_empty(), "{}", output.stdout_text());
+    assert!(
+        output.stderr.lines().count() == 1 && output.stderr.contains(expected),
+        "{expected}: {}",
+        output.stderr
+    );
 }
 
 /// Asks `mangrove quarantine` of a file, or of a data directory.
-pub fn quarantine(arguments: &[&str], file: &Path) -> Ran {
-    run(mangrove().arg("quarantine").args(arguments).arg(file), SOON)
+pub fn run_quarantine(arguments: &[&str], file: &Path) -> CommandOutput {
+    run(mangrove().arg("quarantine").args(arguments).arg(file), WAIT_TIMEOUT)
 }
 
 /// The keys in a node's quarantine file.
-pub fn quarantined(home: &Path) -> BTreeSet<String> {
-    let listed = json(&quarantine(&["list", "--json"], home).expect(0));
-    listed.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()).collect()
+pub fn quarantined_keys(data_dir: &Path) -> BTreeSet<String> {
+    let listing = parse_json(&run_quarantine(&["list", "--json"], data_dir).expect_code(0));
+    listing.as_array().unwrap().iter().map(|row| row["key"].as_str().unwrap().to_owned()).collect()
 }

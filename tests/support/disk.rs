@@ -13,19 +13,19 @@ pub struct SmallDisk {
 
 impl SmallDisk {
     /// One of so many MiB; none where mounting is not allowed.
-    pub fn mounted(mib: u32) -> Option<Self> {
-        Self::with(&size(mib))
+    pub fn with_size(mib: u32) -> Option<Self> {
+        Self::with_options(&size_option(mib))
     }
 
     /// One with room for so many files, folders among them.
-    pub fn of_files(files: u32) -> Option<Self> {
-        Self::with(&format!("nr_inodes={files}"))
+    pub fn with_inodes(inodes: u32) -> Option<Self> {
+        Self::with_options(&format!("nr_inodes={inodes}"))
     }
 
-    fn with(options: &str) -> Option<Self> {
+    fn with_options(options: &str) -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("mangrove-disk-").tempdir().unwrap();
-        let mounted = mount(&["-t", "tmpfs", "-o", options, "mangrove-test"], dir.path());
-        mounted.then_some(Self { dir })
+        let is_mounted = mount(&["-t", "tmpfs", "-o", options, "mangrove-test"], dir.path());
+        is_mounted.then_some(Self { dir })
     }
 
     /// Where it is mounted.
@@ -36,7 +36,7 @@ impl SmallDisk {
     /// Makes it so many MiB large; what is on it stays.
     #[track_caller]
     pub fn grow(&self, mib: u32) {
-        assert!(mount(&["-o", &format!("remount,{}", size(mib))], self.path()));
+        assert!(mount(&["-o", &format!("remount,{}", size_option(mib))], self.path()));
     }
 }
 
@@ -47,11 +47,11 @@ impl Drop for SmallDisk {
     }
 }
 
-fn size(mib: u32) -> String {
+fn size_option(mib: u32) -> String {
     format!("size={mib}m")
 }
 
-fn mount(arguments: &[&str], at: &Path) -> bool {
-    let mounted = Command::new("mount").args(arguments).arg(at).stderr(Stdio::null()).status();
-    mounted.is_ok_and(|status| status.success())
+fn mount(arguments: &[&str], mount_point: &Path) -> bool {
+    let result = Command::new("mount").args(arguments).arg(mount_point).stderr(Stdio::null()).status();
+    result.is_ok_and(|status| status.success())
 }

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use super::http::{Answer, Api, NOT_SENT};
+use super::http::{Api, NOT_SENT_PREFIX, Response};
 
 /// What became of a write, as far as its client knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub enum WriteOutcome {
     /// A 2xx: it must never be lost.
     Acknowledged,
     /// The node said, or nobody was there to say, that nothing was stored.
@@ -18,15 +18,15 @@ pub enum Outcome {
     Unknown,
 }
 
-impl Outcome {
-    pub fn of(answered: &Result<Answer, String>) -> Self {
-        match answered {
-            Ok(answer) if answer.is_success() => Self::Acknowledged,
-            Ok(answer) => match answer.problem().as_deref() {
+impl WriteOutcome {
+    pub fn from_result(result: &Result<Response, String>) -> Self {
+        match result {
+            Ok(response) if response.is_success() => Self::Acknowledged,
+            Ok(response) => match response.problem_type().as_deref() {
                 Some("not-ready" | "too-many-siblings") => Self::Refused,
                 _ => Self::Unknown,
             },
-            Err(error) if error.starts_with(NOT_SENT) => Self::Refused,
+            Err(error) if error.starts_with(NOT_SENT_PREFIX) => Self::Refused,
             Err(_) => Self::Unknown,
         }
     }
@@ -34,103 +34,116 @@ impl Outcome {
 
 /// A write without a context token to a key that everybody writes.
 #[derive(Debug, Clone)]
-struct Contended {
+struct ContendedWrite {
     value: String,
-    began: Instant,
-    acknowledged: Option<Instant>,
+    started_at: Instant,
+    acknowledged_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
-struct Books {
+struct History {
     /// Keys of one writer alone: every state in which the key may be found. `None`: deleted.
-    own: BTreeMap<String, Vec<Option<String>>>,
+    exclusive_keys: BTreeMap<String, Vec<Option<String>>>,
     /// Sets that grow: every writer adds what it adds to all it was shown, with a context token.
-    added: BTreeMap<String, BTreeSet<String>>,
-    contended: BTreeMap<String, Vec<Contended>>,
-    acknowledged: BTreeMap<SocketAddr, usize>,
-    without_answer: usize,
+    set_items: BTreeMap<String, BTreeSet<String>>,
+    contended_writes: BTreeMap<String, Vec<ContendedWrite>>,
+    acknowledged_counts: BTreeMap<SocketAddr, usize>,
+    unknown_count: usize,
     /// Reads by the one writer of a key, at the node that had acknowledged its last write.
-    read_back: usize,
+    read_back_count: usize,
     /// What such reads should not have shown.
-    misread: Vec<String>,
+    read_violations: Vec<String>,
 }
 
 /// Every write of a test and what its client was told.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    books: Mutex<Books>,
+    history: Mutex<History>,
 }
 
 impl Ledger {
     /// How many writes this node has acknowledged.
     pub fn acknowledged_by(&self, api: Api) -> usize {
-        self.books().acknowledged.get(&api.address).copied().unwrap_or_default()
+        self.lock_history().acknowledged_counts.get(&api.address).copied().unwrap_or_default()
     }
 
     pub fn summary(&self) -> String {
-        let books = self.books();
-        let all: usize = books.acknowledged.values().sum();
+        let history = self.lock_history();
+        let total: usize = history.acknowledged_counts.values().sum();
         format!(
-            "{all} writes acknowledged {:?}, {} without an answer",
-            books.acknowledged, books.without_answer
+            "{total} writes acknowledged {:?}, {} without an answer",
+            history.acknowledged_counts, history.unknown_count
         )
     }
 
-    pub fn wrote_own(&self, api: Api, key: &str, state: Option<String>, outcome: Outcome) {
-        let mut books = self.books();
-        books.count(api, outcome);
-        let states = books.own.entry(key.to_owned()).or_insert_with(|| vec![None]);
+    pub fn record_exclusive_write(&self, api: Api, key: &str, state: Option<String>, outcome: WriteOutcome) {
+        let mut history = self.lock_history();
+        history.record_outcome(api, outcome);
+        let allowed_states = history.exclusive_keys.entry(key.to_owned()).or_insert_with(|| vec![None]);
         match outcome {
-            Outcome::Acknowledged => *states = vec![state],
-            Outcome::Unknown => states.push(state),
-            Outcome::Refused => {}
+            WriteOutcome::Acknowledged => *allowed_states = vec![state],
+            WriteOutcome::Unknown => allowed_states.push(state),
+            WriteOutcome::Refused => {}
         }
     }
 
     /// The one writer of a key has read it where its last write was acknowledged, and this came.
-    pub fn read_own(&self, api: Api, key: &str, found: &BTreeSet<String>) {
-        let mut books = self.books();
-        books.read_back += 1;
-        let states = books.own.get(key).map(Vec::as_slice).unwrap_or_default();
-        if let Some(violation) = own_violation(key, states, found) {
-            books.misread.push(format!("read back from {}: {violation}", api.address));
+    pub fn record_exclusive_read(&self, api: Api, key: &str, actual: &BTreeSet<String>) {
+        let mut history = self.lock_history();
+        history.read_back_count += 1;
+        let allowed_states = history.exclusive_keys.get(key).map(Vec::as_slice).unwrap_or_default();
+        if let Some(violation) = exclusive_violation(key, allowed_states, actual) {
+            history.read_violations.push(format!("read back from {}: {violation}", api.address));
         }
     }
 
     /// How many reads there were of what the reader had written.
-    pub fn read_back(&self) -> usize {
-        self.books().read_back
+    pub fn read_back_count(&self) -> usize {
+        self.lock_history().read_back_count
     }
 
-    pub fn added(&self, api: Api, key: &str, item: String, outcome: Outcome) {
-        let mut books = self.books();
-        books.count(api, outcome);
-        if outcome == Outcome::Acknowledged {
-            books.added.entry(key.to_owned()).or_default().insert(item);
+    pub fn record_set_add(&self, api: Api, key: &str, item: String, outcome: WriteOutcome) {
+        let mut history = self.lock_history();
+        history.record_outcome(api, outcome);
+        if outcome == WriteOutcome::Acknowledged {
+            history.set_items.entry(key.to_owned()).or_default().insert(item);
         }
     }
 
-    pub fn wrote_contended(&self, api: Api, key: &str, value: String, began: Instant, outcome: Outcome) {
-        let mut books = self.books();
-        books.count(api, outcome);
-        let acknowledged = (outcome == Outcome::Acknowledged).then(Instant::now);
-        books.contended.entry(key.to_owned()).or_default().push(Contended { value, began, acknowledged });
+    pub fn record_contended_write(
+        &self,
+        api: Api,
+        key: &str,
+        value: String,
+        started_at: Instant,
+        outcome: WriteOutcome,
+    ) {
+        let mut history = self.lock_history();
+        history.record_outcome(api, outcome);
+        let acknowledged_at = (outcome == WriteOutcome::Acknowledged).then(Instant::now);
+        history.contended_writes.entry(key.to_owned()).or_default().push(ContendedWrite {
+            value,
+            started_at,
+            acknowledged_at,
+        });
     }
 
     /// Everything that is not as it was acknowledged, as this node answers.
     pub fn violations(&self, api: Api) -> Vec<String> {
-        let books = self.books();
-        let own = |(key, states): (&String, &Vec<_>)| own_violation(key, states, &api.siblings(key).values);
-        let own = books.own.iter().filter_map(own);
-        let added = books.added.iter().filter_map(|(key, items)| added_violation(api, key, items));
+        let history = self.lock_history();
+        let check_exclusive = |(key, allowed_states): (&String, &Vec<_>)| {
+            exclusive_violation(key, allowed_states, &api.siblings(key).values)
+        };
+        let exclusive = history.exclusive_keys.iter().filter_map(check_exclusive);
+        let sets = history.set_items.iter().filter_map(|(key, items)| set_violation(api, key, items));
         let contended =
-            books.contended.iter().filter_map(|(key, writes)| contended_violation(api, key, writes));
-        books.misread.iter().cloned().chain(own).chain(added).chain(contended).collect()
+            history.contended_writes.iter().filter_map(|(key, writes)| contended_violation(api, key, writes));
+        history.read_violations.iter().cloned().chain(exclusive).chain(sets).chain(contended).collect()
     }
 
     /// Fails the test unless every one of these nodes keeps to the ledger.
     #[track_caller]
-    pub fn assert_kept_by(&self, apis: &[Api]) {
+    pub fn assert_no_violations(&self, apis: &[Api]) {
         println!("{}", self.summary());
         for api in apis {
             let violations = self.violations(*api);
@@ -138,56 +151,62 @@ impl Ledger {
         }
     }
 
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Books {
-    fn count(&mut self, api: Api, outcome: Outcome) {
+impl History {
+    fn record_outcome(&mut self, api: Api, outcome: WriteOutcome) {
         match outcome {
-            Outcome::Acknowledged => *self.acknowledged.entry(api.address).or_default() += 1,
-            Outcome::Unknown => self.without_answer += 1,
-            Outcome::Refused => {}
+            WriteOutcome::Acknowledged => *self.acknowledged_counts.entry(api.address).or_default() += 1,
+            WriteOutcome::Unknown => self.unknown_count += 1,
+            WriteOutcome::Refused => {}
         }
     }
 }
 
-fn own_violation(key: &str, states: &[Option<String>], found: &BTreeSet<String>) -> Option<String> {
-    let fits = match (found.len(), found.first()) {
-        (0, _) => states.contains(&None),
-        (1, Some(value)) => states.contains(&Some(value.clone())),
+fn exclusive_violation(
+    key: &str,
+    allowed_states: &[Option<String>],
+    actual: &BTreeSet<String>,
+) -> Option<String> {
+    let is_allowed = match (actual.len(), actual.first()) {
+        (0, _) => allowed_states.contains(&None),
+        (1, Some(value)) => allowed_states.contains(&Some(value.clone())),
         _ => false,
     };
-    (!fits).then(|| format!("{key}: one of {states:?} was acknowledged last, found {found:?}"))
+    (!is_allowed).then(|| format!("{key}: one of {allowed_states:?} was acknowledged last, found {actual:?}"))
 }
 
-fn added_violation(api: Api, key: &str, items: &BTreeSet<String>) -> Option<String> {
-    let found = api.siblings(key).values;
-    let held: BTreeSet<&str> = found.iter().flat_map(|value| value.lines()).collect();
-    let lost: Vec<&String> = items.iter().filter(|item| !held.contains(item.as_str())).collect();
+fn set_violation(api: Api, key: &str, items: &BTreeSet<String>) -> Option<String> {
+    let actual = api.siblings(key).values;
+    let present_items: BTreeSet<&str> = actual.iter().flat_map(|value| value.lines()).collect();
+    let lost: Vec<&String> = items.iter().filter(|item| !present_items.contains(item.as_str())).collect();
     (!lost.is_empty()).then(|| format!("{key}: acknowledged and lost: {lost:?}"))
 }
 
 /// A write without a token replaces all that its coordinator holds. So one that is gone was replaced by a
 /// write that is there, or by one that was replaced in turn: what is there at the end was acknowledged after
 /// what is gone was begun.
-fn contended_violation(api: Api, key: &str, writes: &[Contended]) -> Option<String> {
-    let found = api.siblings(key).values;
-    let mut there = Vec::new();
-    for value in &found {
+fn contended_violation(api: Api, key: &str, writes: &[ContendedWrite]) -> Option<String> {
+    let actual = api.siblings(key).values;
+    let mut survivors = Vec::new();
+    for value in &actual {
         match writes.iter().find(|write| write.value == *value) {
-            Some(write) => there.push(write),
+            Some(write) => survivors.push(write),
             None => return Some(format!("{key}: {value} was never written")),
         }
     }
-    let replaced = |gone: &Contended| {
-        there.iter().any(|write| write.acknowledged.is_none_or(|acknowledged| acknowledged > gone.began))
+    let was_replaced = |missing: &ContendedWrite| {
+        survivors.iter().any(|write| {
+            write.acknowledged_at.is_none_or(|acknowledged_at| acknowledged_at > missing.started_at)
+        })
     };
-    let lost = |write: &&Contended| {
-        write.acknowledged.is_some() && !found.contains(&write.value) && !replaced(write)
+    let is_lost = |write: &&ContendedWrite| {
+        write.acknowledged_at.is_some() && !actual.contains(&write.value) && !was_replaced(write)
     };
-    let lost: Vec<&str> = writes.iter().filter(lost).map(|write| write.value.as_str()).collect();
+    let lost: Vec<&str> = writes.iter().filter(is_lost).map(|write| write.value.as_str()).collect();
     (!lost.is_empty())
-        .then(|| format!("{key}: acknowledged, replaced by nothing and lost: {lost:?}; found {found:?}"))
+        .then(|| format!("{key}: acknowledged, replaced by nothing and lost: {lost:?}; found {actual:?}"))
 }

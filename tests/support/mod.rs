@@ -1,34 +1,34 @@
 //! What the whole-system tests share: nodes as real processes, plain HTTP to them, and waiting that says what
 //! it saw last.
 
+mod access_tokens;
 mod browser;
 mod cluster;
 mod command;
+mod directory;
 mod disk;
-mod folder;
 mod http;
 mod inputs;
 mod ledger;
 mod node;
 mod ports;
 mod process;
-mod tokens;
 mod view;
 mod wait;
-mod watching;
+mod watch_client;
 mod workload;
 
+pub use access_tokens::{operator_token, run_cli_with_token, start_with_access_tokens};
 pub use browser::Browser;
 pub use cluster::Cluster;
-pub use command::{ask, fails, json, quarantine, quarantined};
+pub use command::{assert_fails, parse_json, quarantined_keys, run_cli, run_quarantine};
+pub use directory::copy_dir;
 pub use disk::SmallDisk;
-pub use folder::copy_folder;
-pub use http::{Answer, Api, encoded, request_to};
-pub use inputs::{Input, noise, real_files, test_seed};
-pub use node::{Node, QUICK};
-pub use ports::{Ports, listen, listen_udp};
-pub use process::{Killed, Ran, is_running, mangrove, run, signal, wait};
-pub use tokens::{asking, by, operators_token};
-pub use wait::{SOON, until};
-pub use watching::{Event, Watching};
+pub use http::{Api, Response, percent_encode, send_request};
+pub use inputs::{Input, random_bytes, real_files, test_seed};
+pub use node::{FAST_REPAIR, Node};
+pub use ports::{PortBlock, listen, listen_udp};
+pub use process::{ChildGuard, CommandOutput, is_running, mangrove, run, send_signal, wait_for_exit};
+pub use wait::{WAIT_TIMEOUT, wait_until};
+pub use watch_client::{WatchClient, WatchEvent};
 pub use workload::Workload;

@@ -7,15 +7,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use super::http::Api;
-use super::process::{self, mangrove, signal};
-use super::view::View;
-use super::wait::{SOON, until};
+use super::process::{self, mangrove, send_signal};
+use super::view::ClusterView;
+use super::wait::{WAIT_TIMEOUT, wait_until};
 
 /// Settings for tests that wait for repair: sessions in quick succession.
-pub const QUICK: &[&str] = &["--repair-interval", "200ms"];
+pub const FAST_REPAIR: &[&str] = &["--repair-interval", "200ms"];
 
-const STOPS_WITHIN: Duration = Duration::from_secs(30);
-const LOG_LINES_SHOWN: usize = 60;
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const LOG_TAIL_LINES: usize = 60;
 
 /// A node that may or may not be running. It is killed when this is dropped.
 #[derive(Debug)]
@@ -24,25 +24,25 @@ pub struct Node {
     pub http: SocketAddr,
     pub gossip: SocketAddr,
     pub seeds: Vec<SocketAddr>,
-    pub found: bool,
+    pub is_founder: bool,
     pub flags: Vec<String>,
     pub data_dir: PathBuf,
-    log: PathBuf,
+    log_path: PathBuf,
     child: Option<Child>,
 }
 
 impl Node {
     /// A node that keeps data and log under `home`.
-    pub fn new(home: &Path, name: &str, http: SocketAddr, gossip: SocketAddr, flags: &[&str]) -> Self {
+    pub fn new(temp_dir: &Path, name: &str, http: SocketAddr, gossip: SocketAddr, flags: &[&str]) -> Self {
         Self {
             name: name.to_owned(),
             http,
             gossip,
             seeds: Vec::new(),
-            found: false,
+            is_founder: false,
             flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
-            data_dir: home.join(name),
-            log: home.join(format!("{name}.log")),
+            data_dir: temp_dir.join(name),
+            log_path: temp_dir.join(format!("{name}.log")),
             child: None,
         }
     }
@@ -60,7 +60,7 @@ impl Node {
             let seeds: Vec<String> = self.seeds.iter().map(SocketAddr::to_string).collect();
             command.arg("--join").arg(seeds.join(","));
         }
-        if self.found {
+        if self.is_founder {
             command.arg("--found");
         }
         command.args(&self.flags);
@@ -71,14 +71,14 @@ impl Node {
     #[track_caller]
     pub fn start(&mut self) {
         let command = self.command();
-        self.start_by(command);
+        self.start_with(command);
     }
 
     /// Starts the process by another command than its own.
     #[track_caller]
-    pub fn start_by(&mut self, mut command: Command) {
+    pub fn start_with(&mut self, mut command: Command) {
         assert!(self.child.is_none(), "{} is running", self.name);
-        let log = OpenOptions::new().create(true).append(true).open(&self.log).unwrap();
+        let log = OpenOptions::new().create(true).append(true).open(&self.log_path).unwrap();
         // The pipe ends with this process, however that ends, and the node with it.
         command.arg("--stop-with-stdin").stdin(Stdio::piped());
         command.stdout(log.try_clone().unwrap()).stderr(log);
@@ -86,7 +86,7 @@ impl Node {
     }
 
     #[track_caller]
-    pub fn start_ready(&mut self) {
+    pub fn start_and_wait(&mut self) {
         self.start();
         self.wait_ready();
     }
@@ -96,12 +96,16 @@ impl Node {
     pub fn wait_ready(&mut self) {
         let (api, name) = (self.api(), self.name.clone());
         let child = self.child.as_mut().unwrap();
-        until(format!("{name} is ready"), SOON, || {
+        wait_until(format!("{name} is ready"), WAIT_TIMEOUT, || {
             if let Some(status) = child.try_wait().unwrap() {
                 panic!("{name} ended with {status}");
             }
-            let answer = api.fetch("/readyz")?;
-            if answer.status == 200 { Ok(()) } else { Err(format!("{} {}", answer.status, answer.text())) }
+            let response = api.fetch("/readyz")?;
+            if response.status == 200 {
+                Ok(())
+            } else {
+                Err(format!("{} {}", response.status, response.text()))
+            }
         });
     }
 
@@ -126,25 +130,26 @@ impl Node {
     #[track_caller]
     pub fn stop(&mut self) {
         self.terminate();
-        let status = self.wait_end();
+        let status = self.wait_exit();
         assert_eq!(status.code(), Some(0), "{}: {status}", self.name);
     }
 
     /// SIGTERM, without waiting.
     #[track_caller]
     pub fn terminate(&self) {
-        assert!(signal(self.pid(), "TERM"));
+        assert!(send_signal(self.pid(), "TERM"));
     }
 
     #[track_caller]
-    pub fn wait_end(&mut self) -> ExitStatus {
+    pub fn wait_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().unwrap();
-        let ended = process::wait(&mut child, STOPS_WITHIN);
-        if ended.is_none() {
+        let exit_status = process::wait_for_exit(&mut child, STOP_TIMEOUT);
+        if exit_status.is_none() {
             let _ = child.kill();
             let _ = child.wait();
         }
-        ended.unwrap_or_else(|| panic!("{} still runs {STOPS_WITHIN:?} after it was told to stop", self.name))
+        exit_status
+            .unwrap_or_else(|| panic!("{} still runs {STOP_TIMEOUT:?} after it was told to stop", self.name))
     }
 
     /// Whether the process has not ended by itself.
@@ -155,12 +160,12 @@ impl Node {
     /// SIGSTOP: the process does nothing until [`Node::resume`], and the system keeps its ports open.
     #[track_caller]
     pub fn pause(&self) {
-        assert!(signal(self.pid(), "STOP"));
+        assert!(send_signal(self.pid(), "STOP"));
     }
 
     #[track_caller]
     pub fn resume(&self) {
-        assert!(signal(self.pid(), "CONT"));
+        assert!(send_signal(self.pid(), "CONT"));
     }
 
     /// Removes all that the node kept, while it is stopped.
@@ -172,30 +177,30 @@ impl Node {
 
     /// Everything the node has written to its log, over all its starts.
     pub fn log(&self) -> String {
-        fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+        fs::read(&self.log_path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
     /// Waits until the log has these words so many times, and gives it back. A node writes its log on a thread of its own, so
     /// a line may come after what it tells of.
     #[track_caller]
-    pub fn wait_log(&self, words: &str, times: usize) -> String {
-        until(format!("{} says {words:?} {times} times", self.name), SOON, || match self.log() {
-            log if log.matches(words).count() >= times => Ok(log),
+    pub fn wait_log(&self, text: &str, count: usize) -> String {
+        wait_until(format!("{} says {text:?} {count} times", self.name), WAIT_TIMEOUT, || match self.log() {
+            log if log.matches(text).count() >= count => Ok(log),
             log => Err(log),
         })
     }
 
     #[track_caller]
-    pub fn view(&self) -> View {
+    pub fn view(&self) -> ClusterView {
         self.api().view().unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Waits until the node's view of the cluster is as wanted.
     #[track_caller]
-    pub fn wait_view(&self, what: &str, wanted: impl Fn(&View) -> bool) -> View {
-        until(format!("{} sees {what}", self.name), SOON, || {
+    pub fn wait_view(&self, description: &str, predicate: impl Fn(&ClusterView) -> bool) -> ClusterView {
+        wait_until(format!("{} sees {description}", self.name), WAIT_TIMEOUT, || {
             let view = self.api().view()?;
-            if wanted(&view) { Ok(view) } else { Err(view.summary()) }
+            if predicate(&view) { Ok(view) } else { Err(view.summary()) }
         })
     }
 
@@ -203,12 +208,12 @@ impl Node {
     pub fn print_log(&self) {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
-        let from = lines.len().saturating_sub(LOG_LINES_SHOWN);
+        let first_line = lines.len().saturating_sub(LOG_TAIL_LINES);
         eprintln!(
             "--- the last of {}'s log ({}):\n{}",
             self.name,
-            self.log.display(),
-            lines[from..].join("\n")
+            self.log_path.display(),
+            lines[first_line..].join("\n")
         );
     }
 }

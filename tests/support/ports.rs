@@ -6,39 +6,39 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use super::wait::{SOON, until};
+use super::wait::{WAIT_TIMEOUT, wait_until};
 
-const FIRST: u16 = 12_000;
-const BLOCK: u16 = 40;
-const BLOCKS: u16 = 500;
+const FIRST_PORT: u16 = 12_000;
+const BLOCK_SIZE: u16 = 40;
+const BLOCK_COUNT: u16 = 500;
 
 static NEXT_BLOCK: AtomicU16 = AtomicU16::new(0);
 
 /// A block of ports.
 #[derive(Debug)]
-pub struct Ports {
-    _owned: TcpListener,
+pub struct PortBlock {
+    _lock: TcpListener,
     next: u16,
     end: u16,
 }
 
-impl Ports {
+impl PortBlock {
     /// Takes a block that nobody owns.
     pub fn reserve() -> Self {
-        let start = std::process::id().wrapping_mul(37) % u32::from(BLOCKS);
-        for _ in 0..BLOCKS {
-            let step = u32::from(NEXT_BLOCK.fetch_add(1, Ordering::Relaxed));
-            let block = u16::try_from((start + step) % u32::from(BLOCKS)).unwrap();
-            let first = FIRST + block * BLOCK;
-            if let Ok(owned) = TcpListener::bind(loopback(first)) {
-                return Self { _owned: owned, next: first + 1, end: first + BLOCK };
+        let start = std::process::id().wrapping_mul(37) % u32::from(BLOCK_COUNT);
+        for _ in 0..BLOCK_COUNT {
+            let offset = u32::from(NEXT_BLOCK.fetch_add(1, Ordering::Relaxed));
+            let block = u16::try_from((start + offset) % u32::from(BLOCK_COUNT)).unwrap();
+            let first = FIRST_PORT + block * BLOCK_SIZE;
+            if let Ok(lock) = TcpListener::bind(loopback(first)) {
+                return Self { _lock: lock, next: first + 1, end: first + BLOCK_SIZE };
             }
         }
-        panic!("no block of free ports from {FIRST} on");
+        panic!("no block of free ports from {FIRST_PORT} on");
     }
 
     /// An address on which neither TCP nor UDP is in use.
-    pub fn address(&mut self) -> SocketAddr {
+    pub fn next_address(&mut self) -> SocketAddr {
         while self.next < self.end {
             let address = loopback(self.next);
             self.next += 1;
@@ -50,12 +50,12 @@ impl Ports {
     }
 
     /// The first port for a `dev` of three nodes, which steps by ten and takes two each.
-    pub fn dev_base(&mut self) -> u16 {
+    pub fn next_dev_base(&mut self) -> u16 {
         while self.next + 22 < self.end {
             let base = self.next;
             self.next += 1;
-            let mut wanted = [0, 1, 10, 11, 20, 21].map(|step| loopback(base + step)).into_iter();
-            if wanted.all(is_free) {
+            let mut addresses = [0, 1, 10, 11, 20, 21].map(|offset| loopback(base + offset)).into_iter();
+            if addresses.all(is_free) {
                 self.next = base + 22;
                 return base;
             }
@@ -66,14 +66,16 @@ impl Ports {
 
 /// Listens at an address of a block. A process that another test starts may hold the probe's socket for a moment.
 pub fn listen(address: SocketAddr) -> TcpListener {
-    until(format!("{address} is free"), SOON, || {
+    wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
         TcpListener::bind(address).map_err(|error| error.to_string())
     })
 }
 
 /// The same for datagrams.
 pub fn listen_udp(address: SocketAddr) -> UdpSocket {
-    until(format!("{address} is free"), SOON, || UdpSocket::bind(address).map_err(|error| error.to_string()))
+    wait_until(format!("{address} is free"), WAIT_TIMEOUT, || {
+        UdpSocket::bind(address).map_err(|error| error.to_string())
+    })
 }
 
 fn loopback(port: u16) -> SocketAddr {

@@ -20,34 +20,34 @@ pub fn mangrove() -> Command {
 
 /// What a process that ended left behind.
 #[derive(Debug, Clone)]
-pub struct Ran {
+pub struct CommandOutput {
     pub status: ExitStatus,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     pub fn code(&self) -> Option<i32> {
         self.status.code()
     }
 
-    pub fn text(&self) -> String {
+    pub fn stdout_text(&self) -> String {
         String::from_utf8_lossy(&self.stdout).into_owned()
     }
 
     /// Fails the test unless the process ended with this exit code.
     #[track_caller]
-    pub fn expect(self, code: i32) -> Self {
-        assert_eq!(self.code(), Some(code), "stdout: {}\nstderr: {}", self.text(), self.stderr);
+    pub fn expect_code(self, code: i32) -> Self {
+        assert_eq!(self.code(), Some(code), "stdout: {}\nstderr: {}", self.stdout_text(), self.stderr);
         self
     }
 }
 
 /// A process that does not outlive its test.
 #[derive(Debug)]
-pub struct Killed(pub Child);
+pub struct ChildGuard(pub Child);
 
-impl Drop for Killed {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -56,11 +56,11 @@ impl Drop for Killed {
 
 /// Runs a command to its end. One that is still running after `within` is killed and fails the test.
 #[track_caller]
-pub fn run(command: &mut Command, within: Duration) -> Ran {
+pub fn run(command: &mut Command, timeout: Duration) -> CommandOutput {
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let stdout = read_all(child.stdout.take().unwrap());
     let stderr = read_all(child.stderr.take().unwrap());
-    let status = wait(&mut child, within);
+    let status = wait_for_exit(&mut child, timeout);
     if status.is_none() {
         let _ = child.kill();
         let _ = child.wait();
@@ -68,51 +68,52 @@ pub fn run(command: &mut Command, within: Duration) -> Ran {
     let (stdout, stderr) = (stdout.join().unwrap(), stderr.join().unwrap());
     let stderr = String::from_utf8_lossy(&stderr).into_owned();
     let Some(status) = status else {
-        let said = String::from_utf8_lossy(&stdout).into_owned();
-        panic!("{command:?} still runs after {within:?}\nstdout: {said}\nstderr: {stderr}");
+        let stdout_text = String::from_utf8_lossy(&stdout).into_owned();
+        panic!("{command:?} still runs after {timeout:?}\nstdout: {stdout_text}\nstderr: {stderr}");
     };
-    Ran { status, stdout, stderr }
+    CommandOutput { status, stdout, stderr }
 }
 
 /// Waits for the end of a process; `None` when it still runs after `within`.
-pub fn wait(child: &mut Child, within: Duration) -> Option<ExitStatus> {
-    let began = Instant::now();
+pub fn wait_for_exit(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
+    let started_at = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return Some(status);
         }
-        if began.elapsed() >= within {
+        if started_at.elapsed() >= timeout {
             return None;
         }
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
-fn read_all(mut from: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
+fn read_all(mut reader: impl Read + Send + 'static) -> JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
-        let _ = from.read_to_end(&mut bytes);
+        let _ = reader.read_to_end(&mut bytes);
         bytes
     })
 }
 
 /// Sends a signal such as `TERM`, `STOP` or `CONT`; gives back whether there was such a process.
-pub fn signal(pid: u32, name: &str) -> bool {
+pub fn send_signal(pid: u32, name: &str) -> bool {
     // The shell's own kill: there need be no program of that name.
-    let sent = Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).stderr(Stdio::null()).status();
-    sent.unwrap().success()
+    let status =
+        Command::new("sh").arg("-c").arg(format!("kill -{name} {pid}")).stderr(Stdio::null()).status();
+    status.unwrap().success()
 }
 
 /// Whether there is a process of this id that has not ended.
 pub fn is_running(pid: u32) -> bool {
-    if !signal(pid, "0") {
+    if !send_signal(pid, "0") {
         return false;
     }
     // One that ended and that nobody has waited for yet still answers to signals.
-    let state = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();
-    match state {
-        Ok(state) if state.status.success() => {
-            !String::from_utf8_lossy(&state.stdout).trim().starts_with('Z')
+    let ps_output = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();
+    match ps_output {
+        Ok(ps_output) if ps_output.status.success() => {
+            !String::from_utf8_lossy(&ps_output.stdout).trim().starts_with('Z')
         }
         _ => true,
     }

@@ -5,18 +5,18 @@ use serde::Deserialize;
 
 /// The cluster as one node sees it.
 #[derive(Debug, Clone, Deserialize)]
-pub struct View {
+pub struct ClusterView {
     pub cluster: Option<String>,
-    pub node: Itself,
+    pub node: NodeView,
     pub root: String,
     pub keys: u64,
     pub tombstones: u64,
-    pub members: Vec<Member>,
+    pub members: Vec<MemberView>,
 }
 
 /// The node that answers.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Itself {
+pub struct NodeView {
     pub id: String,
     pub name: String,
     pub gossip: String,
@@ -24,7 +24,7 @@ pub struct Itself {
 
 /// One member of the cluster.
 #[derive(Debug, Clone, Deserialize)]
-pub struct Member {
+pub struct MemberView {
     pub id: String,
     pub name: String,
     pub liveness: String,
@@ -32,13 +32,13 @@ pub struct Member {
     pub gossip: Option<String>,
 }
 
-impl View {
-    pub fn member(&self, name: &str) -> Option<&Member> {
+impl ClusterView {
+    pub fn member(&self, name: &str) -> Option<&MemberView> {
         self.members.iter().find(|member| member.name == name)
     }
 
     /// Whether all members but the answering node itself are seen as this.
-    pub fn others_are(&self, liveness: &str) -> bool {
+    pub fn all_peers_are(&self, liveness: &str) -> bool {
         self.members
             .iter()
             .filter(|member| member.id != self.node.id)
@@ -47,11 +47,11 @@ impl View {
 
     /// Names and what is said of them, short enough for a message.
     pub fn summary(&self) -> String {
-        let member = |member: &Member| {
-            let last = member.last_identical.map_or("never".to_owned(), |at| at.to_string());
-            format!("{} {} identical {last}", member.name, member.liveness)
+        let describe_member = |describe_member: &MemberView| {
+            let last = describe_member.last_identical.map_or("never".to_owned(), |time| time.to_string());
+            format!("{} {} identical {last}", describe_member.name, describe_member.liveness)
         };
-        let members: Vec<String> = self.members.iter().map(member).collect();
+        let members: Vec<String> = self.members.iter().map(describe_member).collect();
         format!(
             "{}: root {} keys {} tombstones {} [{}]",
             self.node.name,

@@ -4,29 +4,36 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 /// How long a test waits for what takes a second or two on a quiet machine.
-pub const SOON: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-const PAUSE: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Asks again and again until there is an answer, and gives it back. `Err` says what was seen instead; after
 /// `within` the last of these fails the test.
 #[track_caller]
-pub fn until<T>(what: impl Display, within: Duration, mut probe: impl FnMut() -> Result<T, String>) -> T {
-    let began = Instant::now();
+pub fn wait_until<T>(
+    description: impl Display,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<T, String>,
+) -> T {
+    let started_at = Instant::now();
     let mut waited = false;
     loop {
         match probe() {
-            Ok(answer) => {
+            Ok(value) => {
                 if waited {
-                    println!("{what}: after {:.2?}", began.elapsed());
+                    println!("{description}: after {:.2?}", started_at.elapsed());
                 }
-                return answer;
+                return value;
             }
-            Err(seen) => {
-                assert!(began.elapsed() < within, "{what}: not within {within:?}; last seen: {seen}");
+            Err(last_state) => {
+                assert!(
+                    started_at.elapsed() < timeout,
+                    "{description}: not within {timeout:?}; last seen: {last_state}"
+                );
             }
         }
         waited = true;
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -6,15 +6,15 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::http::Api;
-use super::ledger::{Ledger, Outcome};
-use super::wait::{SOON, until};
+use super::ledger::{Ledger, WriteOutcome};
+use super::wait::{WAIT_TIMEOUT, wait_until};
 
-const OWN_KEYS: usize = 40;
-const SETS: usize = 4;
+const EXCLUSIVE_KEYS: usize = 40;
+const SET_KEYS: usize = 4;
 const CONTENDED_KEYS: usize = 3;
 
 /// Pause after a write that was not acknowledged.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Running clients.
 #[derive(Debug)]
@@ -27,13 +27,13 @@ pub struct Workload {
 impl Workload {
     /// The sets must stand everywhere before the clients start: who was shown nothing gets no context token.
     pub fn prepare(api: Api, prefix: &str) {
-        (0..SETS).for_each(|set| drop(api.put(&format!("{prefix}/set/{set}"), "")));
+        (0..SET_KEYS).for_each(|set| drop(api.put(&format!("{prefix}/set/{set}"), "")));
     }
 
     /// Starts so many clients for each of the nodes, on keys below `prefix`.
-    pub fn start(apis: &[Api], clients_each: usize, prefix: &str) -> Self {
+    pub fn start(apis: &[Api], clients_per_node: usize, prefix: &str) -> Self {
         let (ledger, stop) = (Arc::new(Ledger::default()), Arc::new(AtomicBool::new(false)));
-        let clients = (0..apis.len() * clients_each).map(|number| {
+        let clients = (0..apis.len() * clients_per_node).map(|number| {
             let client = Client {
                 api: apis[number % apis.len()],
                 prefix: prefix.to_owned(),
@@ -49,11 +49,12 @@ impl Workload {
 
     /// Waits until each of these nodes has acknowledged so many writes more.
     #[track_caller]
-    pub fn wait_more(&self, apis: &[Api], more: usize) {
+    pub fn wait_more_writes(&self, apis: &[Api], count: usize) {
         let before: Vec<usize> = apis.iter().map(|api| self.ledger.acknowledged_by(*api)).collect();
-        until(format!("{more} writes more on each node"), SOON, || {
-            let enough = |(api, before): (&Api, &usize)| self.ledger.acknowledged_by(*api) >= before + more;
-            if apis.iter().zip(&before).all(enough) { Ok(()) } else { Err(self.ledger.summary()) }
+        wait_until(format!("{count} writes more on each node"), WAIT_TIMEOUT, || {
+            let has_enough =
+                |(api, before): (&Api, &usize)| self.ledger.acknowledged_by(*api) >= before + count;
+            if apis.iter().zip(&before).all(has_enough) { Ok(()) } else { Err(self.ledger.summary()) }
         });
     }
 
@@ -79,59 +80,59 @@ impl Client {
                 return;
             }
             let outcome = match number % 4 {
-                0 => self.add(number),
+                0 => self.add_to_set(number),
                 1 => self.write_contended(number),
-                _ => self.write_own(number),
+                _ => self.write_exclusive(number),
             };
-            if outcome != Outcome::Acknowledged {
-                std::thread::sleep(PAUSE);
+            if outcome != WriteOutcome::Acknowledged {
+                std::thread::sleep(RETRY_DELAY);
             }
         }
     }
 
     /// A key that no other client writes: overwritten, and deleted now and then.
-    fn write_own(&self, number: usize) -> Outcome {
-        let key = format!("{}/own/{}/{}", self.prefix, self.name, number % OWN_KEYS);
+    fn write_exclusive(&self, number: usize) -> WriteOutcome {
+        let key = format!("{}/own/{}/{}", self.prefix, self.name, number % EXCLUSIVE_KEYS);
         let state = (!number.is_multiple_of(7)).then(|| format!("{}-{number}", self.name));
-        let answered = match &state {
+        let result = match &state {
             Some(value) => self.api.try_put(&key, value.clone()),
             None => self.api.try_delete(&key),
         };
-        let outcome = Outcome::of(&answered);
-        self.ledger.wrote_own(self.api, &key, state, outcome);
-        if outcome == Outcome::Acknowledged
+        let outcome = WriteOutcome::from_result(&result);
+        self.ledger.record_exclusive_write(self.api, &key, state, outcome);
+        if outcome == WriteOutcome::Acknowledged
             && number.is_multiple_of(3)
-            && let Ok(shown) = self.api.try_siblings(&key)
+            && let Ok(siblings) = self.api.try_siblings(&key)
         {
-            self.ledger.read_own(self.api, &key, &shown.values);
+            self.ledger.record_exclusive_read(self.api, &key, &siblings.values);
         }
         outcome
     }
 
     /// Reads every sibling, and replaces exactly these by all their items and one more.
-    fn add(&self, number: usize) -> Outcome {
-        let key = format!("{}/set/{}", self.prefix, number / 4 % SETS);
-        let Ok(shown) = self.api.try_siblings(&key) else { return Outcome::Refused };
-        let Some(context) = shown.context else { return Outcome::Refused };
+    fn add_to_set(&self, number: usize) -> WriteOutcome {
+        let key = format!("{}/set/{}", self.prefix, number / 4 % SET_KEYS);
+        let Ok(siblings) = self.api.try_siblings(&key) else { return WriteOutcome::Refused };
+        let Some(context) = siblings.context else { return WriteOutcome::Refused };
         let item = format!("{}-{number}", self.name);
-        let mut items: Vec<&str> = shown.values.iter().flat_map(|value| value.lines()).collect();
+        let mut items: Vec<&str> = siblings.values.iter().flat_map(|value| value.lines()).collect();
         items.push(&item);
         items.sort_unstable();
         items.dedup();
         let value = items.join("\n");
         let headers = [("mangrove-context", context.as_str())];
-        let answered = self.api.send(hyper::Method::PUT, &format!("/v1/kv/{key}"), &headers, value);
-        let outcome = Outcome::of(&answered);
-        self.ledger.added(self.api, &key, item, outcome);
+        let result = self.api.send(hyper::Method::PUT, &format!("/v1/kv/{key}"), &headers, value);
+        let outcome = WriteOutcome::from_result(&result);
+        self.ledger.record_set_add(self.api, &key, item, outcome);
         outcome
     }
 
     /// A key that all clients overwrite without a token.
-    fn write_contended(&self, number: usize) -> Outcome {
+    fn write_contended(&self, number: usize) -> WriteOutcome {
         let key = format!("{}/contended/{}", self.prefix, number / 4 % CONTENDED_KEYS);
-        let (value, began) = (format!("{}-{number}", self.name), Instant::now());
-        let outcome = Outcome::of(&self.api.try_put(&key, value.clone()));
-        self.ledger.wrote_contended(self.api, &key, value, began, outcome);
+        let (value, started_at) = (format!("{}-{number}", self.name), Instant::now());
+        let outcome = WriteOutcome::from_result(&self.api.try_put(&key, value.clone()));
+        self.ledger.record_contended_write(self.api, &key, value, started_at, outcome);
         outcome
     }
 }

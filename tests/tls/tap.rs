@@ -8,43 +8,43 @@ use std::thread;
 use crate::support::{listen, listen_udp};
 
 /// Stands in front of a node's gossip port: what others send there goes on to the node, and what it answers goes back.
-pub struct Tap {
+pub struct NetworkTap {
     pub address: SocketAddr,
     node: SocketAddr,
-    heard: Arc<Mutex<Heard>>,
-    datagrams: UdpSocket,
+    capture: Arc<Mutex<Capture>>,
+    socket: UdpSocket,
 }
 
 #[derive(Default)]
-struct Heard {
+struct Capture {
     /// All bytes of all connections, in both directions.
-    streamed: Vec<u8>,
+    stream_bytes: Vec<u8>,
     /// The datagrams for the node.
     datagrams: Vec<Vec<u8>>,
 }
 
-impl Tap {
-    pub fn in_front_of(node: SocketAddr, address: SocketAddr) -> Self {
+impl NetworkTap {
+    pub fn start(node: SocketAddr, address: SocketAddr) -> Self {
         let (listener, socket) = (listen(address), listen_udp(address));
-        let heard: Arc<Mutex<Heard>> = Arc::default();
-        let tap = Self { address, node, heard: Arc::clone(&heard), datagrams: socket.try_clone().unwrap() };
-        let streams = Arc::clone(&heard);
+        let capture: Arc<Mutex<Capture>> = Arc::default();
+        let tap = Self { address, node, capture: Arc::clone(&capture), socket: socket.try_clone().unwrap() };
+        let tcp_capture = Arc::clone(&capture);
         thread::spawn(move || {
-            for caller in listener.incoming().map_while(Result::ok) {
+            for client in listener.incoming().map_while(Result::ok) {
                 // A node that is not there yet is called again.
                 let Ok(node) = TcpStream::connect(node) else { continue };
-                pass(caller.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&streams));
-                pass(node, caller, Arc::clone(&streams));
+                forward(client.try_clone().unwrap(), node.try_clone().unwrap(), Arc::clone(&tcp_capture));
+                forward(node, client, Arc::clone(&tcp_capture));
             }
         });
         thread::spawn(move || {
-            let (mut bytes, mut other) = ([0; 2_000], None);
+            let (mut bytes, mut peer) = ([0; 2_000], None);
             loop {
                 let Ok((length, from)) = socket.recv_from(&mut bytes) else { continue };
-                let to = if from == node { other } else { Some(node) };
+                let to = if from == node { peer } else { Some(node) };
                 if from != node {
-                    other = Some(from);
-                    heard.lock().unwrap().datagrams.push(bytes[..length].to_vec());
+                    peer = Some(from);
+                    capture.lock().unwrap().datagrams.push(bytes[..length].to_vec());
                 }
                 if let Some(to) = to {
                     let _ = socket.send_to(&bytes[..length], to);
@@ -55,32 +55,33 @@ impl Tap {
     }
 
     /// How many datagrams for the node were heard.
-    pub fn datagrams(&self) -> usize {
-        self.heard.lock().unwrap().datagrams.len()
+    pub fn datagram_count(&self) -> usize {
+        self.capture.lock().unwrap().datagrams.len()
     }
 
     /// Whether these bytes went by, in a stream or in a datagram.
-    pub fn has_heard(&self, words: &[u8]) -> bool {
-        let heard = self.heard.lock().unwrap();
-        let is_in = |bytes: &[u8]| bytes.windows(words.len()).any(|window| window == words);
-        assert!(heard.streamed.len() > 500 && !heard.datagrams.is_empty(), "nothing went by");
-        is_in(&heard.streamed) || heard.datagrams.iter().any(|datagram| is_in(datagram))
+    pub fn has_captured(&self, needle: &[u8]) -> bool {
+        let capture = self.capture.lock().unwrap();
+        let contains_needle = |bytes: &[u8]| bytes.windows(needle.len()).any(|window| window == needle);
+        assert!(capture.stream_bytes.len() > 500 && !capture.datagrams.is_empty(), "nothing went by");
+        contains_needle(&capture.stream_bytes)
+            || capture.datagrams.iter().any(|datagram| contains_needle(datagram))
     }
 
     /// Sends the node all datagrams that it was ever sent, once more.
     pub fn replay(&self) {
-        let datagrams = self.heard.lock().unwrap().datagrams.clone();
+        let datagrams = self.capture.lock().unwrap().datagrams.clone();
         for datagram in datagrams {
-            self.datagrams.send_to(&datagram, self.node).unwrap();
+            self.socket.send_to(&datagram, self.node).unwrap();
         }
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, heard: Arc<Mutex<Heard>>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, capture: Arc<Mutex<Capture>>) {
     thread::spawn(move || {
         let mut bytes = [0; 16 << 10];
         while let Ok(length @ 1..) = from.read(&mut bytes) {
-            heard.lock().unwrap().streamed.extend(&bytes[..length]);
+            capture.lock().unwrap().stream_bytes.extend(&bytes[..length]);
             if to.write_all(&bytes[..length]).is_err() {
                 break;
             }

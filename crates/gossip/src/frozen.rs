@@ -6,7 +6,7 @@ pub mod golden;
 use std::num::{NonZeroU64, NonZeroU128};
 
 use bytes::Bytes;
-use golden::{Golden, each};
+use golden::{GoldenFile, each};
 use merkle::{DiffEstimator, DiffMessage, RangeDigest, TokenPrefix, TreeSummary};
 use model::{
     ClusterId, Context, Delta, DigestKey, Dot, Entry, EntrySummary, Expiry, Hlc, Key, NodeId, Sibling,
@@ -261,22 +261,24 @@ fn frame_encoding_is_stable() {
     });
     frames.extend(request_frames());
     frames.extend(session_frames().into_iter().map(|(name, body)| (name, Frame::Session { id, body })));
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/frames.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/frames.txt"));
     for (name, frame) in frames {
-        golden.holds(name, &frame, &wire::encode(&frame).unwrap(), wire::decode);
+        golden.check_round_trip(name, &frame, &wire::encode(&frame).unwrap(), wire::decode);
     }
     golden.finish();
 }
 
 #[test]
 fn digest_check_encoding_is_stable() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/questions.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/questions.txt"));
     for (name, trace) in [("do you hold the same", None), ("do you hold the same, traced", Some(TRACE))] {
         let check = DigestCheck { key: key("a"), digest: 1, trace };
-        golden.holds(name, &check, &check.encode(), |bytes| DigestCheck::decode(bytes).ok_or("no question"));
+        golden.check_round_trip(name, &check, &check.encode(), |bytes| {
+            DigestCheck::decode(bytes).ok_or("no question")
+        });
     }
     for (name, is_match) in [("yes", true), ("no", false)] {
-        golden.holds(name, &is_match, &DigestCheck::encode_response(is_match), |bytes| {
+        golden.check_round_trip(name, &is_match, &DigestCheck::encode_response(is_match), |bytes| {
             Ok::<_, ()>(DigestCheck::decode_response(bytes))
         });
     }
@@ -285,12 +287,12 @@ fn digest_check_encoding_is_stable() {
 
 #[test]
 fn join_encoding_is_stable() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/joining.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/joining.txt"));
     let (node, wire_versions) = (NodeId(5), WireVersions { oldest: 5, newest: 5 });
     let (name, gossip, http) = ("n5".to_owned(), "n5.example:7001".to_owned(), "n5.example:7000".to_owned());
     let request =
         JoinRequest { node, name, gossip, http, wire_versions, can_found: true, cluster: Some(CLUSTER) };
-    golden.holds("a request", &request, &request.encode(), JoinRequest::decode);
+    golden.check_round_trip("a request", &request, &request.encode(), JoinRequest::decode);
     let responses = each!(JoinResponse {
         Joined "joined" = JoinResponse::Joined { cluster: CLUSTER, digest_key: DIGEST_KEY, membership: Box::new(membership()) },
         Rejected "refused" = JoinResponse::Rejected(JoinRejection::NotReady),
@@ -310,7 +312,7 @@ fn join_encoding_is_stable() {
     let rejections =
         rejections.into_iter().map(|(name, rejection)| (name, JoinResponse::Rejected(rejection)));
     for (name, response) in responses.into_iter().chain(rejections) {
-        golden.holds(name, &response, &response.encode(), JoinResponse::decode);
+        golden.check_round_trip(name, &response, &response.encode(), JoinResponse::decode);
     }
     golden.finish();
 }
@@ -345,7 +347,7 @@ fn meta_encoding_is_stable() {
         behind_reason: Some(behind),
         last_handover_ms: 8,
     };
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/member.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/member.txt"));
     let causes = each!(BehindReason {
         Joined "behind: joined" = BehindReason::Joined,
         LostRecords "behind: lost" = BehindReason::LostRecords,
@@ -354,7 +356,7 @@ fn meta_encoding_is_stable() {
     let behind = causes.into_iter().map(|(name, cause)| (name, stability_state(cause)));
     for (name, stability) in behind.chain([("not behind", StabilityState::default())]) {
         let meta = meta(stability);
-        golden.holds(name, &meta, &meta.encode(), Meta::decode);
+        golden.check_round_trip(name, &meta, &meta.encode(), Meta::decode);
     }
     golden.finish();
 }

@@ -78,7 +78,7 @@ routes! {
     GET    "/metrics"              AnyAccessToken   Probe       metrics::all_metrics::<S>;
     GET    "/healthz"              Probe   Probe       cluster::health;
     GET    "/readyz"               Probe   Probe       cluster::ready::<S>;
-    GET    "/openapi.json"         Public Cluster     openapi::fetch_spec;
+    GET    "/openapi.json"         Public Cluster     openapi::serve_document;
     GET    "/docs"                 Public Cluster     openapi::serve_docs;
     GET    "/docs/"                Public Cluster     openapi::serve_docs, undocumented();
     GET    "/docs/{file}"          Public Cluster     openapi::serve_docs, undocumented();

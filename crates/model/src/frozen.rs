@@ -3,7 +3,7 @@
 #[path = "../../../tests/frozen/golden.rs"]
 mod golden;
 
-use golden::Golden;
+use golden::GoldenFile;
 
 use crate::{
     ClientContext, ClusterId, Context, ContextTokenKey, DigestKey, Dot, Entry, Expiry, ExportEntry,
@@ -52,30 +52,30 @@ fn sample_entries() -> Vec<(&'static str, Entry)> {
 
 #[test]
 fn record_encoding_is_unchanged() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/records.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/records.txt"));
     for (name, entry) in sample_entries() {
-        golden.holds(name, &entry, &stored::encode(&entry), stored::decode);
+        golden.check_round_trip(name, &entry, &stored::encode(&entry), stored::decode);
     }
     golden.finish();
 }
 
 #[test]
 fn entry_hashes_are_unchanged() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/hashes.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/hashes.txt"));
     let key = Key::new("a key".as_bytes()).unwrap();
     for (name, entry) in sample_entries() {
         let hashed =
             [canonical::encode_entry(&key, &entry), entry.digest(&key, &DIGEST_KEY).to_be_bytes().to_vec()]
                 .concat();
-        golden.writes(name, &hashed);
+        golden.check_encoding(name, &hashed);
     }
-    golden.writes("the token of a key", &key.token().0.to_be_bytes());
+    golden.check_encoding("the token of a key", &key.token().0.to_be_bytes());
     golden.finish();
 }
 
 #[test]
 fn context_token_encoding_is_unchanged() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/context-tokens.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/context-tokens.txt"));
     let (mac_key, key) = (ContextTokenKey::derive(&DIGEST_KEY), Key::new("a key".as_bytes()).unwrap());
     for (name, entry) in sample_entries() {
         let client_context = ClientContext::from_entry(&entry, 0x0123_4567_89ab_cdef);
@@ -83,14 +83,14 @@ fn context_token_encoding_is_unchanged() {
         let verify = |bytes: &[u8]| {
             context_token::verify(&mac_key, &CLUSTER, &key, std::str::from_utf8(bytes).unwrap())
         };
-        golden.holds(name, &client_context, encoded.as_bytes(), verify);
+        golden.check_round_trip(name, &client_context, encoded.as_bytes(), verify);
     }
     golden.finish();
 }
 
 #[test]
 fn export_format_is_unchanged() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/exports.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/exports.txt"));
     for (name, prefix, range_count) in
         [("of a prefix", "a", 0), ("of everything", "", crate::EXPORT_RANGE_COUNT)]
     {
@@ -109,7 +109,7 @@ fn export_format_is_unchanged() {
         }
         writer.finish(&[9; 16], &range_hashes, &mut bytes);
         items.push(ExportItem::Trailer(ExportTrailer { entry_count: 3, hash: [9; 16], range_hashes }));
-        golden.holds(name, &items, &bytes, |bytes| {
+        golden.check_round_trip(name, &items, &bytes, |bytes| {
             let mut reader = ExportReader::default();
             reader.feed(bytes);
             std::iter::from_fn(|| reader.read().transpose()).collect::<Result<Vec<_>, _>>()

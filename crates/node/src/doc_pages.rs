@@ -160,7 +160,7 @@ const CONFIGURATION_HEADER: &str = "\
 The settings of `mangrove serve`. Each is a flag, an environment variable and a key of a TOML file. A flag wins over the variable, the
 variable over the file, and the file over the default.
 
-<!-- not run: tests/tools.rs does each of these, with ports of its own -->
+<!-- not run: tests/cli_tools.rs does each of these, with ports of its own -->
 ```console
 $ mangrove init                                         # write mangrove.toml: every setting, explained, at its default
 $ mangrove serve --config mangrove.toml                 # or MANGROVE_CONFIG=mangrove.toml

@@ -8,7 +8,7 @@ use std::fs;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-use golden::Golden;
+use golden::GoldenFile;
 use model::{ClusterId, Context, DigestKey, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 
 use crate::chunks::{self, LargeValueId};
@@ -47,7 +47,7 @@ fn entries() -> Vec<(Key, Entry)> {
 
 #[test]
 fn small_file_formats_are_stable() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/disk.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/disk.txt"));
     let temp_dir = tempfile::tempdir().unwrap();
     let path = temp_dir.path().join("file");
     let read = |name: &str| fs::read(temp_dir.path().join(name)).unwrap();
@@ -55,25 +55,25 @@ fn small_file_formats_are_stable() {
 
     small_file::save(&path, 1, b"contents").unwrap();
     let contents = Contents { version: 1, bytes: b"contents".to_vec() };
-    golden.holds("a small file", &Some(contents), &read("file"), |bytes| {
+    golden.check_round_trip("a small file", &Some(contents), &read("file"), |bytes| {
         write(bytes);
         small_file::load(&path)
     });
 
     FlushMarker::open(&temp_dir.path().join("mark")).unwrap().0.set(300).unwrap();
-    golden.holds("the mark", &300, &read("mark"), |bytes| {
+    golden.check_round_trip("the mark", &300, &read("mark"), |bytes| {
         write(bytes);
         FlushMarker::open(&path).map(|(_, flush_count)| flush_count)
     });
 
     recovery::record_loss(&temp_dir.path().join("engine"), "a reason").unwrap();
-    golden.writes("what an engine has lost", &read("engine.lost"));
+    golden.check_encoding("what an engine has lost", &read("engine.lost"));
 
     let rows = &entries()[..2];
     QuarantineWriter::open(&temp_dir.path().join("quarantine"), CLUSTER).unwrap().append(7, rows).unwrap();
     let rows: Vec<_> =
         rows.iter().cloned().map(|(key, entry)| QuarantinedEntry { at_ms: 7, key, entry }).collect();
-    golden.holds("a quarantine file", &rows, &read("quarantine"), |bytes| {
+    golden.check_round_trip("a quarantine file", &rows, &read("quarantine"), |bytes| {
         write(bytes);
         QuarantineReader::open(&path)?.collect::<Result<Vec<_>, _>>()
     });
@@ -82,15 +82,15 @@ fn small_file_formats_are_stable() {
     let record =
         DamagedRecord { engine_key: [1, 2].into(), key: Some(key("a")), reason, bytes: "bytes".into() };
     save_damaged_records(&temp_dir.path().join("damaged"), "today", &[record]).unwrap();
-    golden.writes("a file of damaged records", &read("damaged"));
+    golden.check_encoding("a file of damaged records", &read("damaged"));
 
     let (value, id) = (vec![3; chunks::INLINE_BYTES_MAX + 1], LargeValueId::new(300).unwrap());
     let mut small = Vec::new();
     chunks::encode_inline(b"small", &mut small);
-    golden.writes("a small value", &small);
-    golden.writes("the head of a large value", &chunks::encode_header(id, &value));
-    golden.writes("whose the parts are", &chunks::encode_owner(Space::KeyIndex, b"a"));
-    golden.writes("the key of a part", &chunks::chunk_key(300, 2));
+    golden.check_encoding("a small value", &small);
+    golden.check_encoding("the head of a large value", &chunks::encode_header(id, &value));
+    golden.check_encoding("whose the parts are", &chunks::encode_owner(Space::KeyIndex, b"a"));
+    golden.check_encoding("the key of a part", &chunks::chunk_key(300, 2));
     golden.finish();
 }
 
@@ -98,7 +98,7 @@ fn small_file_formats_are_stable() {
 /// and believes what the one before it has noted.
 #[test]
 fn store_row_formats_are_stable() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/store.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/store.txt"));
     let open = |engine, gc_bounds| Store::open(engine, DIGEST_KEY, gc_bounds, &mut |_| {}).unwrap();
     let gc_bounds = GcBounds { watermark: Hlc::new(10, 0), horizon: Hlc::ZERO };
     let engine = Arc::new(MemoryEngine::new());
@@ -117,12 +117,15 @@ fn store_row_formats_are_stable() {
         for (index, (key, value)) in
             rows(&*engine, space).into_iter().filter(|row| row.0 != IDENTITY_KEY).enumerate()
         {
-            let key = golden.writes(&format!("{name}, row {index}: key"), &key);
-            let value = golden.writes(&format!("{name}, row {index}: value"), &value);
+            let key = golden.check_encoding(&format!("{name}, row {index}: key"), &key);
+            let value = golden.check_encoding(&format!("{name}, row {index}: value"), &value);
             batch.put(space, key.unwrap_or_default(), value.unwrap_or_default());
         }
     }
-    golden.writes("the note of the identity", &engine.get(Space::Metadata, IDENTITY_KEY).unwrap().unwrap());
+    golden.check_encoding(
+        "the note of the identity",
+        &engine.get(Space::Metadata, IDENTITY_KEY).unwrap().unwrap(),
+    );
     golden.finish();
     golden_engine.apply(&batch).unwrap();
     let reopened = open(golden_engine.clone(), gc_bounds);
@@ -136,15 +139,15 @@ fn store_row_formats_are_stable() {
 
 #[test]
 fn checksum_format_is_stable() {
-    let mut golden = Golden::of(include_str!("../../../tests/frozen/checksum.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/checksum.txt"));
     let engine = Arc::new(MemoryEngine::with_gaps());
     let store = Store::open(engine.clone(), DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
     store.merge(&entries()).unwrap();
     let mut metadata = rows(&*engine, Space::Metadata);
     metadata.retain(|row| row.0 != IDENTITY_KEY);
     let [(key, value)] = &metadata[..] else { panic!("not one note") };
-    golden.writes("key", key);
-    golden.writes("value", value);
+    golden.check_encoding("key", key);
+    golden.check_encoding("value", value);
     golden.finish();
     store.record_clean_stop().unwrap();
     assert_eq!(engine.get(Space::Metadata, key).unwrap(), None, "an older program would let it go stale");

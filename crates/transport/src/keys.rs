@@ -328,32 +328,37 @@ mod frozen {
     //! The cluster secret and all that follows from it, held to what was promised: see `tests/frozen`.
 
     use super::*;
-    use crate::golden::Golden;
+    use crate::golden::GoldenFile;
 
     const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
 
     #[test]
     fn values_derived_from_secret_are_frozen() {
-        let mut golden = Golden::of(include_str!("../../../tests/frozen/proofs.txt"));
+        let mut golden = GoldenFile::parse(include_str!("../../../tests/frozen/proofs.txt"));
         let secrets = Secrets::parse(SECRET).unwrap();
         let secret = secrets.primary();
-        golden.writes("a secret", secret.encode().as_bytes());
-        golden.writes("its id", &secret.id().0);
+        golden.check_encoding("a secret", secret.encode().as_bytes());
+        golden.check_encoding("its id", &secret.id().0);
         let keys = ClusterKeys::from_secrets(&secrets, NodeId(1)).unwrap();
-        golden.writes("the key of heartbeats", &keys.heartbeat_keys[0].key);
+        golden.check_encoding("the key of heartbeats", &keys.heartbeat_keys[0].key);
         let (authority, name) = (derive_authority(secret).unwrap(), b"mangrove secret e78e70aa");
         let key = authority.key().public_key_raw();
-        golden.writes("the key of the authority that signs certificates of members", key);
+        golden.check_encoding("the key of the authority that signs certificates of members", key);
         assert!(
             authority.der().windows(name.len()).any(|window| window == name),
             "the authority has another name"
         );
-        golden.writes("the name in the certificate of a member", node_dns_name(NodeId(1)).as_bytes());
-        golden.writes("the name in the certificate of any member", ANY_MEMBER_NAME.as_bytes());
+        golden.check_encoding("the name in the certificate of a member", node_dns_name(NodeId(1)).as_bytes());
+        golden.check_encoding("the name in the certificate of any member", ANY_MEMBER_NAME.as_bytes());
         let access_token = AccessToken::operator(secret);
         let parse = |text: &[u8]| AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("no token");
-        golden.holds("the operator's access token", &access_token, access_token.encode().as_bytes(), parse);
-        golden.writes("what is kept of an access token", access_token.hash().as_bytes());
+        golden.check_round_trip(
+            "the operator's access token",
+            &access_token,
+            access_token.encode().as_bytes(),
+            parse,
+        );
+        golden.check_encoding("what is kept of an access token", access_token.hash().as_bytes());
         golden.finish();
     }
 }

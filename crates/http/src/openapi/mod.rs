@@ -16,7 +16,7 @@ use crate::target::NoQuery;
 const DOCUMENT: &str = include_str!("openapi.json");
 
 /// Answers with the document.
-pub(crate) async fn fetch_spec(_: NoQuery) -> Result<Response, Problem> {
+pub(crate) async fn serve_document(_: NoQuery) -> Result<Response, Problem> {
     let mut response = Response::new(Body::from(DOCUMENT));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Ok(response)

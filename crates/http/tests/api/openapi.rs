@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::TestApi;
 
-async fn fetch_spec(api: &TestApi) -> Value {
+async fn serve_document(api: &TestApi) -> Value {
     let response = api.get("/openapi.json").await;
     assert_eq!((response.status.as_u16(), response.header("content-type")), (200, Some("application/json")));
     serde_json::from_slice(&response.body).unwrap()
@@ -21,7 +21,7 @@ fn parse_known_parameters(detail: &str) -> BTreeSet<String> {
 #[tokio::test]
 async fn operations_accept_exactly_the_documented_parameters() {
     let api = TestApi::new();
-    let spec = fetch_spec(&api).await;
+    let spec = serve_document(&api).await;
     let mut checked_count = 0;
     for (path, item) in spec["paths"].as_object().unwrap() {
         for (method, operation) in item.as_object().unwrap() {
@@ -57,7 +57,7 @@ async fn operations_accept_exactly_the_documented_parameters() {
 async fn lists_most_general_media_type_and_row_schema_first() {
     let api = TestApi::new();
     let text: String = api.get("/openapi.json").await.text().split_whitespace().collect();
-    let spec = fetch_spec(&api).await;
+    let spec = serve_document(&api).await;
     let get_operation = &text[text.find("\"operationId\":\"get\"").unwrap()..];
     let position_of =
         |media_type: &str| get_operation.find(&format!("\"{media_type}\":{{\"schema\"")).unwrap();
@@ -76,7 +76,7 @@ async fn lists_most_general_media_type_and_row_schema_first() {
 /// Programs that are made from it read what is described, and send what they were given.
 #[tokio::test]
 async fn documents_head_without_body_and_keys_as_percent_encoded() {
-    let spec = fetch_spec(&TestApi::new()).await;
+    let spec = serve_document(&TestApi::new()).await;
     let responses = spec["paths"]["/v1/kv/{key}"]["head"]["responses"].as_object().unwrap();
     assert!(
         responses.len() > 5 && responses.values().all(|response| response["content"].is_null()),

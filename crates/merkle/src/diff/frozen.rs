@@ -3,7 +3,7 @@
 #[path = "../../../../tests/frozen/golden.rs"]
 mod golden;
 
-use golden::{Golden, each};
+use golden::{GoldenFile, each};
 
 use super::message::{Depth, MessageBody};
 use crate::diff::message::Blob;
@@ -12,7 +12,7 @@ use crate::{DiffMessage, DiffSearch, DigestWidth, MethodPreference, SnapshotRead
 
 #[test]
 fn diff_message_encoding_is_unchanged() {
-    let mut golden = Golden::of(include_str!("../../../../tests/frozen/search.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/search.txt"));
     let blob = |bytes: &[u8]| Blob(bytes.to_vec());
     let bodies = each!(MessageBody {
         Digests "digests" = MessageBody::Digests { depth: Depth::new(12, true), mismatches: blob(&[5]), digests: blob(&[1; 9]) },
@@ -27,7 +27,7 @@ fn diff_message_encoding_is_unchanged() {
     });
     for (name, body) in bodies {
         let message = DiffMessage(body);
-        golden.holds(name, &message, &encode(&message), |bytes| decode(bytes).ok_or("no message"));
+        golden.check_round_trip(name, &message, &encode(&message), |bytes| decode(bytes).ok_or("no message"));
     }
     for (name, width, preference) in [
         ("by the tree", DigestWidth::Truncated, MethodPreference::Tree),
@@ -35,7 +35,7 @@ fn diff_message_encoding_is_unchanged() {
         ("by the sketch", DigestWidth::Truncated, MethodPreference::Sketch),
     ] {
         for (index, message) in record_search(width, preference).iter().enumerate() {
-            golden.writes(&format!("a search {name}, message {index}"), message);
+            golden.check_encoding(&format!("a search {name}, message {index}"), message);
         }
     }
     golden.finish();

@@ -18,7 +18,7 @@ fn frozen_commands_and_flags_still_exist() {
     // No flag stands for it.
     current.insert(format!("access token by {}", endpoint::ACCESS_TOKEN_VARIABLE));
     collect_lines(&command, "mangrove", &mut current);
-    let broken = lines::broken("commands.txt", &current);
+    let broken = lines::check_frozen("commands.txt", &current);
     assert!(broken.is_empty(), "{broken}");
 }
 

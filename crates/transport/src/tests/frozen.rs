@@ -8,11 +8,11 @@ use super::super::cipher::DatagramCipher;
 use super::super::handshake::{FirstFrame, HandshakeFormatError, HandshakeRequest, Welcome, encode_join};
 use super::super::keys::HeartbeatKey;
 use super::*;
-use crate::golden::{Golden, each};
+use crate::golden::{GoldenFile, each};
 use crate::secret::SecretId;
 
-fn golden() -> Golden {
-    Golden::of(include_str!("../../../../tests/frozen/hello.txt"))
+fn golden() -> GoldenFile {
+    GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"))
 }
 
 /// What an old member is asked for.
@@ -40,10 +40,10 @@ fn handshake_encoding_is_frozen() {
         Rpc "hello, for questions" = ConnectionPurpose::Rpc,
     }) {
         let bytes = hello.encode(purpose, (1, 1)).unwrap();
-        golden.holds(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
+        golden.check_round_trip(name, &DecodedRequest::Hello(purpose, hello.clone()), &bytes, decode_request);
     }
     let join = DecodedRequest::Join("request".into());
-    golden.holds("a request to join", &join, &encode_join(1, 1, b"request"), decode_request);
+    golden.check_round_trip("a request to join", &join, &encode_join(1, 1, b"request"), decode_request);
 
     let refused = |code| HandshakeResponse::Refused(Refusal::new(code, "why"));
     let responses = each!(HandshakeResponse {
@@ -68,7 +68,7 @@ fn handshake_encoding_is_frozen() {
         let decode = |bytes: &[u8]| {
             HandshakeResponse::decode(Bytes::copy_from_slice(bytes)).map(|decoded| format!("{decoded:?}"))
         };
-        golden.holds(name, &format!("{response:?}"), &response.encode(1, 1).unwrap(), decode);
+        golden.check_round_trip(name, &format!("{response:?}"), &response.encode(1, 1).unwrap(), decode);
     }
     golden.finish();
 }
@@ -76,7 +76,7 @@ fn handshake_encoding_is_frozen() {
 /// All that a member of the last version writes on a connection to this one, and the other way round.
 #[tokio::test]
 async fn interoperates_with_previous_version() {
-    let mut golden = Golden::of(include_str!("../../../../tests/frozen/connection.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
     // It offers a version more, which only another of today takes; what it writes is the same but for that.
     let limits = Limits { wire_version_max: 1, ..Limits::default() };
     assert_eq!(Limits::default().negotiate_wire_version(1, 1), Some(1));
@@ -87,19 +87,19 @@ async fn interoperates_with_previous_version() {
     let mut from_current = RawPeer(listener.accept().await.unwrap().0);
     let mut hello_bytes = vec![0; from_current.0.read_u32().await.unwrap() as usize];
     from_current.0.read_exact(&mut hello_bytes).await.unwrap();
-    golden.writes("its hello", &hello_bytes);
+    golden.check_encoding("its hello", &hello_bytes);
     let welcome = Welcome { from: NodeId(1), incarnation: WriterId(100) };
     from_current
         .send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap())
         .await;
     let mut frames = vec![0; 9];
     from_current.0.read_exact(&mut frames).await.unwrap();
-    golden.writes("its first frame", &frames);
+    golden.check_encoding("its first frame", &frames);
 
     let mut old_node = RawPeer::connect(&current_node).await;
     // A sign of life, and a frame.
     let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
-    let old_bytes = golden.writes("what the other says", &old_bytes).unwrap_or(old_bytes);
+    let old_bytes = golden.check_encoding("what the other says", &old_bytes).unwrap_or(old_bytes);
     old_node.send_bytes(&old_bytes).await;
     assert!(matches!(
         old_node.read_response().await,
@@ -117,7 +117,7 @@ fn framed_hello(hello: &Hello) -> Vec<u8> {
 /// Two that know nothing of each other need three packets until a heartbeat counts.
 #[test]
 fn sealed_heartbeat_encoding_is_frozen() {
-    let mut golden = Golden::of(include_str!("../../../../tests/frozen/sealed.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/sealed.txt"));
     let now = Instant::now();
     let member = |n: u8| {
         let keys = vec![HeartbeatKey { id: SecretId([9; 4]), key: [9; 32] }];
@@ -130,11 +130,11 @@ fn sealed_heartbeat_encoding_is_frozen() {
     let payload = Bytes::from_static(b"a heartbeat");
     let clock_request = first.seal(NodeId(2), &[second_address], &payload, now).remove(0).1;
     let clock_request =
-        golden.writes("a question for the other's clock", &clock_request).unwrap_or(clock_request);
+        golden.check_encoding("a question for the other's clock", &clock_request).unwrap_or(clock_request);
     let response = second.open(&clock_request, first_address, now).unwrap().replies.remove(0).1;
-    let response = golden.writes("the answer", &response).unwrap_or(response);
+    let response = golden.check_encoding("the answer", &response).unwrap_or(response);
     let heartbeat = first.open(&response, second_address, now).unwrap().replies.remove(0).1;
-    golden.holds("a heartbeat", &Some(payload), &heartbeat, |bytes| {
+    golden.check_round_trip("a heartbeat", &Some(payload), &heartbeat, |bytes| {
         second.open(bytes, first_address, now).map(|opened| opened.payload)
     });
     golden.finish();

@@ -1,7 +1,7 @@
 //! Heartbeats, held to the bytes that were promised: see `tests/frozen`.
 
 use super::*;
-use crate::frozen::golden::{Golden, each};
+use crate::frozen::golden::{GoldenFile, each};
 
 type Heartbeat = Message<Identity>;
 
@@ -13,10 +13,12 @@ fn identity(n: u64) -> Identity {
 
 #[test]
 fn heartbeat_encoding_is_stable() {
-    let mut golden = Golden::of(include_str!("../../../../../tests/frozen/heartbeats.txt"));
+    let mut golden = GoldenFile::parse(include_str!("../../../../../tests/frozen/heartbeats.txt"));
     let (beacon, other) = ((NodeId(1 << 56), 9), identity(3));
     let bytes = crate::liveness::encode_beacon(CLUSTER, beacon.0, beacon.1);
-    golden.holds("a beat", &Some(beacon), &bytes, |bytes| decode_packet(bytes, CLUSTER).map(decode_beacon));
+    golden.check_round_trip("a beat", &Some(beacon), &bytes, |bytes| {
+        decode_packet(bytes, CLUSTER).map(decode_beacon)
+    });
     let messages = each!(Heartbeat {
         Ping "ping" = Heartbeat::Ping(200),
         Ack "ack" = Heartbeat::Ack(200),
@@ -45,7 +47,7 @@ fn heartbeat_encoding_is_stable() {
     };
     for (name, message) in messages.into_iter().filter(|(_, message)| *message != Heartbeat::Broadcast) {
         let header = Header { src: identity(1), src_incarnation: 5, dst: identity(2), message };
-        golden.holds(name, &header, &encode(&header), |bytes| {
+        golden.check_round_trip(name, &header, &encode(&header), |bytes| {
             let mut receiver =
                 Liveness::new(header.dst.node, CLUSTER, header.dst.epoch, 1, LivenessConfig::default());
             let start = Now { mono: Duration::ZERO, wall_ms: 0 };

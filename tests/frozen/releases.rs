@@ -9,7 +9,7 @@ use std::process::Command;
 
 use jiff::Timestamp;
 
-use crate::support::{Cluster, SOON, run};
+use crate::support::{Cluster, WAIT_TIMEOUT, run};
 
 /// The secret of the cluster of 37c3c73.
 pub const SECRET: &str = "mangrove-secret-dFrfXqiuz_q9_uwMBMie0yUm8qipO18OeN6e2R28I2Y6wya-";
@@ -20,34 +20,35 @@ pub struct Release {
     /// The root that all three members had.
     pub root: &'static str,
     /// The values in the export, with each sibling counted.
-    pub values: u64,
+    pub value_count: u64,
 }
 
 /// All three members use sled.
-pub const OF_37C3C73: Release =
-    Release { commit: "37c3c73", root: "d4ac9b093e503ee29b35b18439fa5c02", values: 207 };
+pub const RELEASE_37C3C73: Release =
+    Release { commit: "37c3c73", root: "d4ac9b093e503ee29b35b18439fa5c02", value_count: 207 };
 /// `n1` uses sled, and the other two use fjall.
-pub const OF_2B7D561: Release =
-    Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", values: 210 };
+pub const RELEASE_2B7D561: Release =
+    Release { commit: "2b7d561", root: "431093e8d5d659c65553d08497aad955", value_count: 210 };
 
 /// Three nodes of today's program on those data directories, proven identical. Beside them, in the same folder, lies all
 /// else that was left.
-pub fn cluster(release: &Release) -> Cluster {
+pub fn start_cluster(release: &Release) -> Cluster {
     let archive =
         Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../tests/frozen/{}.tar.gz", release.commit));
     // Deletes are kept, for the root is one with a delete in it.
     let flags =
         ["--repair-interval", "200ms", "--forget-deletes", "off", "--allow-drills", "--log-format", "json"];
-    let mut cluster = Cluster::planned(3, &flags);
-    let secret = cluster.home().join("secret").display().to_string();
-    run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.home()), SOON).expect(0);
+    let mut cluster = Cluster::new(3, &flags);
+    let secret = cluster.temp_dir().join("secret").display().to_string();
+    run(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(cluster.temp_dir()), WAIT_TIMEOUT)
+        .expect_code(0);
     for node in &mut cluster.nodes {
-        node.found = false;
+        node.is_founder = false;
         node.flags.extend(["--secret-file".to_owned(), secret.clone()]);
     }
-    let began = Timestamp::now();
+    let started_at = Timestamp::now();
     cluster.start_all();
     // Until then they may differ since they were stopped, and are not fit for an upgrade.
-    cluster.wait_proven(began);
+    cluster.wait_in_sync(started_at);
     cluster
 }

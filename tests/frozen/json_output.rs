@@ -9,10 +9,12 @@ use model::{Context, Dot, Entry, Expiry, Hlc, Key, Sibling, WriterId};
 use serde_json::{Deserializer, Value};
 use storage::QuarantineWriter;
 
-use crate::support::{Cluster, Killed, SOON, by, mangrove, operators_token, run, until};
+use crate::support::{
+    ChildGuard, Cluster, WAIT_TIMEOUT, mangrove, operator_token, run, run_cli_with_token, wait_until,
+};
 
 /// What is asked, in this order: in front of the `|` what names it here. `$HOME` is the folder of the test.
-const ASKED: &[&str] = &[
+const CLUSTER_COMMANDS: &[&str] = &[
     "put | new/a value --ttl 1h --json",
     "edit | new/a --json",
     "get | new/a --json",
@@ -38,46 +40,47 @@ const ASKED: &[&str] = &[
 ];
 
 /// What needs no node.
-const ALONE: &[&str] = &["quarantine list | $HOME/quarantine --json", "simulate | --seeds 0..1 --json"];
+const OFFLINE_COMMANDS: &[&str] =
+    &["quarantine list | $HOME/quarantine --json", "simulate | --seeds 0..1 --json"];
 
 /// All names, after what shows them.
-pub fn lines(mut cluster: Cluster) -> BTreeSet<String> {
-    let (home, mut lines) = (cluster.home().to_owned(), BTreeSet::new());
-    fs::write(home.join("batch"), BATCH).unwrap();
-    fs::write(home.join("editor"), "echo more >> \"$1\"").unwrap();
-    put_aside(&home.join("quarantine"), &cluster.nodes[0].view().cluster.unwrap());
+pub fn collect_field_paths(mut cluster: Cluster) -> BTreeSet<String> {
+    let (temp_dir, mut lines) = (cluster.temp_dir().to_owned(), BTreeSet::new());
+    fs::write(temp_dir.join("batch"), BATCH).unwrap();
+    fs::write(temp_dir.join("editor"), "echo more >> \"$1\"").unwrap();
+    write_quarantine_file(&temp_dir.join("quarantine"), &cluster.nodes[0].view().cluster.unwrap());
     let endpoint =
         |cluster: &Cluster| vec!["--endpoint".to_owned(), format!("http://{}", cluster.api(0).address)];
-    for asked in ASKED {
+    for spec in CLUSTER_COMMANDS {
         // What compares members is asked once they hold what was written before.
-        if asked.starts_with("status") {
-            cluster.wait_proven(Timestamp::now());
+        if spec.starts_with("status") {
+            cluster.wait_in_sync(Timestamp::now());
         }
-        ask(asked, &home, &endpoint(&cluster), &mut lines);
+        run_and_collect(spec, &temp_dir, &endpoint(&cluster), &mut lines);
     }
-    ALONE.iter().for_each(|asked| ask(asked, &home, &[], &mut lines));
-    watch(&cluster, &mut lines);
+    OFFLINE_COMMANDS.iter().for_each(|spec| run_and_collect(spec, &temp_dir, &[], &mut lines));
+    collect_from_watch(&cluster, &mut lines);
 
     // Access tokens are for nodes that ask for them.
     cluster.nodes[2].stop();
     cluster.nodes[2].flags.push("--require-token".to_owned());
-    cluster.nodes[2].start_ready();
-    let operator = operators_token(&home.join("secret"));
-    for asked in
+    cluster.nodes[2].start_and_wait();
+    let admin_token = operator_token(&temp_dir.join("secret"));
+    for arguments in
         [&["token", "new", "web", "--read", "a/", "--ttl", "1h", "--json"][..], &["token", "list", "--json"]]
     {
-        let told = by(&operator, cluster.api(2), asked).expect(0);
-        add(&format!("mangrove {}", asked[..2].join(" ")), &told.stdout, &mut lines);
+        let output = run_cli_with_token(&admin_token, cluster.api(2), arguments).expect_code(0);
+        collect_from_json(&format!("mangrove {}", arguments[..2].join(" ")), &output.stdout, &mut lines);
     }
 
     cluster.nodes[2].kill9();
     cluster.nodes[0].wait_view("n3 down", |view| view.member("n3").is_some_and(|n3| n3.liveness == "down"));
     ["evict | n3 --yes --json", "leave | --yes --json"]
         .iter()
-        .for_each(|asked| ask(asked, &home, &endpoint(&cluster), &mut lines));
+        .for_each(|spec| run_and_collect(spec, &temp_dir, &endpoint(&cluster), &mut lines));
     let log = cluster.nodes[0].log();
     let audit: String = log.lines().filter(|line| line.contains("\"audit\"")).collect();
-    add("the audit log", audit.as_bytes(), &mut lines);
+    collect_from_json("the audit log", audit.as_bytes(), &mut lines);
     lines
 }
 
@@ -87,31 +90,33 @@ const BATCH: &str = r#"{"op":"put","key":"new/b","text":"value"}
 {"op":"delete","key":"new/b"}
 "#;
 
-fn ask(asked: &str, home: &Path, more: &[String], lines: &mut BTreeSet<String>) {
-    let (name, rest) = asked.split_once(" | ").unwrap();
-    let words = name.split(' ').chain(rest.split(' '));
-    let words = words.map(|word| word.replace("$HOME", &home.display().to_string()));
-    let editor = format!("sh {}", home.join("editor").display());
-    let ran = run(mangrove().args(words).args(more).env("VISUAL", editor), SOON);
-    assert_eq!(ran.code(), Some(0), "mangrove {asked}: {} {}", ran.text(), ran.stderr);
-    add(&format!("mangrove {name}"), &ran.stdout, lines);
+fn run_and_collect(spec: &str, temp_dir: &Path, extra_args: &[String], lines: &mut BTreeSet<String>) {
+    let (name, rest) = spec.split_once(" | ").unwrap();
+    let arguments = name.split(' ').chain(rest.split(' '));
+    let arguments = arguments.map(|word| word.replace("$HOME", &temp_dir.display().to_string()));
+    let editor = format!("sh {}", temp_dir.join("editor").display());
+    let output = run(mangrove().args(arguments).args(extra_args).env("VISUAL", editor), WAIT_TIMEOUT);
+    assert_eq!(output.code(), Some(0), "mangrove {spec}: {} {}", output.stdout_text(), output.stderr);
+    collect_from_json(&format!("mangrove {name}"), &output.stdout, lines);
 }
 
 /// One document or several.
-fn add(whose: &str, json: &[u8], lines: &mut BTreeSet<String>) {
+fn collect_from_json(source: &str, json: &[u8], lines: &mut BTreeSet<String>) {
     for document in Deserializer::from_slice(json).into_iter() {
-        names(whose, &document.unwrap(), lines);
+        collect_from_value(source, &document.unwrap(), lines);
     }
 }
 
 /// Every name, with those around it.
-fn names(at: &str, value: &Value, lines: &mut BTreeSet<String>) {
+fn collect_from_value(path: &str, value: &Value, lines: &mut BTreeSet<String>) {
     match value {
-        Value::Array(items) => items.iter().for_each(|item| names(&format!("{at}[]"), item, lines)),
+        Value::Array(items) => {
+            items.iter().for_each(|item| collect_from_value(&format!("{path}[]"), item, lines))
+        }
         Value::Object(fields) => {
             for (name, value) in fields {
-                lines.insert(format!("{at}.{name}"));
-                names(&format!("{at}.{name}"), value, lines);
+                lines.insert(format!("{path}.{name}"));
+                collect_from_value(&format!("{path}.{name}"), value, lines);
             }
         }
         _ => {}
@@ -119,8 +124,8 @@ fn names(at: &str, value: &Value, lines: &mut BTreeSet<String>) {
 }
 
 /// Follows a key until something was told of it.
-fn watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
-    let (api, path) = (cluster.api(0), cluster.home().join("watched"));
+fn collect_from_watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
+    let (api, path) = (cluster.api(0), cluster.temp_dir().join("watched"));
     let mut command = mangrove();
     command.args([
         "watch",
@@ -130,17 +135,17 @@ fn watch(cluster: &Cluster, lines: &mut BTreeSet<String>) {
         "--endpoint",
         &format!("http://{}", api.address),
     ]);
-    let _watching = Killed(command.stdout(File::create(&path).unwrap()).spawn().unwrap());
-    let told = until("a change is told", SOON, || {
+    let _watcher = ChildGuard(command.stdout(File::create(&path).unwrap()).spawn().unwrap());
+    let event = wait_until("a change is told", WAIT_TIMEOUT, || {
         api.try_put("watched", "x")?;
-        let told = fs::read_to_string(&path).unwrap();
-        told.split_once('\n').map(|(line, _)| line.to_owned()).ok_or(told)
+        let event = fs::read_to_string(&path).unwrap();
+        event.split_once('\n').map(|(line, _)| line.to_owned()).ok_or(event)
     });
-    add("mangrove watch", told.as_bytes(), lines);
+    collect_from_json("mangrove watch", event.as_bytes(), lines);
 }
 
 /// A value as a member that was behind puts it aside.
-fn put_aside(file: &Path, cluster: &str) {
+fn write_quarantine_file(file: &Path, cluster: &str) {
     let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
     let mut entry = Entry::default();
     entry.write(&Context::default(), dot, Some(Sibling::new(dot, "value".into(), None, Expiry::NEVER)));

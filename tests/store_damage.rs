@@ -7,7 +7,9 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use crate::support::{Cluster, Node, QUICK, SOON, ask, json, noise, until};
+use crate::support::{
+    Cluster, FAST_REPAIR, Node, WAIT_TIMEOUT, parse_json, random_bytes, run_cli, wait_until,
+};
 use jiff::Timestamp;
 use storage::{Batch, DAMAGED_REMOVED_MAX, Engine, EngineOptions, SledEngine, Space};
 
@@ -18,17 +20,17 @@ fn key(number: usize) -> String {
 }
 
 fn value(number: usize) -> Vec<u8> {
-    noise(number as u64, 500 + number * 7)
+    random_bytes(number as u64, 500 + number * 7)
 }
 
 /// Damages n3 while it is stopped. From its return on it must answer every read with what was written, or with
 /// 503; in the end it has everything, proven.
-fn heals(damage: impl Fn(&Path)) {
-    heals_after(damage, |node| node.start());
+fn assert_recovers(damage: impl Fn(&Path)) {
+    assert_recovers_with(damage, |node| node.start());
 }
 
-fn heals_after(damage: impl Fn(&Path), start: impl Fn(&mut Node)) {
-    let mut cluster = Cluster::start(3, QUICK);
+fn assert_recovers_with(damage: impl Fn(&Path), start: impl Fn(&mut Node)) {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     for number in 0..KEYS {
         cluster.api(number % 3).put(&key(number), value(number));
     }
@@ -40,28 +42,28 @@ fn heals_after(damage: impl Fn(&Path), start: impl Fn(&mut Node)) {
     damage(&cluster.nodes[2].data_dir.join("engine"));
     start(&mut cluster.nodes[2]);
     let api = cluster.api(2);
-    let mut answered = 0;
-    until("the node answers with all that was written", SOON, || {
-        while answered < KEYS {
-            let (key, answer) = (key(answered), api.fetch(&format!("/v1/kv/{}", key(answered)))?);
-            match answer.status {
-                200 => assert!(answer.body == value(answered), "{key} has another value"),
-                503 => return Err(answer.text()),
-                status => panic!("{key}: {status} {}", answer.text()),
+    let mut verified = 0;
+    wait_until("the node answers with all that was written", WAIT_TIMEOUT, || {
+        while verified < KEYS {
+            let (key, response) = (key(verified), api.fetch(&format!("/v1/kv/{}", key(verified)))?);
+            match response.status {
+                200 => assert!(response.body == value(verified), "{key} has another value"),
+                503 => return Err(response.text()),
+                status => panic!("{key}: {status} {}", response.text()),
             }
-            answered += 1;
+            verified += 1;
         }
         Ok(())
     });
-    assert_eq!(api.value("deleted"), None);
+    assert_eq!(api.get_value("deleted"), None);
     // Not the same root as before: the tombstone may have been forgotten meanwhile.
-    cluster.wait_proven(Timestamp::now());
+    cluster.wait_in_sync(Timestamp::now());
     let view = cluster.nodes[2].view();
     assert_eq!((view.keys, view.members.len()), (KEYS as u64, 3));
 }
 
 /// Starts the node after it was killed at many points of a start.
-fn killed_while_it_starts(node: &mut Node) {
+fn start_with_repeated_kills(node: &mut Node) {
     for milliseconds in [0, 5, 10, 15, 20, 25, 30, 40, 50, 60, 80, 100, 130] {
         node.start();
         thread::sleep(Duration::from_millis(milliseconds));
@@ -70,48 +72,51 @@ fn killed_while_it_starts(node: &mut Node) {
     node.start();
 }
 
-fn database(engine: &Path) -> PathBuf {
+fn sled_db_path(engine: &Path) -> PathBuf {
     engine.join("db")
 }
 
 #[test]
-fn a_store_that_was_removed_is_filled_again() {
-    heals(|engine| fs::remove_dir_all(engine).unwrap());
+fn removed_store_is_refilled() {
+    assert_recovers(|engine| fs::remove_dir_all(engine).unwrap());
 }
 
 #[test]
-fn a_store_that_was_removed_is_filled_again_although_the_node_is_killed_while_it_starts() {
+fn removed_store_is_refilled_despite_kills_during_startup() {
     // Whatever it had got to, the next start must know that something is missing.
-    heals_after(|engine| fs::remove_dir_all(engine).unwrap(), killed_while_it_starts);
+    assert_recovers_with(|engine| fs::remove_dir_all(engine).unwrap(), start_with_repeated_kills);
 }
 
 #[test]
-fn a_wiped_node_gets_in_once_although_it_is_killed_while_it_joins() {
-    heals_after(|engine| fs::remove_dir_all(engine.parent().unwrap()).unwrap(), killed_while_it_starts);
+fn wiped_node_joins_once_despite_kills_during_join() {
+    assert_recovers_with(
+        |engine| fs::remove_dir_all(engine.parent().unwrap()).unwrap(),
+        start_with_repeated_kills,
+    );
 }
 
 #[test]
-fn a_store_that_was_overwritten_in_part_is_healed() {
-    heals(|engine| {
-        let path = database(engine);
+fn recovers_from_partly_overwritten_store() {
+    assert_recovers(|engine| {
+        let path = sled_db_path(engine);
         let bytes = fs::metadata(&path).unwrap().len();
         let mut file = OpenOptions::new().write(true).open(path).unwrap();
         file.seek(SeekFrom::Start(bytes / 4)).unwrap();
-        file.write_all(&noise(99, usize::try_from(bytes / 2).unwrap())).unwrap();
+        file.write_all(&random_bytes(99, usize::try_from(bytes / 2).unwrap())).unwrap();
     });
 }
 
 #[test]
-fn a_store_that_was_cut_short_is_healed() {
-    heals(|engine| {
-        let file = OpenOptions::new().write(true).open(database(engine)).unwrap();
+fn recovers_from_truncated_store() {
+    assert_recovers(|engine| {
+        let file = OpenOptions::new().write(true).open(sled_db_path(engine)).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
     });
 }
 
 #[test]
-fn records_that_are_gone_without_a_trace_are_fetched_again() {
-    heals(|engine| {
+fn silently_missing_records_are_fetched_again() {
+    assert_recovers(|engine| {
         let engine = SledEngine::open(engine, &EngineOptions::default()).unwrap().engine;
         let mut batch = Batch::new();
         for key in (0..5).map(|number| model::Key::new(key(number)).unwrap()) {
@@ -124,44 +129,44 @@ fn records_that_are_gone_without_a_trace_are_fetched_again() {
 
 /// As a start leaves it that was killed, or met a full disk, while the engine wrote its snapshot.
 #[test]
-fn what_a_start_left_that_was_broken_off_does_no_harm() {
-    let mut cluster = Cluster::start(1, QUICK);
+fn leftovers_of_interrupted_start_are_harmless() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
     let api = cluster.api(0);
     api.put("k", "v");
     cluster.nodes[0].stop();
     let dir = cluster.nodes[0].data_dir.clone();
     fs::write(dir.join("engine/snap.FFFFFFFFFFFFFFFF.generating"), b"").unwrap();
-    cluster.nodes[0].start_ready();
-    assert_eq!(api.value("k"), Some(b"v".to_vec()));
+    cluster.nodes[0].start_and_wait();
+    assert_eq!(api.get_value("k"), Some(b"v".to_vec()));
     assert!(!dir.join("engine.damaged.1").exists());
 }
 
 #[test]
-fn a_node_that_is_told_to_stop_as_it_opens_its_store_ends_well_and_keeps_everything() {
-    let mut cluster = Cluster::start(1, QUICK);
+fn stop_during_store_open_exits_cleanly_and_keeps_data() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
     for number in 0..KEYS {
         cluster.api(0).put(&key(number), value(number));
     }
     cluster.nodes[0].kill9();
     for milliseconds in [0, 5, 20, 50, 100] {
-        let before = cluster.nodes[0].log().len();
+        let log_offset = cluster.nodes[0].log().len();
         cluster.nodes[0].start();
-        until("it starts", SOON, || {
-            let log = cluster.nodes[0].log().split_off(before);
+        wait_until("it starts", WAIT_TIMEOUT, || {
+            let log = cluster.nodes[0].log().split_off(log_offset);
             if log.contains("starting") { Ok(()) } else { Err(log) }
         });
         thread::sleep(Duration::from_millis(milliseconds));
         cluster.nodes[0].terminate();
-        assert_eq!(cluster.nodes[0].wait_end().code(), Some(0));
+        assert_eq!(cluster.nodes[0].wait_exit().code(), Some(0));
     }
-    cluster.nodes[0].start_ready();
+    cluster.nodes[0].start_and_wait();
     for number in 0..KEYS {
-        assert!(cluster.api(0).value(&key(number)) == Some(value(number)), "{}", key(number));
+        assert!(cluster.api(0).get_value(&key(number)) == Some(value(number)), "{}", key(number));
     }
 }
 
 /// Overwrites all that the engine goes by.
-fn ruin(node: &Node) {
+fn corrupt_engine(node: &Node) {
     for file in fs::read_dir(node.data_dir.join("engine")).unwrap().map(|file| file.unwrap().path()) {
         let name = file.file_name().unwrap().to_string_lossy().into_owned();
         if name == "db" || name.starts_with("snap.") {
@@ -173,33 +178,33 @@ fn ruin(node: &Node) {
 }
 
 #[test]
-fn a_node_alone_does_not_begin_empty_where_it_had_data() {
-    let mut cluster = Cluster::start(1, QUICK);
+fn single_node_with_damaged_store_refuses_to_start_empty() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
     cluster.api(0).put("k", "v");
     cluster.nodes[0].stop();
-    ruin(&cluster.nodes[0]);
+    corrupt_engine(&cluster.nodes[0]);
     cluster.nodes[0].start();
-    assert_eq!(cluster.nodes[0].wait_end().code(), Some(2));
+    assert_eq!(cluster.nodes[0].wait_exit().code(), Some(2));
     let log = cluster.nodes[0].log();
     assert!(log.contains("damaged data") && log.contains("put a backup back"), "{log}");
     assert!(cluster.nodes[0].data_dir.join("engine/db").exists());
 }
 
 #[test]
-fn members_that_have_all_lost_their_stores_call_none_of_them_healed() {
+fn no_node_reports_recovery_when_all_stores_are_lost() {
     // The first to go on has met the others; they go on by what it says.
-    let mut cluster = Cluster::start(3, QUICK);
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
     cluster.api(0).put("k", "v");
     cluster.wait_equal_roots();
     cluster.nodes.iter_mut().for_each(|node| node.stop());
-    cluster.nodes.iter().for_each(ruin);
+    cluster.nodes.iter().for_each(corrupt_engine);
     cluster.start_all();
     for node in &cluster.nodes {
-        let said = until("it says what became of it", SOON, || {
+        let full_log = wait_until("it says what became of it", WAIT_TIMEOUT, || {
             let log = node.log();
             if log.contains("going on with what is left") { Ok(log) } else { Err(log) }
         });
-        assert!(said.contains("moved aside") && !said.contains(" healed "), "{said}");
+        assert!(full_log.contains("moved aside") && !full_log.contains(" healed "), "{full_log}");
         assert!(node.data_dir.join("engine.damaged.1/why").exists());
     }
     for api in cluster.apis() {
@@ -209,8 +214,8 @@ fn members_that_have_all_lost_their_stores_call_none_of_them_healed() {
 
 /// The engine reads all that it holds: a copy of it would hold the same.
 #[test]
-fn a_store_full_of_damaged_records_is_moved_aside_once() {
-    let mut cluster = Cluster::start(2, QUICK);
+fn store_with_many_damaged_records_is_moved_aside_once() {
+    let mut cluster = Cluster::start(2, FAST_REPAIR);
     cluster.api(0).put("k", "v");
     cluster.wait_equal_roots();
     cluster.nodes[1].stop();
@@ -223,23 +228,23 @@ fn a_store_full_of_damaged_records_is_moved_aside_once() {
     opened.engine.apply(&batch).unwrap();
     opened.engine.flush().unwrap();
     drop(opened);
-    cluster.nodes[1].start_ready();
-    assert_eq!(cluster.api(1).value("k"), Some(b"v".to_vec()));
+    cluster.nodes[1].start_and_wait();
+    assert_eq!(cluster.api(1).get_value("k"), Some(b"v".to_vec()));
     assert!(dir.join("engine.damaged.1").exists() && !dir.join("engine.damaged.2").exists());
 }
 
 /// After a clean stop a start reads digests only; the scrub does the rest, and says when it has.
 #[test]
-fn a_node_reads_everything_again_after_a_clean_stop() {
-    let fast = [QUICK, &["--scrub-bytes-per-second", "1GB"]].concat();
-    let mut cluster = Cluster::start(1, &fast);
+fn scrub_verifies_whole_store_after_clean_stop() {
+    let flags = [FAST_REPAIR, &["--scrub-bytes-per-second", "1GB"]].concat();
+    let mut cluster = Cluster::start(1, &flags);
     let api = cluster.api(0);
-    let scrub = || {
-        let status = json(&ask(api, &["status", "--json"]).expect(0));
+    let scrub_status = || {
+        let status = parse_json(&run_cli(api, &["status", "--json"]).expect_code(0));
         status["members"][0]["scrub"].clone()
     };
     // The store was empty as it was opened, and that proved all of it.
-    let first = scrub();
+    let first = scrub_status();
     assert!(first["oldest_unverified_age_ms"].as_u64().is_some_and(|age| age < 600_000), "{first:#}");
     assert_eq!((&first["passes"], &first["bytes_per_second"]), (&0.into(), &1_000_000_000.into()));
     for number in 0..KEYS {
@@ -247,10 +252,10 @@ fn a_node_reads_everything_again_after_a_clean_stop() {
     }
     api.delete(&key(0));
     cluster.nodes[0].stop();
-    cluster.nodes[0].start_ready();
-    let after = until("a pass", SOON, || {
-        let seen = scrub();
-        (seen["passes"] == 1).then_some(seen.clone()).ok_or(seen.to_string())
+    cluster.nodes[0].start_and_wait();
+    let after = wait_until("a pass", WAIT_TIMEOUT, || {
+        let current = scrub_status();
+        (current["passes"] == 1).then_some(current.clone()).ok_or(current.to_string())
     });
     assert_eq!((&after["entries"], &after["running"]), (&KEYS.into(), &false.into()));
     assert!(
@@ -260,47 +265,47 @@ fn a_node_reads_everything_again_after_a_clean_stop() {
     assert!(after["oldest_unverified_age_ms"].is_u64());
     // That was noted: the next start does not begin again.
     cluster.nodes[0].stop();
-    cluster.nodes[0].start_ready();
-    let again = scrub();
-    assert_eq!((&again["passes"], &again["running"]), (&0.into(), &false.into()));
-    assert!(again["oldest_unverified_age_ms"].as_u64() >= after["oldest_unverified_age_ms"].as_u64());
+    cluster.nodes[0].start_and_wait();
+    let after_restart = scrub_status();
+    assert_eq!((&after_restart["passes"], &after_restart["running"]), (&0.into(), &false.into()));
+    assert!(after_restart["oldest_unverified_age_ms"].as_u64() >= after["oldest_unverified_age_ms"].as_u64());
 }
 
 #[test]
-fn a_node_whose_disk_is_full_stops_writing_says_why_and_keeps_what_it_acknowledged() {
-    let mut cluster = Cluster::planned(1, QUICK);
+fn full_disk_stops_writes_with_reason_and_keeps_acknowledged_data() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
     let node = &mut cluster.nodes[0];
     // A limit on the size of files, in units of 512 bytes, stands in for a full disk; without the trap the
     // system would end the process at the limit.
-    let mut limited = Command::new("sh");
-    limited.args(["-c", "trap '' XFSZ; ulimit -f 8192; exec \"$0\" \"$@\""]);
+    let mut limited_command = Command::new("sh");
+    limited_command.args(["-c", "trap '' XFSZ; ulimit -f 8192; exec \"$0\" \"$@\""]);
     let serve = node.command();
-    limited.arg(serve.get_program()).args(serve.get_args());
-    node.start_by(limited);
+    limited_command.arg(serve.get_program()).args(serve.get_args());
+    node.start_with(limited_command);
     node.wait_ready();
     let api = cluster.api(0);
     let mut acknowledged = 0;
-    let refused = loop {
-        let answer = api.try_put(&key(acknowledged), noise(acknowledged as u64, 100_000)).unwrap();
-        if !answer.is_success() {
-            break answer;
+    let rejection = loop {
+        let response = api.try_put(&key(acknowledged), random_bytes(acknowledged as u64, 100_000)).unwrap();
+        if !response.is_success() {
+            break response;
         }
         acknowledged += 1;
         assert!(acknowledged < 1_000, "the limit does not act");
     };
-    assert_eq!((refused.status, refused.problem().as_deref()), (503, Some("writes-stopped")));
-    assert!(refused.text().contains("File too large"), "{}", refused.text());
+    assert_eq!((rejection.status, rejection.problem_type().as_deref()), (503, Some("writes-stopped")));
+    assert!(rejection.text().contains("File too large"), "{}", rejection.text());
     let ready = api.fetch("/readyz").unwrap();
     assert!(ready.status == 503 && ready.text().contains("File too large"), "{}", ready.text());
     for attempt in [api.try_put("small", "x"), api.try_delete(&key(0))] {
-        assert_eq!(attempt.unwrap().problem().as_deref(), Some("writes-stopped"));
+        assert_eq!(attempt.unwrap().problem_type().as_deref(), Some("writes-stopped"));
     }
     cluster.nodes[0].terminate();
-    cluster.nodes[0].wait_end();
-    cluster.nodes[0].start_ready();
+    cluster.nodes[0].wait_exit();
+    cluster.nodes[0].start_and_wait();
     for number in 0..acknowledged {
-        assert!(api.value(&key(number)) == Some(noise(number as u64, 100_000)), "{}", key(number));
+        assert!(api.get_value(&key(number)) == Some(random_bytes(number as u64, 100_000)), "{}", key(number));
     }
-    assert_eq!(api.value("small"), None);
+    assert_eq!(api.get_value("small"), None);
     api.put("small", "x");
 }

@@ -1,0 +1,177 @@
+//! What people type, taken as they mean it.
+
+use std::fs;
+
+use crate::support::{
+    ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, mangrove, parse_json, run, run_cli, wait_until,
+};
+use serde_json::json;
+
+const PEM: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIA==\n-----END PRIVATE KEY-----\n";
+
+#[test]
+fn option_like_value_is_stored_or_rejected_without_echo() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let api = cluster.api(0);
+    for value in ["-5", "- item", PEM] {
+        run_cli(api, &["put", "k", value]).expect_code(0);
+        assert_eq!(api.get_text("k").as_deref(), Some(value));
+    }
+    run_cli(api, &["put", "-5", "v"]).expect_code(0);
+    for command in [&["get"][..], &["list"], &["delete"]] {
+        run_cli(api, &[command, &["-5"]].concat()).expect_code(0);
+    }
+    let endpoint = format!("http://{}", api.address);
+    run(mangrove().args(["put", "--endpoint", &endpoint, "--", "k", "--json"]), WAIT_TIMEOUT).expect_code(0);
+    assert_eq!(api.get_text("k").as_deref(), Some("--json"));
+    // A slip of the hand is not stored, and words too many are not shown.
+    for cli_args in [&["--pass-word"][..], &["my", "pass-word"]] {
+        let rejection = run_cli(api, &[&["put", "k"][..], cli_args].concat()).expect_code(2).stderr;
+        assert!(!rejection.contains("pass-word") && rejection.contains("--"), "{rejection}");
+    }
+    assert_eq!(api.get_text("k").as_deref(), Some("--json"));
+    assert!(run_cli(api, &["list", "--lng"]).expect_code(2).stderr.contains("--long"));
+}
+
+#[test]
+fn get_writes_to_exact_output_path() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, temp_dir) = (cluster.api(0), cluster.temp_dir());
+    api.put("k", "v");
+    let endpoint = format!("http://{}", api.address);
+    for (cli_args, name) in [
+        (&["-ovalue.txt", "k"][..], "value.txt"),
+        (&["-o=value", "k"][..], "value"),
+        (&["k", "-o", "Foo$Bar.class"][..], "Foo$Bar.class"),
+    ] {
+        let mut get = mangrove();
+        run(get.args(["get", "--endpoint", &endpoint]).args(cli_args).current_dir(temp_dir), WAIT_TIMEOUT)
+            .expect_code(0);
+        assert_eq!(fs::read_to_string(temp_dir.join(name)).unwrap(), "v", "{name}");
+    }
+}
+
+#[test]
+fn put_infers_content_type_from_file_name() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("app.json"));
+    fs::write(&file, "{}").unwrap();
+    let put_args = ["put", "k", "--file", file.to_str().unwrap()];
+    run_cli(api, &put_args).expect_code(0);
+    assert_eq!(api.get("k").header("content-type"), Some("application/json"));
+    run_cli(api, &[&put_args[..], &["--content-type", "text/x"]].concat()).expect_code(0);
+    assert_eq!(api.get("k").header("content-type"), Some("text/x"));
+}
+
+/// `docker run --env-file` hands quotes over as they stand there.
+#[test]
+fn data_dir_is_unquoted_and_logged_as_absolute_path() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    let temp_dir = cluster.temp_dir().canonicalize().unwrap();
+    let node = &mut cluster.nodes[0];
+    let serve_command = |data_dir: &str| {
+        let mut command = mangrove();
+        command.args(["serve", "--http", &node.http.to_string(), "--gossip", &node.gossip.to_string()]);
+        command.env("MANGROVE_DATA_DIR", data_dir).current_dir(&temp_dir);
+        command
+    };
+    let (quoted, relative) =
+        (serve_command(&format!("\"{}/volume\"", temp_dir.display())), serve_command("volume"));
+    for command in [quoted, relative] {
+        node.start_with(command);
+        node.wait_ready();
+        node.stop();
+    }
+    assert!(temp_dir.join("volume/member").exists());
+    assert_eq!(
+        node.log().matches(&format!("data={}/volume ", temp_dir.display())).count(),
+        2,
+        "{}",
+        node.log()
+    );
+    let rejection =
+        run(&mut print_config_command(&temp_dir, "$HOME/volume"), WAIT_TIMEOUT).expect_code(2).stderr;
+    assert!(rejection.contains("MANGROVE_DATA_DIR") && rejection.contains("'$NAME'"), "{rejection}");
+}
+
+/// A shell reads `~/` at the beginning of a word alone, and where a service starts a command there is none.
+#[test]
+fn expands_tilde_in_all_path_arguments() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, home_dir) = (cluster.api(0), tempfile::tempdir().unwrap());
+    let work_dir = home_dir.path().join("here");
+    fs::create_dir(&work_dir).unwrap();
+    fs::write(home_dir.path().join("v"), "value").unwrap();
+    let address = api.address.to_string();
+    for (cli_args, expected_file) in [
+        (&["put", "k", "--file=~/v", "--endpoint", &address][..], "v"),
+        (&["get", "k", "--output=~/got", "--endpoint", &address], "got"),
+        (&["export", "~/export", "--endpoint", &address], "export"),
+        (&["export", "--dir", "~/files", "--endpoint", &address], "files/k"),
+        (&["import", "--dir=~/files", "--endpoint", &address], "files/k"),
+        (&["secret", "new", "~/secret"], "secret"),
+        (&["token", "operator", "~/secret"], "secret"),
+        (&["man", "--dir=~/pages"], "pages/mangrove.1"),
+        (&["init", "~/mangrove.toml"], "mangrove.toml"),
+        (&["serve", "--print-config", "--config=~/mangrove.toml", "--data-dir=~/data"], "mangrove.toml"),
+    ] {
+        run(mangrove().args(cli_args).env("HOME", home_dir.path()).current_dir(&work_dir), WAIT_TIMEOUT)
+            .expect_code(0);
+        assert!(home_dir.path().join(expected_file).exists(), "{cli_args:?}");
+    }
+    assert_eq!(fs::read_dir(&work_dir).unwrap().count(), 0, "nothing is called ~");
+}
+
+fn print_config_command(temp_dir: &std::path::Path, data_dir: &str) -> std::process::Command {
+    let mut command = mangrove();
+    command.args(["serve", "--print-config"]).env("MANGROVE_DATA_DIR", data_dir).current_dir(temp_dir);
+    command
+}
+
+#[test]
+fn watches_single_key_and_lists_values_by_prefix() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let api = cluster.api(0);
+    let path = cluster.temp_dir().join("watched");
+    let mut watch = mangrove();
+    watch.args(["watch", "--key", "a", "--endpoint", &format!("http://{}", api.address)]);
+    let output = fs::File::create(&path).unwrap();
+    let _watcher = ChildGuard(watch.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap());
+    let wait_for_output = |expected: &str| {
+        wait_until(expected, WAIT_TIMEOUT, || match fs::read_to_string(&path).unwrap() {
+            printed if printed.contains(expected) => Ok(printed),
+            printed => Err(printed),
+        })
+    };
+    wait_for_output("watching");
+    api.put("a/b", "2");
+    api.put("ab", "3");
+    api.put("a", "1");
+    let printed = wait_for_output("put\ta\t");
+    assert_eq!(printed.matches("put").count(), 1, "{printed}");
+    assert_eq!(
+        run_cli(api, &["list", "a", "--values"]).expect_code(0).stdout_text(),
+        "a\t1\na/b\t2\nab\t3\n"
+    );
+    api.put("a", "two\r\nlines\x1b[2J");
+    assert!(
+        run_cli(api, &["list", "a", "--values"])
+            .expect_code(0)
+            .stdout_text()
+            .starts_with("a\ttwo\\r\\nlines\\x1b[2J\n")
+    );
+    let line = run_cli(api, &["list", "a/", "--values", "--json"]).expect_code(0);
+    assert_eq!(parse_json(&line)["value"], "Mg==");
+}
+
+#[test]
+fn batch_accepts_compact_and_pretty_json_documents() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("batch.json"));
+    let document = json!({"operations": [{"op": "put", "key": "a", "text": "1"}, {"op": "get", "key": "a", "text": true}]});
+    for text in [document.to_string(), serde_json::to_string_pretty(&document).unwrap()] {
+        fs::write(&file, text).unwrap();
+        let results = run_cli(api, &["batch", file.to_str().unwrap()]).expect_code(0).stdout_text();
+        assert!(results.lines().count() == 2 && results.contains("\"text\":\"1\""), "{results}");
+    }
+}

@@ -1,0 +1,129 @@
+//! Folders that become keys, and keys that become a folder.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::support::{
+    Api, Cluster, FAST_REPAIR, PortBlock, assert_fails, mangrove, parse_json, random_bytes, run, run_cli,
+};
+use hyper::Method;
+use walkdir::WalkDir;
+
+/// Every file below a folder by its path there.
+fn read_files(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let entries =
+        WalkDir::new(dir).into_iter().map(Result::unwrap).filter(|entry| entry.file_type().is_file());
+    let name = |path: &Path| path.strip_prefix(dir).unwrap().to_str().unwrap().to_owned();
+    entries.map(|entry| (name(entry.path()), fs::read(entry.path()).unwrap())).collect()
+}
+
+fn etags(api: Api) -> Vec<(String, String)> {
+    let etag_of = |key: &String| api.get(key).header("etag").unwrap().to_owned();
+    api.list_keys("").into_iter().map(|key| (key.clone(), etag_of(&key))).collect()
+}
+
+#[test]
+fn directory_import_is_idempotent_and_reports_skipped_files() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, dir) = (cluster.api(0), cluster.temp_dir().join("etc"));
+    fs::create_dir_all(dir.join("cm/..2026_01_02")).unwrap();
+    fs::write(dir.join("a.txt"), "one").unwrap();
+    // As Kubernetes mounts a ConfigMap.
+    fs::write(dir.join("cm/..2026_01_02/app.toml"), "x=1").unwrap();
+    symlink("..2026_01_02", dir.join("cm/..data")).unwrap();
+    symlink("..data/app.toml", dir.join("cm/app.toml")).unwrap();
+    let import = |extra_args: &[&str]| {
+        run_cli(api, &[&["import", "--dir", dir.to_str().unwrap()], extra_args].concat())
+    };
+    import(&[]).expect_code(0);
+    assert_eq!(api.list_keys(""), ["a.txt", "cm/app.toml"]);
+    assert_eq!(api.get_text("cm/app.toml").as_deref(), Some("x=1"));
+
+    let (before, root) = (etags(api), api.view().unwrap().root);
+    let second_import = import(&[]).expect_code(0).stdout_text();
+    assert!(
+        second_import.contains("imported 2 files") && second_import.contains("2 of them were there already"),
+        "{second_import}"
+    );
+    assert_eq!((etags(api), api.view().unwrap().root), (before.clone(), root), "nobody is told of anything");
+    // A value that will expire is not the file's, and neither is another one.
+    assert!(
+        api.send(Method::PUT, "/v1/kv/a.txt?ttl=1h", &[("content-type", "text/plain; charset=utf-8")], "one")
+            .unwrap()
+            .is_success()
+    );
+    fs::write(dir.join("cm/..2026_01_02/app.toml"), "x=2").unwrap();
+    assert_eq!(parse_json(&import(&["--json"]).expect_code(0))["there"], 0);
+    assert_eq!(
+        (api.get("a.txt").header("mangrove-expires"), api.get_text("cm/app.toml").as_deref()),
+        (None, Some("x=2"))
+    );
+
+    fs::write(dir.join("large"), random_bytes(1, 2 << 20)).unwrap();
+    let partial = import(&[]).expect_code(3);
+    assert!(
+        partial.stdout_text().contains("larger than the node takes")
+            && partial.stderr.contains("1 file was left out"),
+        "{}",
+        partial.stderr
+    );
+}
+
+#[test]
+fn directory_export_round_trips_and_rejects_path_traversal() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, temp_dir) = (cluster.api(0), cluster.temp_dir().to_owned());
+    let (source, destination) = (temp_dir.join("from"), temp_dir.join("new/to"));
+    fs::create_dir_all(source.join("b/c d")).unwrap();
+    for (name, value) in [("a", &b"1"[..]), ("b/empty", b""), ("b/c d/%2F \u{fc}", b"\0\xff\r\n")] {
+        fs::write(source.join(name), value).unwrap();
+    }
+    let transfer = |command: &str, dir: &Path| {
+        let dir = dir.to_str().unwrap();
+        run_cli(api, &[command, "--dir", dir, "--prefix", "in/"])
+    };
+    transfer("import", &source).expect_code(0);
+    api.put("other", "x");
+    transfer("export", &destination).expect_code(0);
+    assert_eq!(read_files(&destination), read_files(&source));
+    assert!(
+        transfer("export", &destination)
+            .expect_code(0)
+            .stdout_text()
+            .contains("3 of them were there already")
+    );
+
+    // A query's value is nobody's path.
+    for key in ["in/../outside", "in//etc/x", "in/a/b", "in/"] {
+        assert!(api.send(Method::PUT, &format!("/v1/kv?key={key}"), &[], "hostile").unwrap().is_success());
+    }
+    fs::write(destination.join("a"), "changed by hand").unwrap();
+    let partial = transfer("export", &destination).expect_code(3);
+    assert!(partial.stderr.contains("4 keys were left out"), "{}", partial.stderr);
+    assert!(
+        partial.stdout_text().contains("in/../outside") && partial.stdout_text().contains("in its way"),
+        "{}",
+        partial.stdout_text()
+    );
+    assert_eq!(read_files(&destination), read_files(&source));
+    assert_eq!(fs::read_dir(temp_dir.join("new")).unwrap().count(), 1);
+}
+
+/// An import waits half a minute for a node that goes away meanwhile, and not for one that was never there.
+#[test]
+fn upload_fails_fast_when_no_node_is_running() {
+    let (temp_dir, mut ports) = (tempfile::tempdir().unwrap(), PortBlock::reserve());
+    let (unused_address, lines) = (ports.next_address().to_string(), temp_dir.path().join("lines"));
+    fs::write(&lines, "{\"op\":\"put\",\"key\":\"a\",\"text\":\"1\"}\n").unwrap();
+    let (dir, lines) = (temp_dir.path().to_str().unwrap(), lines.to_str().unwrap());
+    for upload in
+        [&["import", "--dir", dir][..], &["import", lines], &["batch", lines], &["put", "a", "--file", lines]]
+    {
+        let mut command = mangrove();
+        command.args(upload).args(["--endpoint", &unused_address]);
+        assert_fails(run(&mut command, Duration::from_secs(20)), 1, "is a node running?");
+    }
+}

@@ -1,0 +1,98 @@
+//! Which node a command asks: the one of this machine, wherever its settings put it, and of several one that answers.
+
+use std::fs;
+use std::process::Command;
+
+use crate::support::{Cluster, CommandOutput, FAST_REPAIR, Node, WAIT_TIMEOUT, mangrove, run, wait_until};
+use crate::test_authority::TestAuthority;
+
+/// A command with these variables, and no endpoint.
+fn run_cli_with_env(arguments: &[&str], variables: &[(&str, String)]) -> CommandOutput {
+    run(mangrove().args(arguments).envs(variables.iter().map(|(name, value)| (name, value))), WAIT_TIMEOUT)
+}
+
+#[test]
+fn commands_derive_endpoint_from_local_node_settings() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (http, file) = (cluster.nodes[0].http.to_string(), cluster.temp_dir().join("mangrove.toml"));
+    fs::write(&file, format!("http = \"{http}\"\n")).unwrap();
+    for variable in [("MANGROVE_HTTP", http.clone()), ("MANGROVE_CONFIG", file.display().to_string())] {
+        assert_eq!(
+            run_cli_with_env(&["health"], std::slice::from_ref(&variable)).expect_code(0).stdout_text(),
+            "ready\n"
+        );
+        run_cli_with_env(&["put", "a", "v"], std::slice::from_ref(&variable)).expect_code(0);
+        assert!(
+            run_cli_with_env(&["status"], &[variable])
+                .expect_code(0)
+                .stdout_text()
+                .contains("nothing to compare with")
+        );
+    }
+    // A settings file that only the node may read, or that is gone, says nothing.
+    let missing_file = cluster.temp_dir().join("gone").display().to_string();
+    run_cli_with_env(&["get", "a"], &[("MANGROVE_HTTP", http.clone()), ("MANGROVE_CONFIG", missing_file)])
+        .expect_code(0);
+    // Who names a node means that one.
+    let unreachable = ("MANGROVE_HTTP", "127.0.0.1:9".to_owned());
+    run_cli_with_env(
+        &["health", "--endpoint", &format!("http://{http}")],
+        std::slice::from_ref(&unreachable),
+    )
+    .expect_code(0);
+    run_cli_with_env(&["health"], &[unreachable, ("MANGROVE_ENDPOINTS", http)]).expect_code(0);
+    let stderr =
+        run_cli_with_env(&["health"], &[("MANGROVE_HTTP", "everywhere".to_owned())]).expect_code(2).stderr;
+    assert!(stderr.contains("MANGROVE_HTTP") && stderr.contains("--endpoint"), "{stderr}");
+}
+
+/// As in a container: one environment for the node and for its health check. The certificate names the node as others call it.
+#[test]
+fn health_check_works_when_node_serves_https() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    let temp_dir = cluster.temp_dir().to_owned();
+    let certificate = TestAuthority::new().issue("n1.store.example", 4096);
+    let variables =
+        [("MANGROVE_HTTP_CERT", "cert", certificate.cert), ("MANGROVE_HTTP_KEY", "key", certificate.key)];
+    let mut environment = vec![("MANGROVE_HTTP", cluster.nodes[0].http.to_string())];
+    for (variable, name, bytes) in variables {
+        fs::write(temp_dir.join(name), bytes).unwrap();
+        environment.push((variable, temp_dir.join(name).display().to_string()));
+    }
+    let node = &mut cluster.nodes[0];
+    let mut command = node.command();
+    command.envs(environment.iter().map(|(name, value)| (name, value)));
+    node.start_with(command);
+    wait_until("the node is healthy", WAIT_TIMEOUT, || match run_cli_with_env(&["health"], &environment) {
+        output if output.code() == Some(0) => Ok(()),
+        output => Err(output.stderr),
+    });
+    run_cli_with_env(&["put", "a", "v"], &environment).expect_code(0);
+    // Another one is not taken for it.
+    fs::write(temp_dir.join("cert"), TestAuthority::new().issue("n1.store.example", 4096).cert).unwrap();
+    run_cli_with_env(&["health"], &environment).expect_code(1);
+}
+
+#[test]
+fn fails_over_from_hung_endpoint_without_duplicating_writes() {
+    let cluster = Cluster::start(2, FAST_REPAIR);
+    let [first, second]: [&Node; 2] = [&cluster.nodes[0], &cluster.nodes[1]];
+    let endpoints = format!("http://{},http://{}", first.http, second.http);
+    let run_with_failover = |arguments: &[&str]| {
+        let mut command: Command = mangrove();
+        command.args(arguments).args(["--next-after", "1s"]).env("MANGROVE_ENDPOINTS", &endpoints);
+        run(&mut command, WAIT_TIMEOUT)
+    };
+    run_with_failover(&["put", "k", "old"]).expect_code(0);
+    cluster.wait_everywhere("k", Some("old"));
+    first.pause();
+    run_with_failover(&["put", "k", "new"]).expect_code(0);
+    assert_eq!(run_with_failover(&["get", "k"]).expect_code(0).stdout_text(), "new");
+    run_with_failover(&["status"]).expect_code(0);
+    run_with_failover(&["members"]).expect_code(0);
+    run_with_failover(&["export", cluster.temp_dir().join("export").to_str().unwrap()]).expect_code(0);
+    first.resume();
+    cluster.wait_everywhere("k", Some("new"));
+    cluster.wait_equal_roots();
+    assert_eq!(first.api().siblings("k").values.len(), 1);
+}

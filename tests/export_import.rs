@@ -1,0 +1,353 @@
+//! Exports and imports with real nodes: what comes back, and what must not.
+
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Instant;
+
+use crate::support::{
+    Api, ChildGuard, Cluster, FAST_REPAIR, WAIT_TIMEOUT, assert_fails, copy_dir, mangrove, parse_json, run,
+    run_cli, wait_until,
+};
+use bytes::Bytes;
+use hyper::Method;
+use model::{
+    ClusterId, Context, Dot, Entry, Expiry, ExportHeader, ExportWriter, Hlc, Key, Sibling, WriterId,
+};
+use serde_json::Value;
+
+const EXPORT: &[(&str, &str)] = &[("content-type", "application/vnd.mangrove.export")];
+
+/// Runs a command of which the answer is one JSON document.
+#[track_caller]
+fn run_cli_json(api: Api, code: i32, arguments: &[&str]) -> Value {
+    parse_json(&run_cli(api, &[arguments, &["--json"]].concat()).expect_code(code))
+}
+
+#[track_caller]
+fn export(api: Api, to: &Path) -> Value {
+    run_cli_json(api, 0, &["export", to.to_str().unwrap()])
+}
+
+#[track_caller]
+fn import(api: Api, from: &Path, extra_args: &[&str]) -> Value {
+    run_cli_json(api, 0, &[&["import", from.to_str().unwrap()], extra_args].concat())
+}
+
+/// (written, there already, left out as replaced, left out as deleted)
+fn import_counts(outcome: &Value) -> (u64, u64, u64, u64) {
+    let count = |name: &str| outcome[name].as_u64().unwrap();
+    (count("brought") + count("brought_back"), count("there"), count("newer"), count("deleted"))
+}
+
+/// Until every member knows every delete, and no tree has one any more.
+fn wait_tombstones_collected(cluster: &Cluster) {
+    for api in cluster.apis() {
+        wait_until("the watermark has passed", 2 * WAIT_TIMEOUT, || {
+            let gc_status = api.fetch("/v1/cluster")?.json()["forgetting"].clone();
+            if gc_status["waiting"]["tombstones"] == 0 { Ok(()) } else { Err(gc_status.to_string()) }
+        });
+    }
+}
+
+/// Two values that know nothing of each other.
+fn put_siblings(api: Api, key: &str) {
+    api.put(key, "one");
+    let target = format!("/v1/kv/{key}?add=true");
+    assert!(api.send(Method::PUT, &target, &[("content-type", "text/x")], "two").unwrap().is_success());
+}
+
+#[test]
+fn import_restores_deleted_keys_only_with_bring_back() {
+    let cluster = Cluster::start(3, FAST_REPAIR);
+    let (api1, api2, file) = (cluster.api(0), cluster.api(1), cluster.temp_dir().join("export"));
+    (0..60).for_each(|number| drop(api1.put(&format!("k/{number:02}"), format!("value {number}"))));
+    put_siblings(api1, "both");
+    cluster.wait_equal_roots();
+    let export_report = export(api2, &file);
+    assert_eq!(
+        (&export_report["keys"], &export_report["cluster"]),
+        (&61.into(), &api1.view().unwrap().cluster.unwrap().into())
+    );
+    let path = file.to_str().unwrap();
+    let comparison = run_cli_json(api1, 0, &["export", "--verify", path]);
+    assert_eq!(
+        (&comparison["equal"], &comparison["by_root"], &comparison["keys"]),
+        (&true.into(), &true.into(), &61.into())
+    );
+    assert_eq!(import_counts(&import(api1, &file, &[])), (0, 62, 0, 0));
+
+    (0..10).for_each(|number| drop(api1.delete(&format!("k/{number:02}"))));
+    (10..15).for_each(|number| drop(api2.put(&format!("k/{number:02}"), "newer")));
+    api1.put("added", "since");
+    cluster.wait_equal_roots();
+    // The root also changes when tombstones leave the tree.
+    let (before, after) = wait_until("an import while no delete is forgotten", WAIT_TIMEOUT, || {
+        let before = api2.view()?;
+        assert_eq!(import_counts(&import(api2, &file, &[])), (0, 47, 5, 10));
+        cluster.wait_equal_roots();
+        let after = api2.view()?;
+        (before.tombstones == after.tombstones).then_some((before.root, after.root)).ok_or("one was".into())
+    });
+    assert_eq!(after, before, "nothing was written");
+    // No tree knows of the deletes any more.
+    wait_tombstones_collected(&cluster);
+    let comparison = run_cli_json(api2, 1, &["export", "--verify", path]);
+    for (name, count) in [("newer", 5), ("deleted", 10), ("missing", 0), ("keys", 61), ("keys_now", 52)] {
+        assert_eq!(comparison[name], count, "{comparison}");
+    }
+    let root = cluster.wait_equal_roots();
+    assert_eq!(import_counts(&import(api1, &file, &[])), (0, 47, 5, 10));
+    assert_eq!(cluster.wait_equal_roots(), root);
+    cluster.assert_everywhere("k/00", None);
+
+    // Asked for, and shown how many first.
+    let bring_back_args = ["import", path, "--bring-back"];
+    assert_fails(run_cli(api1, &bring_back_args), 2, "10 values whose keys were deleted");
+    cluster.assert_everywhere("k/00", None);
+    assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--dry-run"])), (10, 47, 5, 0));
+    cluster.assert_everywhere("k/00", None);
+    assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--yes"])), (10, 47, 5, 0));
+    cluster.wait_everywhere("k/00", Some("value 0"));
+    cluster.wait_everywhere("k/10", Some("newer"));
+    assert_eq!(api1.siblings("k/10").values.len(), 1, "what was replaced stays replaced");
+    let root = cluster.wait_equal_roots();
+    assert_eq!(import_counts(&import(api1, &file, &["--bring-back", "--yes"])), (0, 57, 5, 0));
+    assert_eq!(cluster.wait_equal_roots(), root);
+}
+
+/// What a GET with all siblings shows, but for what belongs to one cluster.
+fn portable_siblings(api: Api, key: &str) -> Value {
+    let mut document = api.fetch(&format!("/v1/kv/{key}?siblings=true")).unwrap().json();
+    let siblings = document["siblings"].as_array_mut().unwrap();
+    for sibling in siblings.iter_mut() {
+        ["etag", "dot", "time"].iter().for_each(|name| drop(sibling.as_object_mut().unwrap().remove(*name)));
+    }
+    siblings.sort_by_key(Value::to_string);
+    document
+}
+
+#[test]
+fn export_restores_all_data_into_new_cluster() {
+    let mut cluster = Cluster::start(3, FAST_REPAIR);
+    let (api1, api2, file) = (cluster.api(0), cluster.api(1), cluster.temp_dir().join("export"));
+    put_siblings(api1, "both");
+    api1.put("a%00%2F..%FF", vec![0, 255]);
+    api1.put("empty", "");
+    assert!(api1.send(Method::PUT, "/v1/kv/session?ttl=1h", &[], "x").unwrap().is_success());
+    api1.put("deleted", "x");
+    api1.delete("deleted");
+    (0..300).for_each(|number| drop(api1.put(&format!("k/{number:03}"), format!("value {number}"))));
+    cluster.wait_equal_roots();
+    let keys = api1.list_keys("");
+    // Last, so that it is there when the export is made.
+    assert!(api2.send(Method::PUT, "/v1/kv/soon?ttl=5s", &[], "x").unwrap().is_success());
+    export(api2, &file);
+    let before: Vec<Value> = keys.iter().map(|key| portable_siblings(api1, key)).collect();
+
+    let old_cluster_id = api1.view().unwrap().cluster;
+    cluster.nodes.iter_mut().for_each(crate::support::Node::kill9);
+    cluster.nodes.iter().for_each(crate::support::Node::wipe);
+    let seeds = std::mem::take(&mut cluster.nodes[0].seeds);
+    cluster.nodes[0].start_and_wait();
+    cluster.nodes[0].seeds = seeds;
+    cluster.start_all();
+    assert_ne!(api1.view().unwrap().cluster, old_cluster_id);
+    api1.put("k/000", "written before the import");
+    let path = file.to_str().unwrap();
+    wait_until("the short-lived value has expired", WAIT_TIMEOUT, || {
+        let dry_run = run_cli_json(api1, 0, &["import", path, "--dry-run"]);
+        if dry_run["expired"] == 1 { Ok(()) } else { Err(dry_run.to_string()) }
+    });
+    assert_eq!(import_counts(&import(api1, &file, &[])), (304, 0, 1, 0));
+    let root = cluster.wait_equal_roots();
+    assert_eq!(api2.list_keys(""), keys);
+    for (key, before) in keys.iter().zip(&before).filter(|(key, _)| *key != "k/000") {
+        assert_eq!(portable_siblings(api2, key), *before);
+    }
+    cluster.assert_everywhere("k/000", Some("written before the import"));
+    assert_eq!(import_counts(&import(api1, &file, &[])), (0, 304, 1, 0));
+    assert_eq!(cluster.wait_equal_roots(), root, "importing twice changes nothing");
+    let comparison = run_cli_json(api2, 1, &["export", "--verify", path]);
+    assert_eq!((&comparison["newer"], &comparison["missing"]), (&1.into(), &0.into()), "{comparison}");
+    api1.put("k/000", "value 0");
+    cluster.wait_equal_roots();
+    let comparison = run_cli(api2, &["export", "--verify", path]).expect_code(0).stdout_text();
+    assert!(comparison.contains("holds all that the export has"), "{comparison}");
+}
+
+/// The one disk of a cluster is put back to an old state: what it lacks comes from the export, as often as it is lost.
+#[test]
+fn import_restores_lost_keys_but_not_later_deletes() {
+    let mut cluster = Cluster::start(1, &["--forget-deletes", "off"]);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
+    let (dir, backup) = (cluster.nodes[0].data_dir.clone(), cluster.temp_dir().join("old"));
+    api.put("early", "1");
+    cluster.nodes[0].stop();
+    copy_dir(&dir, &backup);
+    cluster.nodes[0].start_and_wait();
+    (0..20).for_each(|number| drop(api.put(&format!("late/{number}"), "2")));
+    export(api, &file);
+    cluster.nodes[0].stop();
+    fs::remove_dir_all(&dir).unwrap();
+    copy_dir(&backup, &dir);
+    cluster.nodes[0].start_and_wait();
+    assert_eq!(api.list_keys(""), ["early"]);
+    let comparison = run_cli_json(api, 1, &["export", "--verify", file.to_str().unwrap()]);
+    assert_eq!(comparison["missing"], 20, "{comparison}");
+    assert_eq!(import_counts(&import(api, &file, &[])), (20, 1, 0, 0));
+    assert_eq!(api.list_keys("late/").len(), 20);
+    api.delete("late/7");
+    assert_eq!(import_counts(&import(api, &file, &[])), (0, 20, 0, 1));
+    assert_eq!(api.get_text("late/7"), None);
+}
+
+/// An export of another cluster, with `count` values of `bytes` each.
+fn synthetic_export(count: u64, bytes: usize) -> Vec<u8> {
+    let mut out = Vec::new();
+    let header = ExportHeader { cluster: ClusterId([5; 16]), started_ms: 0, prefix: Vec::new() };
+    let mut writer = ExportWriter::start(&header, &mut out);
+    for number in 0..count {
+        let (dot, mut entry) = (Dot { hlc: Hlc::new(number + 1, 0), writer: WriterId(1) }, Entry::default());
+        let value = Bytes::from(format!("{number:0>bytes$}"));
+        entry.write(&Context::default(), dot, Some(Sibling::new(dot, value, None, Expiry::NEVER)));
+        writer.write_entry(&Key::new(format!("m/{number:06}")).unwrap(), &entry, &[0; 16], &mut out);
+    }
+    writer.finish(&[0; 16], &[], &mut out);
+    out
+}
+
+#[test]
+fn import_stops_at_damaged_entry_and_can_resume() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
+    let intact = synthetic_export(2_500, 10);
+    let mut damaged = intact.clone();
+    let corrupt_offset = intact.len() / 2;
+    damaged[corrupt_offset] ^= 1;
+    fs::write(&file, &damaged).unwrap();
+    let path = file.to_str().unwrap();
+    let output = run_cli(api, &["import", path]).expect_code(1);
+    let error_line = output.stderr.lines().last().unwrap().to_owned();
+    let number_after = |label: &str| -> usize {
+        let rest = error_line.split(label).nth(1).unwrap_or_else(|| panic!("no {label} in {error_line}"));
+        rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
+    };
+    let (offset, next, imported_count) =
+        (number_after("at byte "), number_after("--from "), number_after("Until there: "));
+    assert!(offset <= corrupt_offset && corrupt_offset < next, "{error_line}");
+    assert_eq!(api.list_keys("").len(), imported_count, "{error_line}");
+    let resumed = run_cli_json(api, 0, &["import", path, "--from", &next.to_string()]);
+    assert_eq!(import_counts(&resumed), (2_499 - imported_count as u64, 0, 0, 0));
+    assert_eq!(api.list_keys("").len(), 2_499);
+    assert_fails(run_cli(api, &["import", path, "--from", "77"]), 1, "at byte 77");
+    for (bytes, expected) in
+        [(&intact[..intact.len() - 30], "cut short"), (b"", "cut short"), (b"{}", "no export")]
+    {
+        fs::write(&file, bytes).unwrap();
+        let output = run_cli(api, &["import", path]).expect_code(1);
+        assert!(output.stderr.lines().count() == 1 && output.stderr.contains(expected), "{}", output.stderr);
+    }
+    assert_fails(run_cli(api, &["import", "/nowhere"]), 2, "/nowhere");
+    assert_fails(run_cli(api, &["import", cluster.temp_dir().to_str().unwrap()]), 2, "--dir");
+    assert_fails(run_cli(api, &["export", "/nowhere/file"]), 2, "/nowhere");
+}
+
+#[test]
+fn import_continues_after_node_restart() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file) = (cluster.api(0), cluster.temp_dir().join("export"));
+    fs::write(&file, synthetic_export(20_000, 100)).unwrap();
+    let mut command = mangrove();
+    command.arg("import").arg(&file).args(["--endpoint", &api.address.to_string()]);
+    let mut child = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
+    wait_until("some of it is written", WAIT_TIMEOUT, || {
+        let keys = api.view()?.keys;
+        if keys > 2_000 { Ok(()) } else { Err(keys.to_string()) }
+    });
+    cluster.nodes[0].kill9();
+    assert!(child.0.try_wait().unwrap().is_none(), "it was done before");
+    cluster.nodes[0].start_and_wait();
+    let exit_status = wait_until("the import ends", 2 * WAIT_TIMEOUT, || {
+        child.0.try_wait().unwrap().ok_or_else(String::new)
+    });
+    assert!(exit_status.success());
+    assert_eq!(api.view().unwrap().keys, 20_000);
+    assert_eq!(
+        import_counts(&import(api, &file, &[])),
+        (0, 20_000, 0, 0),
+        "nothing is missing or stands twice"
+    );
+}
+
+/// Who says that an entry is of this cluster must show it: made-up dots could hide values that nobody has seen.
+#[test]
+fn import_rejects_forged_entries_of_own_cluster() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let api = cluster.api(0);
+    api.put("k", "v");
+    let cluster_id: ClusterId = api.view().unwrap().cluster.unwrap().parse().unwrap();
+    let mut forged = Vec::new();
+    let header = ExportHeader { cluster: cluster_id, started_ms: 0, prefix: Vec::new() };
+    let mut writer = ExportWriter::start(&header, &mut forged);
+    writer.write_entry(&Key::new("k").unwrap(), &Entry::default(), &[0; 16], &mut forged);
+    writer.finish(&[0; 16], &[], &mut forged);
+    let response = api.send(Method::POST, "/v1/import", EXPORT, forged).unwrap();
+    assert_eq!((response.status, response.json()["refused"].as_array().unwrap().len()), (200, 1));
+    // What the node itself gave out is taken by plain HTTP, too.
+    let export = api.fetch("/v1/export?prefix=k").unwrap();
+    api.delete("k");
+    let imported = api.send(Method::POST, "/v1/import", EXPORT, export.body.clone()).unwrap().json();
+    assert_eq!(import_counts(&imported), (0, 0, 0, 1));
+    let restored = api.send(Method::POST, "/v1/import?bring_back=true", EXPORT, export.body).unwrap().json();
+    assert_eq!((import_counts(&restored), api.get_text("k").as_deref()), ((1, 0, 0, 0), Some("v")));
+}
+
+/// Runs a command and gives its greatest memory, in KiB.
+fn peak_kib(api: Api, arguments: &[&str]) -> u64 {
+    let endpoint = format!("http://{}", api.address);
+    let mut command = mangrove();
+    command.args(arguments).args(["--endpoint", &endpoint]).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut child = ChildGuard(command.spawn().unwrap());
+    let started_at = Instant::now();
+    let (status_path, mut peak) = (format!("/proc/{}/status", child.0.id()), 0);
+    let exit_status = wait_until("the command ends", 4 * WAIT_TIMEOUT, || {
+        let status_text = fs::read_to_string(&status_path).unwrap_or_default();
+        let line = status_text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
+        peak = peak.max(line.and_then(|line| line.trim().strip_suffix(" kB")?.parse().ok()).unwrap_or(0));
+        child.0.try_wait().unwrap().ok_or_else(|| format!("{peak} KiB"))
+    });
+    assert!(exit_status.success(), "{arguments:?}");
+    println!("{} took {:.1?}", arguments[0], started_at.elapsed());
+    peak
+}
+
+#[test]
+fn export_and_import_use_bounded_memory() {
+    let cluster = Cluster::start(1, FAST_REPAIR);
+    let (api, file, copy) =
+        (cluster.api(0), cluster.temp_dir().join("export"), cluster.temp_dir().join("copy"));
+    fs::write(&file, synthetic_export(30_000, 4_000)).unwrap();
+    let (from, to) = (file.to_str().unwrap(), copy.to_str().unwrap());
+    let peaks = [peak_kib(api, &["import", from]), peak_kib(api, &["export", to])];
+    println!("120 MB in and out: {peaks:?} KiB");
+    // It came in more than a hundred parts, and was one act.
+    let log = cluster.nodes[0].log();
+    let audit_lines =
+        log.lines().filter(|line| line.contains("an admin's act") && line.contains("/v1/import")).count();
+    assert!((1..20).contains(&audit_lines), "{audit_lines} lines");
+    assert!(peaks.iter().all(|peak| (1..64 * 1024).contains(peak)), "{peaks:?} KiB");
+    assert_eq!(api.view().unwrap().keys, 30_000);
+    let comparison = run_cli_json(api, 0, &["export", "--verify", to]);
+    assert_eq!((&comparison["by_root"], &comparison["keys"]), (&true.into(), &30_000.into()));
+    // By stdout and stdin.
+    let output = run(
+        mangrove().args(["export", "-", "--prefix", "m/0000", "--endpoint", &api.address.to_string()]),
+        WAIT_TIMEOUT,
+    );
+    fs::write(&copy, output.expect_code(0).stdout).unwrap();
+    let input = fs::File::open(&copy).unwrap();
+    let mut command = mangrove();
+    command.args(["import", "-", "--json", "--endpoint", &api.address.to_string()]).stdin(input);
+    assert_eq!(import_counts(&parse_json(&run(&mut command, WAIT_TIMEOUT).expect_code(0))), (0, 100, 0, 0));
+}

@@ -1,0 +1,146 @@
+//! Starts that meet something which passes: they wait for it, say so, and go on.
+
+use std::fs;
+use std::net::{SocketAddr, TcpListener};
+
+use crate::support::{
+    Cluster, FAST_REPAIR, Node, SmallDisk, WAIT_TIMEOUT, listen_udp, mangrove, run, wait_until,
+};
+
+/// Waits until the node has said so in its log, and that it tries again.
+#[track_caller]
+fn wait_retry_logged(node: &mut Node, reason: &str) {
+    wait_until(format!("{} waits", node.name), WAIT_TIMEOUT, || {
+        let log = node.log();
+        if log.contains(reason) && log.contains("trying again for") { Ok(()) } else { Err(log) }
+    });
+    assert!(node.is_alive());
+}
+
+#[test]
+fn start_waits_for_previous_process_to_stop() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    cluster.api(0).put("k", "v");
+    let (http, gossip, dir) =
+        (cluster.nodes[0].http, cluster.nodes[0].gossip, cluster.nodes[0].data_dir.clone());
+    let successor = cluster.add_node("next", FAST_REPAIR);
+    (successor.http, successor.gossip, successor.data_dir) = (http, gossip, dir);
+    successor.start();
+    wait_retry_logged(successor, "in use by another process");
+    // A stop is heard meanwhile.
+    successor.stop();
+    successor.start();
+    cluster.nodes[0].stop();
+    cluster.nodes[1].wait_ready();
+    assert_eq!(cluster.api(1).get_text("k").as_deref(), Some("v"));
+}
+
+#[test]
+fn start_waits_for_gossip_port_without_holding_http_port() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    let node = &mut cluster.nodes[0];
+    let udp_socket = listen_udp(node.gossip);
+    node.start();
+    wait_retry_logged(node, "the gossip port");
+    wait_until("no clients are let in", WAIT_TIMEOUT, || match TcpListener::bind(node.http) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    });
+    drop(udp_socket);
+    node.wait_ready();
+}
+
+#[test]
+fn start_fails_after_start_wait_elapses() {
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    let node = &mut cluster.nodes[0];
+    // One that is for examples, and no machine's.
+    node.http = SocketAddr::from(([192, 0, 2, 1], node.http.port()));
+    let output =
+        run(node.command().args(["--insecure", "--start-wait", "300ms"]), WAIT_TIMEOUT).expect_code(2);
+    assert!(output.stderr.contains("trying again for 1s"), "{}", output.stderr);
+    let last_line = output.stderr.lines().last().unwrap();
+    assert!(last_line.contains("192.0.2.1") && last_line.contains("none of this machine's"), "{last_line}");
+}
+
+#[test]
+fn start_waits_for_free_disk_space() {
+    let Some(disk) = SmallDisk::with_size(60) else {
+        println!("SKIPPED: no small disk may be mounted here");
+        return;
+    };
+    let mut cluster = Cluster::new(1, FAST_REPAIR);
+    let node = &mut cluster.nodes[0];
+    node.data_dir = disk.path().join("n1");
+    node.start_and_wait();
+    node.api().put("k", "v");
+    node.stop();
+    let filler_file = disk.path().join("other");
+    let error = fs::write(&filler_file, vec![7; 60 << 20]).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+    node.start();
+    wait_retry_logged(node, "No space left");
+    fs::remove_file(filler_file).unwrap();
+    node.wait_ready();
+    assert_eq!(node.api().get_text("k").as_deref(), Some("v"));
+}
+
+/// The ports are open by then, so clients hear of it, too.
+#[test]
+fn start_retries_io_errors_when_opening_store() {
+    let mut cluster = Cluster::start(1, FAST_REPAIR);
+    cluster.api(0).put("k", "v");
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    let (marker, backup) = (node.data_dir.join("engine/mark"), node.data_dir.join("aside"));
+    fs::rename(&marker, &backup).unwrap();
+    fs::create_dir(&marker).unwrap();
+    node.start();
+    wait_retry_logged(node, "engine/mark");
+    wait_until("clients are told why", WAIT_TIMEOUT, || {
+        let ready = node.api().fetch("/readyz")?;
+        let has_reason = ready.status == 503 && ready.text().contains("engine/mark");
+        if has_reason { Ok(()) } else { Err(ready.text()) }
+    });
+    fs::remove_dir(&marker).unwrap();
+    fs::rename(&backup, &marker).unwrap();
+    node.wait_ready();
+    assert_eq!(node.api().get_text("k").as_deref(), Some("v"));
+}
+
+#[test]
+fn cache_size_is_configurable() {
+    let cluster = Cluster::start(1, &["--cache-memory", "16MiB"]);
+    cluster.nodes[0].wait_log("cache_mib=16", 1);
+    let rejection =
+        run(mangrove().args(["serve", "--cache-memory", "1MiB"]), WAIT_TIMEOUT).expect_code(2).stderr;
+    assert!(rejection.contains("--cache-memory") && rejection.contains("8MiB"), "{rejection}");
+}
+
+/// Of the process, in MiB.
+#[cfg(target_os = "linux")]
+fn resident_mib(node: &Node) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB"));
+    kib.unwrap().parse::<u64>().unwrap() / 1024
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn reads_do_not_grow_memory_beyond_cache() {
+    const VALUES: u64 = 300;
+    let mut cluster = Cluster::start(1, &["--cache-memory", "8MiB"]);
+    let api = cluster.api(0);
+    for number in 0..VALUES {
+        api.put(&format!("k{number}"), vec![number as u8; 1 << 20]);
+    }
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    node.start_and_wait();
+    let before = resident_mib(node);
+    for number in 0..VALUES {
+        assert_eq!(api.get_value(&format!("k{number}")).map(|value| value.len()), Some(1 << 20));
+    }
+    let after = resident_mib(node);
+    assert!(after < before + VALUES / 2, "{before} MiB, and after {VALUES} MiB were read {after} MiB");
+}
