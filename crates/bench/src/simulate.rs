@@ -397,7 +397,7 @@ fn scenario_report(
     let violation = outcome.violation.as_ref().map(ToString::to_string);
     if as_json {
         return json_line(&json!({
-            "hazard": scenario.rule.name(), "rule": scenario.rule.says(), "story": scenario.description,
+            "hazard": scenario.rule.id(), "rule": scenario.rule.description(), "story": scenario.description,
             "violation": violation, "trace": hex(&outcome.trace_hash), "count": stats_json(outcome.stats),
         }));
     }
@@ -406,7 +406,7 @@ fn scenario_report(
         let _ = writeln!(text, "{line}");
     }
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
-    let (rule, description, story) = (scenario.rule, scenario.rule.says(), scenario.description);
+    let (rule, description, story) = (scenario.rule, scenario.rule.description(), scenario.description);
     let rule_label = if is_rule_off { "rule, switched off" } else { "rule" };
     let _ = writeln!(
         text,

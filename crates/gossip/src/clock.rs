@@ -179,7 +179,8 @@ impl ExpiryClock {
     pub fn time_at(&mut self, horizon: Hlc, now: Now, rules: Rules) -> ExpiryTime {
         let elapsed_ms = u64::try_from(now.mono.as_millis()).unwrap_or(u64::MAX);
         self.horizon_base_ms = self.horizon_base_ms.max(horizon.millis().saturating_sub(elapsed_ms));
-        let counts_from_horizon = rules.is_enabled(Rule::H36) && rules.is_enabled(Rule::H48);
+        let counts_from_horizon =
+            rules.is_enabled(Rule::TtlCountsFromHorizon) && rules.is_enabled(Rule::AdvanceByElapsedTime);
         let ahead_ms = self.horizon_base_ms.saturating_add(elapsed_ms).saturating_sub(now.wall_ms);
         if ahead_ms <= SKEW_MS_MAX || !counts_from_horizon {
             self.ahead_ms = 0;

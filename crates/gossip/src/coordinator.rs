@@ -114,7 +114,7 @@ pub fn compute_expiry(
         return Err(WriteLimitError::InvalidTtl { ttl });
     }
     let now = Hlc::new(wall_ms.min(Hlc::MILLIS_MAX), 0);
-    let base = if rules.is_enabled(Rule::H36) { now.max(horizon) } else { now };
+    let base = if rules.is_enabled(Rule::TtlCountsFromHorizon) { now.max(horizon) } else { now };
     let millis = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     let expires_at = Hlc::new(base.millis().saturating_add(millis), base.counter());
     // The end of time is no time but never.
@@ -128,7 +128,7 @@ pub fn effective_context(
     watermark: Hlc,
     rules: Rules,
 ) -> Context {
-    if rules.is_enabled(Rule::H40) {
+    if rules.is_enabled(Rule::ClientFloorIsBounded) {
         client_context.to_write_context(membership.short(), watermark)
     } else {
         client_context.context().clone()
@@ -169,7 +169,7 @@ pub fn put(
         dot,
         Some(Sibling::new(dot, new_value.value, new_value.content_type, new_value.expiry)),
     );
-    if !limits.rules.is_enabled(Rule::H35) {
+    if !limits.rules.is_enabled(Rule::EntryKeepsLatestExpiry) {
         entry = without_replaced_expiry(entry);
     }
     let entry = compact_context(entry, watermark, limits);
@@ -191,12 +191,12 @@ pub fn delete(
     watermark: Hlc,
     limits: &WriteLimits,
 ) -> Result<Option<Entry>, WriteLimitError> {
-    let can_skip = client_context.is_none() || !limits.rules.is_enabled(Rule::H31);
+    let can_skip = client_context.is_none() || !limits.rules.is_enabled(Rule::ContextDeleteMakesDot);
     if can_skip && entry.siblings().is_empty() {
         return Ok(None);
     }
     let client_context = client_context.cloned().unwrap_or_else(|| entry.context().clone());
-    if !limits.rules.is_enabled(Rule::H1) {
+    if !limits.rules.is_enabled(Rule::DeleteMakesDot) {
         return Ok(Some(delete_without_dot(&entry, &client_context)));
     }
     entry.write(&client_context, dot, None);
@@ -208,7 +208,7 @@ pub fn delete(
 
 /// The entry with the watermark as its floor.
 fn compact_context(mut entry: Entry, watermark: Hlc, limits: &WriteLimits) -> Entry {
-    if limits.rules.is_enabled(Rule::H3) {
+    if limits.rules.is_enabled(Rule::ExactContexts) {
         entry.raise_floor(watermark);
         return entry;
     }

@@ -131,7 +131,7 @@ impl Meta {
 
     /// The same where only these rules hold: for the simulator.
     pub fn mark_data_lost_with_rules(&mut self, rules: Rules) {
-        self.caught_up &= !rules.is_enabled(Rule::H30);
+        self.caught_up &= !rules.is_enabled(Rule::BehindOwnWatermark);
         self.stability.handle_lost_records(rules);
         self.last_identical_ms.clear();
         self.converged_ms = 0;

@@ -12,7 +12,7 @@ use std::str::FromStr;
 use thiserror::Error;
 
 macro_rules! rules {
-    ($($(#[$doc:meta])* $name:ident = $says:literal,)*) => {
+    ($($(#[$doc:meta])* $name:ident($id:ident) = $description:literal,)*) => {
         /// A rule that can be switched off in the simulator, by the name of its hazard.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Rule {
@@ -24,16 +24,16 @@ macro_rules! rules {
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
             /// The name of its hazard.
-            pub fn name(self) -> &'static str {
+            pub fn id(self) -> &'static str {
                 match self {
-                    $(Self::$name => stringify!($name),)*
+                    $(Self::$name => stringify!($id),)*
                 }
             }
 
             /// What it says.
-            pub fn says(self) -> &'static str {
+            pub fn description(self) -> &'static str {
                 match self {
-                    $(Self::$name => $says,)*
+                    $(Self::$name => $description,)*
                 }
             }
         }
@@ -42,101 +42,101 @@ macro_rules! rules {
 
 rules! {
     /// Acts where a delete is coordinated.
-    H1 = "a delete makes a dot, so that it stays until everyone knows of it",
+    DeleteMakesDot(H1) = "a delete makes a dot, so that it stays until everyone knows of it",
     /// Acts in the driver: the writer id of an incarnation, and the gate that frames pass.
-    H2 = "each incarnation is a new writer, and nothing leaves a node before it is durable there",
+    NoDotReuse(H2) = "each incarnation is a new writer, and nothing leaves a node before it is durable there",
     /// Acts where a write is coordinated.
-    H3 = "a context is a floor and the greatest time of each writer; only the watermark makes it shorter, never a guess",
+    ExactContexts(H3) = "a context is a floor and the greatest time of each writer; only the watermark makes it shorter, never a guess",
     /// Acts where a read is answered.
-    H4 = "a read that did not show every sibling gives no context token",
+    ContextCoversOnlyReturnedSiblings(H4) = "a read that did not show every sibling gives no context token",
     /// Acts where a member's entries are taken in.
-    H5 = "limits act where a client's write is accepted and never when members merge",
+    NoLimitsOnMerge(H5) = "limits act where a client's write is accepted and never when members merge",
     /// Acts at the end of a session.
-    H6 = "a session is judged on the roots that were frozen when it began",
+    SessionUsesSnapshotRoots(H6) = "a session is judged on the roots that were frozen when it began",
     /// Acts at the closing of a session.
-    H7 = "a session whose closing is unequal searches again, by the tree and at full width",
+    RetryDiffAtFullWidth(H7) = "a session whose closing is unequal searches again, by the tree and at full width",
     /// Acts where a rumor is taken in.
-    H8 = "of a rumor no sibling is taken that lies under the watermark and is not held",
+    RejectStaleRumorSiblings(H8) = "of a rumor no sibling is taken that lies under the watermark and is not held",
     /// Acts where tombstones are taken off the disk.
-    H9 = "a tombstone that has left the tree stays on the disk for the grace, and while an older session is open",
+    PurgeAfterGrace(H9) = "a tombstone that has left the tree stays on the disk for the grace, and while an older session is open",
     /// Acts at the end of a session, and where a node publishes.
-    H10 = "vectors merge, and are published, once what they speak of is durable",
+    PublishOnlyDurable(H10) = "vectors merge, and are published, once what they speak of is durable",
     /// Acts where a node takes up its clock.
-    H11 = "a member's times lie above its addition and above the watermark",
+    ClockStartsAboveWatermark(H11) = "a member's times lie above its addition and above the watermark",
     /// Acts where memberships are compared.
-    H12 = "a roster's version is the hash of all that is in it",
+    MembershipVersionIsHash(H12) = "a roster's version is the hash of all that is in it",
     /// Acts where another membership is adopted.
-    H13 = "the watermark counts only once all have exchanged whole states since the roster last changed",
+    ResyncAfterReconfiguration(H13) = "the watermark counts only once all have exchanged whole states since the roster last changed",
     /// Acts where a node leaves.
-    H14 = "a node leaves once a session, begun after its last write, has completed",
+    HandOverBeforeLeaving(H14) = "a node leaves once a session, begun after its last write, has completed",
     /// Acts where a member is removed.
-    H15 = "a member is removed only by the promises of more than half of the members",
+    EvictionNeedsMajority(H15) = "a member is removed only by the promises of more than half of the members",
     /// Acts in the driver: the id of a new cluster.
-    H16 = "a cluster's id is random, and clusters of different ids never merge",
+    RandomClusterId(H16) = "a cluster's id is random, and clusters of different ids never merge",
     /// Acts where records are found lost.
-    H17 = "a node that has lost records claims nothing any more of what others held",
+    DataLossResetsVector(H17) = "a node that has lost records claims nothing any more of what others held",
     /// Acts where a member's entries are taken in.
-    H19 = "a wrong clock is kept from moving other clocks, and never keeps data out",
+    SkewNeverRejectsData(H19) = "a wrong clock is kept from moving other clocks, and never keeps data out",
     /// Acts where the expiry horizon is reckoned.
-    H20 = "values leave by the horizon that a majority agrees on, and by no single clock",
+    HorizonByMajority(H20) = "values leave by the horizon that a majority agrees on, and by no single clock",
     /// Acts in the driver: the record of a node that was let in.
-    H21 = "the digest key is made at founding, handed over in a join, and never another",
+    DigestKeyFromCluster(H21) = "the digest key is made at founding, handed over in a join, and never another",
     /// Acts where a client is answered.
-    H22 = "a node that is behind answers no client",
+    BehindNodeRejectsClients(H22) = "a node that is behind answers no client",
     /// Acts where a node is let in.
-    H23 = "a node that joins under the name of a member that is down takes its place",
+    JoinReplacesDownMember(H23) = "a node that joins under the name of a member that is down takes its place",
     /// Acts in the driver: what follows when a record is found lost.
-    H24 = "a node that finds a record lost begins a new incarnation",
+    DataLossStartsIncarnation(H24) = "a node that finds a record lost begins a new incarnation",
     /// Acts where a node begins an incarnation.
-    H25 = "until a session has completed a node's own component is what its disk says was last published",
+    UnvalidatedNodeClaimsOnlyDisk(H25) = "until a session has completed a node's own component is what its disk says was last published",
     /// Acts where members learn of another's new incarnation.
-    H26 = "a new incarnation is an adoption, not for its own node alone, but for all that learn of it",
+    RestartIsReconfiguration(H26) = "a new incarnation is an adoption, not for its own node alone, but for all that learn of it",
     /// Acts where rumors are taken and sent.
-    H27 = "a node that is behind neither takes, sends nor passes rumors",
+    BehindNodeIgnoresRumors(H27) = "a node that is behind neither takes, sends nor passes rumors",
     /// Acts in a session of two nodes that are behind.
-    H28 = "what neither side can judge is left out whole, and such a session proves nothing",
+    WithholdUndecidableEntries(H28) = "what neither side can judge is left out whole, and such a session proves nothing",
     /// Acts at the opening of a session.
-    H29 = "where every member is behind they merge as usual",
+    MergeWhenAllBehind(H29) = "where every member is behind they merge as usual",
     /// Acts where a node tests whether it is behind.
-    H30 = "a node whose own watermark lies above what it holds is behind, too",
+    BehindOwnWatermark(H30) = "a node whose own watermark lies above what it holds is behind, too",
     /// Acts where a delete is coordinated.
-    H31 = "a delete with a context token makes a dot, whatever is held",
+    ContextDeleteMakesDot(H31) = "a delete with a context token makes a dot, whatever is held",
     /// Acts where memberships are merged.
-    H32 = "an addition at or under a node's own watermark is answered by a removal",
+    RemoveLateAdditions(H32) = "an addition at or under a node's own watermark is answered by a removal",
     /// Acts where a member is removed.
-    H33 = "a removal needs the promises of most of those, too, whose additions everybody knows",
+    EvictionNeedsEstablishedMajority(H33) = "a removal needs the promises of most of those, too, whose additions everybody knows",
     /// Acts where a node is let in.
-    H34 = "taking the place of a member is an eviction, with its promises",
+    ReplacementIsEviction(H34) = "taking the place of a member is an eviction, with its promises",
     /// Acts where a write is coordinated.
-    H35 = "an entry carries the last expiry of all that it ever held",
+    EntryKeepsLatestExpiry(H35) = "an entry carries the last expiry of all that it ever held",
     /// Acts where a write is coordinated.
-    H36 = "a value expires no sooner after the horizon than after the clock of its coordinator",
+    TtlCountsFromHorizon(H36) = "a value expires no sooner after the horizon than after the clock of its coordinator",
     /// Acts where the expiry horizon is reckoned.
-    H37 = "of two members the horizon is the lesser time, and moves by elapsed time while one is down",
+    TwoMemberHorizon(H37) = "of two members the horizon is the lesser time, and moves by elapsed time while one is down",
     /// Acts where a node leaves.
-    H38 = "a node that is leaving is no partner for another that leaves",
+    NoHandOverToLeavingNode(H38) = "a node that is leaving is no partner for another that leaves",
     /// Acts where a rumor is taken in.
-    H39 = "a rumor that tells only what lies under the watermark, of a key that is not held, is not taken",
+    RejectStaleRumorEntries(H39) = "a rumor that tells only what lies under the watermark, of a key that is not held, is not taken",
     /// Acts where a write is coordinated.
-    H40 = "a token's floor counts for the same members only, and up to the node's own watermark",
+    ClientFloorIsBounded(H40) = "a token's floor counts for the same members only, and up to the node's own watermark",
     /// Acts where a member keeps a write for another's client.
-    H41 = "a member says that it keeps a write once that is durable there",
+    AckWriteOnlyDurable(H41) = "a member says that it keeps a write once that is durable there",
     /// Acts where members answer a read.
-    H42 = "a member counts for a read once what it holds is merged",
+    MergeBeforeReadQuorum(H42) = "a member counts for a read once what it holds is merged",
     /// Acts where a read is answered.
-    H43 = "a read with a context token waits until all that it covers is known",
+    ReadWaitsForContext(H43) = "a read with a context token waits until all that it covers is known",
     /// Acts where it is said who answers.
-    H44 = "a member that connections reach answers, though no heartbeat gets through",
+    ConnectionImpliesAlive(H44) = "a member that connections reach answers, though no heartbeat gets through",
     /// Acts where a node is let in.
-    H45 = "who belongs to the cluster already is told who else does, and never let in again",
+    NeverReadmitMember(H45) = "who belongs to the cluster already is told who else does, and never let in again",
     /// Acts where members answer for a client.
-    H46 = "a member that was removed since it answered counts for nothing",
+    IgnoreAcksOfRemovedMembers(H46) = "a member that was removed since it answered counts for nothing",
     /// Acts where the expiry horizon is reckoned.
-    H47 = "the horizon follows no clock that has jumped ahead before that has shown so for a while",
+    HorizonIgnoresClockJumps(H47) = "the horizon follows no clock that has jumped ahead before that has shown so for a while",
     /// Acts where values expire, and where a node publishes.
-    H48 = "where horizon or times lie ahead of the clock they go on by the time that passes",
+    AdvanceByElapsedTime(H48) = "where horizon or times lie ahead of the clock they go on by the time that passes",
     /// Acts where a membership has grown large.
-    H49 = "who was removed is forgotten once every member knows all additions up to then",
+    CollectRemovedMembers(H49) = "who was removed is forgotten once every member knows all additions up to then",
 }
 
 /// Which rules hold: all, but for those taken away.
@@ -173,21 +173,21 @@ fn bit(rule: Rule) -> u64 {
 pub struct UnknownRuleError(pub String);
 
 fn rule_names() -> String {
-    Rule::ALL.iter().map(|rule| rule.name()).collect::<Vec<_>>().join(", ")
+    Rule::ALL.iter().map(|rule| rule.id()).collect::<Vec<_>>().join(", ")
 }
 
 impl FromStr for Rule {
     type Err = UnknownRuleError;
 
     fn from_str(text: &str) -> Result<Self, UnknownRuleError> {
-        let matching = Self::ALL.iter().find(|rule| rule.name().eq_ignore_ascii_case(text));
+        let matching = Self::ALL.iter().find(|rule| rule.id().eq_ignore_ascii_case(text));
         matching.copied().ok_or_else(|| UnknownRuleError(text.to_owned()))
     }
 }
 
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+        f.write_str(self.id())
     }
 }
 
@@ -201,9 +201,9 @@ mod tests {
         for rule in Rule::ALL {
             let rules = Rules::default().without(*rule);
             assert_eq!(rules.disabled().collect::<Vec<_>>(), [*rule]);
-            assert_eq!(rule.name().parse(), Ok(*rule));
+            assert_eq!(rule.id().parse(), Ok(*rule));
         }
-        assert_eq!("h31".parse(), Ok(Rule::H31));
+        assert_eq!("h31".parse(), Ok(Rule::ContextDeleteMakesDot));
         assert!("H99".parse::<Rule>().unwrap_err().to_string().contains("H1, H2"));
     }
 }

@@ -156,7 +156,7 @@ impl World {
         let corrupted_hosts = self.hosts.iter().filter(|(_, host)| is_corrupted(host)).map(|(id, _)| *id);
         for id in corrupted_hosts.collect::<Vec<_>>() {
             self.trace.log(self.now, || format!("{id} has found a damaged record"));
-            let reuse_incarnation = !self.config.rules.is_enabled(Rule::H24);
+            let reuse_incarnation = !self.config.rules.is_enabled(Rule::DataLossStartsIncarnation);
             let incarnation = self.hosts.get(&id).and_then(Host::member).map(|member| member.incarnation);
             self.terminate_process(id, false);
             let Some(host) = self.hosts.get_mut(&id) else { continue };
@@ -193,7 +193,7 @@ impl World {
 
     /// A new writer for each incarnation, unless that rule is switched off.
     fn next_writer_id(&mut self, id: HostId) -> WriterId {
-        let always_new = self.config.rules.is_enabled(Rule::H2);
+        let always_new = self.config.rules.is_enabled(Rule::NoDotReuse);
         let Some(host) = self.hosts.get_mut(&id) else { return WriterId(0) };
         if let Some(reused) = host.reused_incarnation.take() {
             return reused;
@@ -319,7 +319,7 @@ impl World {
     /// Begins to look for a cluster.
     pub(crate) fn start_bootstrap(&mut self, id: HostId) {
         let now = self.now;
-        let use_random_id = self.config.rules.is_enabled(Rule::H16);
+        let use_random_id = self.config.rules.is_enabled(Rule::RandomClusterId);
         let Some(request) = self.build_join_request(id, None) else { return };
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let mut cluster: [u8; 16] = host.rng.random();
@@ -418,7 +418,7 @@ impl World {
 
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
         self.trace.log(self.now, || format!("{id} was let into {}", meta.cluster));
-        let uses_cluster_key = self.config.rules.is_enabled(Rule::H21);
+        let uses_cluster_key = self.config.rules.is_enabled(Rule::DigestKeyFromCluster);
         if let Some(host) = self.hosts.get_mut(&id).filter(|_| !uses_cluster_key) {
             meta.digest_key = DigestKey(host.rng.random());
         }

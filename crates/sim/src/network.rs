@@ -567,7 +567,7 @@ impl World {
 
     /// Sends what may leave, and sees to it that the rest will.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
-        let require_durable = self.config.rules.is_enabled(Rule::H2);
+        let require_durable = self.config.rules.is_enabled(Rule::NoDotReuse);
         let now = self.now;
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         // Where that rule is switched off, nothing waits for the disk.

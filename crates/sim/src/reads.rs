@@ -69,7 +69,7 @@ impl World {
         let is_caught_up_to = |client_context: &ClientContext| {
             client_context.is_satisfied_by(stored_entry.as_ref(), watermark, horizon, now_ms)
         };
-        let should_wait = self.config.rules.is_enabled(Rule::H43);
+        let should_wait = self.config.rules.is_enabled(Rule::ReadWaitsForContext);
         if required == 1 && (!should_wait || client_context.as_ref().is_none_or(is_caught_up_to)) {
             return self.check_and_respond(
                 host,
@@ -150,7 +150,7 @@ impl World {
         stored_entry: Option<&Entry>,
         all_siblings: bool,
     ) -> OpResult {
-        let token_needs_all_siblings = self.config.rules.is_enabled(Rule::H4);
+        let token_needs_all_siblings = self.config.rules.is_enabled(Rule::ContextCoversOnlyReturnedSiblings);
         let Some(sim_host) = self.hosts.get(&host) else { return no_member_running() };
         let Some(member) = sim_host.member() else { return no_member_running() };
         let Some(entry) = stored_entry else { return OpResult::Read(Vec::new(), None) };

@@ -7,39 +7,42 @@ use sim::{Rule, Rules};
 /// The rule, the first seed from 0 on that fails without it, and the check that finds it. If a change of the protocol or of the
 /// plans outdates a row, the test names the seed that replaces it.
 const DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
-    (Rule::H1, 1, "purged"),
-    (Rule::H2, 6, "dots"),
-    (Rule::H3, 0, "covered"),
-    (Rule::H4, 0, "covered"),
-    (Rule::H5, 34, "vector"),
-    (Rule::H10, 0, "vector"),
-    (Rule::H11, 6, "watermark"),
-    (Rule::H12, 0, "roster"),
-    (Rule::H14, 17, "acknowledged"),
-    (Rule::H15, 2, "roster"),
-    (Rule::H17, 4, "vector"),
-    (Rule::H19, 6, "vector"),
-    (Rule::H20, 0, "expired"),
-    (Rule::H21, 0, "quiet"),
-    (Rule::H22, 4, "knowing"),
-    (Rule::H23, 9, "roster"),
-    (Rule::H25, 52, "purged"),
-    (Rule::H30, 1, "watermark"),
-    (Rule::H31, 1, "knowing"),
-    (Rule::H34, 9, "roster"),
-    (Rule::H35, 17, "vector"),
-    (Rule::H36, 29, "expired"),
-    (Rule::H37, 25, "expired"),
+    (Rule::DeleteMakesDot, 1, "purged"),
+    (Rule::NoDotReuse, 6, "dots"),
+    (Rule::ExactContexts, 0, "covered"),
+    (Rule::ContextCoversOnlyReturnedSiblings, 0, "covered"),
+    (Rule::NoLimitsOnMerge, 34, "vector"),
+    (Rule::PublishOnlyDurable, 0, "vector"),
+    (Rule::ClockStartsAboveWatermark, 6, "watermark"),
+    (Rule::MembershipVersionIsHash, 0, "roster"),
+    (Rule::HandOverBeforeLeaving, 17, "acknowledged"),
+    (Rule::EvictionNeedsMajority, 2, "roster"),
+    (Rule::DataLossResetsVector, 4, "vector"),
+    (Rule::SkewNeverRejectsData, 6, "vector"),
+    (Rule::HorizonByMajority, 0, "expired"),
+    (Rule::DigestKeyFromCluster, 0, "quiet"),
+    (Rule::BehindNodeRejectsClients, 4, "knowing"),
+    (Rule::JoinReplacesDownMember, 9, "roster"),
+    (Rule::UnvalidatedNodeClaimsOnlyDisk, 52, "purged"),
+    (Rule::BehindOwnWatermark, 1, "watermark"),
+    (Rule::ContextDeleteMakesDot, 1, "knowing"),
+    (Rule::ReplacementIsEviction, 9, "roster"),
+    (Rule::EntryKeepsLatestExpiry, 17, "vector"),
+    (Rule::TtlCountsFromHorizon, 29, "expired"),
+    (Rule::TwoMemberHorizon, 25, "expired"),
 ];
 
 /// The same of what clients want of several members, by clients that do.
-const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] =
-    &[(Rule::H41, 0, "copies"), (Rule::H42, 16, "shown"), (Rule::H43, 17, "seen")];
+const QUORUM_DETECTING_SEEDS: &[(Rule, u64, &str)] = &[
+    (Rule::AckWriteOnlyDurable, 0, "copies"),
+    (Rule::MergeBeforeReadQuorum, 16, "shown"),
+    (Rule::ReadWaitsForContext, 17, "seen"),
+];
 
 #[test]
 fn random_runs_detect_disabled_rules() {
     let rules: std::collections::BTreeSet<&str> =
-        DETECTING_SEEDS.iter().map(|(rule, ..)| rule.name()).collect();
+        DETECTING_SEEDS.iter().map(|(rule, ..)| rule.id()).collect();
     assert!(rules.len() == DETECTING_SEEDS.len() && rules.len() >= 15, "{rules:?}");
     let with_options = |request_options| {
         move |(rule, seed, check): &(Rule, u64, &'static str)| (*rule, *seed, *check, request_options)

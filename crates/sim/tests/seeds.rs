@@ -29,7 +29,7 @@ fn same_seed_gives_same_trace() {
 /// Without a rule random runs find a violation by themselves, and few of their faults are needed for it.
 #[test]
 fn shrinks_failing_plan() {
-    let rules = Rules::default().without(Rule::H31);
+    let rules = Rules::default().without(Rule::ContextDeleteMakesDot);
     let options = PlanOptions { rules, ..PlanOptions::default() };
     let violation_of = |plan: &Plan| run(plan, false).violation;
     let seed = (0..200).find(|seed| {

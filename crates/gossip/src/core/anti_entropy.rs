@@ -360,7 +360,7 @@ impl Core {
                 }
                 SessionAction::Quarantine(entries) => self.quarantine(peer, id, entries),
                 SessionAction::ScheduleResume => self.repair.make_runnable(id),
-                SessionAction::Flush(seq) if !self.config.rules.is_enabled(Rule::H10) => {
+                SessionAction::Flush(seq) if !self.config.rules.is_enabled(Rule::PublishOnlyDurable) => {
                     let session_env = self.session_env(env);
                     let Some(session) = self.repair.session_mut(id) else { return };
                     let actions = session.handle_flushed(seq, session_env);

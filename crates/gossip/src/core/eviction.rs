@@ -142,7 +142,11 @@ impl Core {
     /// Whose additions everybody knows: without the promises of most of those a majority may be made up by one side alone
     /// (H33).
     fn established_watermark(&self) -> Hlc {
-        if self.config.rules.is_enabled(Rule::H33) { self.meta.stability.watermark } else { Hlc::ZERO }
+        if self.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority) {
+            self.meta.stability.watermark
+        } else {
+            Hlc::ZERO
+        }
     }
 
     /// Every member is known to know the additions of all, once this node was proven identical to each other one since its
@@ -158,7 +162,8 @@ impl Core {
                     .get(id)
                     .is_some_and(|identical_ms| *identical_ms > reconfigured_ms)
         };
-        let is_reconfigured = !self.gc.reconfiguration_pending && self.config.rules.is_enabled(Rule::H33);
+        let is_reconfigured = !self.gc.reconfiguration_pending
+            && self.config.rules.is_enabled(Rule::EvictionNeedsEstablishedMajority);
         if is_reconfigured && self.gc.members.iter().all(is_verified) {
             self.evictions.established.clone_from(&self.gc.members);
         }
@@ -208,7 +213,7 @@ impl Core {
         let Some((pending, best_case)) = self.evictions.pending.get_mut(&target).zip(best_case) else {
             return Err(EvictError::NotReady);
         };
-        if !best_case.is_sufficient() && self.config.rules.is_enabled(Rule::H15) {
+        if !best_case.is_sufficient() && self.config.rules.is_enabled(Rule::EvictionNeedsMajority) {
             let members = self.meta.membership.len();
             if pending.replies.is_empty() {
                 self.evictions.pending.remove(&target);
@@ -277,7 +282,7 @@ impl Core {
         let (mut approved, mut ended) = (Vec::new(), Vec::new());
         let membership = &self.meta.membership;
         let (stamp_floor, established) = (&mut self.evictions.stamp_floor, &self.evictions.established);
-        let skip_promises = !self.config.rules.is_enabled(Rule::H15);
+        let skip_promises = !self.config.rules.is_enabled(Rule::EvictionNeedsMajority);
         // Whoever asked to join may have gone, and the member may come back.
         let join_state = &self.join_state;
         let is_requested = |target: NodeId, pending: &PendingEviction| {

@@ -103,7 +103,7 @@ impl Core {
         if started_alone {
             stability.maybe_solo_since.get_or_insert(incarnation);
         }
-        if !rules.is_enabled(Rule::H25) || just_founded {
+        if !rules.is_enabled(Rule::UnvalidatedNodeClaimsOnlyDisk) || just_founded {
             stability.mark_validated();
         }
         let clock_floor = stability.watermark.max(stability.published_at);
@@ -114,7 +114,7 @@ impl Core {
         }
         self.catch_up_if_sole_member(just_founded);
         self.gc.publish_timer.request_for_reconfiguration(env.now);
-        if self.config.rules.is_enabled(Rule::H30) {
+        if self.config.rules.is_enabled(Rule::BehindOwnWatermark) {
             self.check_behind();
         }
         self.persist();
@@ -122,7 +122,7 @@ impl Core {
 
     /// No time of this node lies at or under this one from now on (H11).
     pub(super) fn start_above(&self, timestamp: Hlc, env: Env<'_>) {
-        if self.config.rules.is_enabled(Rule::H11) {
+        if self.config.rules.is_enabled(Rule::ClockStartsAboveWatermark) {
             env.clock.start_above(timestamp);
         }
     }
@@ -193,7 +193,7 @@ impl Core {
         // Everyone publishes again, who was put back to a backup with earlier times than were told.
         self.gc.sent_seq.clear();
         self.catch_up_if_sole_member(self.meta.stability.maybe_solo_since.is_none());
-        if !self.config.rules.is_enabled(Rule::H13) {
+        if !self.config.rules.is_enabled(Rule::ResyncAfterReconfiguration) {
             self.gc.publish_timer.request_for_reconfiguration(env.now);
             self.gc.needs_recompute = true;
             return;
@@ -216,7 +216,7 @@ impl Core {
 
     /// What is held of members that have begun an incarnation since is looked at again.
     pub(super) fn handle_new_incarnations(&mut self, previous: &Membership, env: Env<'_>) {
-        if !self.config.rules.is_enabled(Rule::H26) {
+        if !self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             return;
         }
         let others: Vec<NodeId> = self.other_members().collect();
@@ -268,7 +268,7 @@ impl Core {
             self.status_dirty = true;
         }
         let horizon = self.compute_horizon(env);
-        let requires_full_exchange = self.config.rules.is_enabled(Rule::H13);
+        let requires_full_exchange = self.config.rules.is_enabled(Rule::ResyncAfterReconfiguration);
         let watermark = if requires_full_exchange { computed.watermark } else { computed.candidate };
         self.raise_gc_bounds(GcBounds { watermark: watermark.unwrap_or_default(), horizon }, env);
         self.collect_removed_members(env);
@@ -281,7 +281,9 @@ impl Core {
         let other_down =
             members == 2 && self.other_members().all(|id| self.liveness.state(id) == LivenessState::Down);
         let rules = self.config.rules;
-        if !rules.is_enabled(Rule::H20) || (other_down && !rules.is_enabled(Rule::H37)) {
+        if !rules.is_enabled(Rule::HorizonByMajority)
+            || (other_down && !rules.is_enabled(Rule::TwoMemberHorizon))
+        {
             return floor_to_step(self.meta.stability.published_at);
         }
         let published = self.gc.publications.iter().map(|(_, published)| published.published_at);
@@ -289,7 +291,11 @@ impl Core {
         let stored_horizon = self.meta.stability.horizon;
         let trusted_time = floor_to_step(self.gc.clock_jump_filter.trusted_time(stored_horizon, env.now));
         let majority_time = majority_time.map(|timestamp| {
-            if rules.is_enabled(Rule::H47) { timestamp.min(trusted_time) } else { timestamp }
+            if rules.is_enabled(Rule::HorizonIgnoresClockJumps) {
+                timestamp.min(trusted_time)
+            } else {
+                timestamp
+            }
         });
         let elapsed_horizon = self.gc.survivor_horizon.advance(other_down, env.now.mono, stored_horizon);
         majority_time.max(elapsed_horizon).unwrap_or_default()
@@ -405,7 +411,7 @@ impl Core {
     fn poll_purge(&mut self, env: Env<'_>) {
         let Some(purge) = self.gc.purges.front().copied() else { return };
         let is_due = env.now.mono >= purge.queued_at + self.config.purge_grace && !self.is_purge_blocked();
-        let can_purge = is_due || !self.config.rules.is_enabled(Rule::H9);
+        let can_purge = is_due || !self.config.rules.is_enabled(Rule::PurgeAfterGrace);
         if self.gc.purge_in_flight.is_some() || !can_purge {
             return;
         }
@@ -447,7 +453,7 @@ impl Core {
             return;
         };
         self.gc.publish_timer.record_publication(env.now);
-        if !self.config.rules.is_enabled(Rule::H10) {
+        if !self.config.rules.is_enabled(Rule::PublishOnlyDurable) {
             return self.finish_publication(timestamp, env);
         }
         // After the time was taken: a write with an earlier one is in the store, or holds up this answer.
@@ -462,7 +468,9 @@ impl Core {
     fn advance_future_clock(&mut self, env: Env<'_>) {
         let since = std::mem::replace(&mut self.gc.clock_advanced_at, env.now.mono);
         let last_ms = self.meta.stability.published_at.millis();
-        if last_ms > env.now.wall_ms.saturating_add(SKEW_MS_MAX) && self.config.rules.is_enabled(Rule::H48) {
+        if last_ms > env.now.wall_ms.saturating_add(SKEW_MS_MAX)
+            && self.config.rules.is_enabled(Rule::AdvanceByElapsedTime)
+        {
             let elapsed_ms = u64::try_from(env.now.mono.saturating_sub(since).as_millis()).unwrap_or(0);
             self.start_above(Hlc::new(last_ms.saturating_add(elapsed_ms / 2), 0), env);
         }

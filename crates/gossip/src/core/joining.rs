@@ -201,7 +201,8 @@ impl Core {
         // those that are behind, two of them that have moved at one time would never find each other; nor would one that is
         // behind, was put back and has moved be found by whom it has forgotten.
         let is_member = self.meta.membership.contains(request.node);
-        let in_cluster = request.cluster.is_some() && (is_member || self.config.rules.is_enabled(Rule::H45));
+        let in_cluster = request.cluster.is_some()
+            && (is_member || self.config.rules.is_enabled(Rule::NeverReadmitMember));
         if self.can_repair() && in_cluster {
             self.try_requester_address(request, env);
             return self.joined_response();
@@ -217,10 +218,14 @@ impl Core {
         match self.decide_admission(request, env) {
             JoinDecision::Reject(rejection) => JoinResponse::Rejected(rejection),
             JoinDecision::Add | JoinDecision::AlreadyMember => self.admit_node(request, env),
-            JoinDecision::EvictFirst { .. } if !self.config.rules.is_enabled(Rule::H23) => {
+            JoinDecision::EvictFirst { .. }
+                if !self.config.rules.is_enabled(Rule::JoinReplacesDownMember) =>
+            {
                 self.admit_node(request, env)
             }
-            JoinDecision::EvictFirst { owner } if !self.config.rules.is_enabled(Rule::H34) => {
+            JoinDecision::EvictFirst { owner }
+                if !self.config.rules.is_enabled(Rule::ReplacementIsEviction) =>
+            {
                 self.remove_member(owner, env);
                 self.admit_node(request, env)
             }

@@ -193,7 +193,7 @@ impl Core {
         let prior_sessions = self.repair.sessions().map(Session::id).collect();
         self.leave_state.phase = Some(LeavePhase::HandingOver { prior_sessions, request_at: env.now.mono });
         self.status_dirty = true;
-        if !self.config.rules.is_enabled(Rule::H14) {
+        if !self.config.rules.is_enabled(Rule::HandOverBeforeLeaving) {
             let _ = self.remove_self(false, env);
         }
     }
@@ -201,7 +201,7 @@ impl Core {
     /// Whether this node may hand over to that member: to one that leaves itself it must not, since that one's own last
     /// session may have begun before (H38).
     fn can_hand_over_to(&self, peer: NodeId) -> bool {
-        !self.meta.membership.is_leaving(peer) || !self.config.rules.is_enabled(Rule::H38)
+        !self.meta.membership.is_leaving(peer) || !self.config.rules.is_enabled(Rule::NoHandOverToLeavingNode)
     }
 
     pub(super) fn poll_leave(&mut self, env: Env<'_>) {

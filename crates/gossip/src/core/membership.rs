@@ -199,7 +199,9 @@ impl Core {
             return false;
         }
         let previous = self.meta.membership.clone();
-        if !self.config.rules.is_enabled(Rule::H12) && change_count(membership) <= change_count(&previous) {
+        if !self.config.rules.is_enabled(Rule::MembershipVersionIsHash)
+            && change_count(membership) <= change_count(&previous)
+        {
             return false;
         }
         match self.meta.membership.merge_as(self.meta.node, membership) {
@@ -218,7 +220,7 @@ impl Core {
 
     /// The version of a membership and of the incarnations of its members, by which publications count.
     pub(super) fn version_of(&self, membership: &Membership) -> MembershipVersion {
-        if !self.config.rules.is_enabled(Rule::H12) {
+        if !self.config.rules.is_enabled(Rule::MembershipVersionIsHash) {
             // As if it were enough to count the changes.
             let mut count = [0; 16];
             count
@@ -227,7 +229,7 @@ impl Core {
                 .for_each(|(target, byte)| *target = byte);
             return MembershipVersion(count);
         }
-        if self.config.rules.is_enabled(Rule::H26) {
+        if self.config.rules.is_enabled(Rule::RestartIsReconfiguration) {
             membership.incarnations_version()
         } else {
             membership.version()
@@ -245,7 +247,7 @@ impl Core {
             self.repair.restart_progress(env.now.mono);
         }
         // Who was alone, and has lost records, is behind as soon as it hears of somebody.
-        if self.config.rules.is_enabled(Rule::H30) && previous.len() == 1 {
+        if self.config.rules.is_enabled(Rule::BehindOwnWatermark) && previous.len() == 1 {
             self.check_behind();
         }
         let version = self.version_of(&self.meta.membership);
@@ -413,7 +415,7 @@ impl Core {
         address: Option<String>,
         env: Env<'_>,
     ) {
-        if self.config.rules.is_enabled(Rule::H44) {
+        if self.config.rules.is_enabled(Rule::ConnectionImpliesAlive) {
             self.liveness.handle_connected(env.now, peer, address.is_none());
         }
         if !self.are_both_members(peer) {
@@ -690,7 +692,7 @@ impl Core {
             let is_down = self.liveness.state(id) == LivenessState::Down;
             !is_down && self.peers.get(&id).is_some_and(|peer_state| peer_state.supports_gc)
         };
-        let (cutoff, can_collect) = match self.config.rules.is_enabled(Rule::H49) {
+        let (cutoff, can_collect) = match self.config.rules.is_enabled(Rule::CollectRemovedMembers) {
             true => (self.meta.stability.watermark, self.other_members().all(supports_gc)),
             false => (self.meta.stability.published_at, true),
         };
@@ -712,7 +714,8 @@ impl Core {
 
     /// A node that is behind neither takes, sends nor passes rumors (H27).
     pub(super) fn can_spread_rumors(&self) -> bool {
-        let is_up_to_date = self.meta.caught_up || !self.config.rules.is_enabled(Rule::H27);
+        let is_up_to_date =
+            self.meta.caught_up || !self.config.rules.is_enabled(Rule::BehindNodeIgnoresRumors);
         self.can_repair() && is_up_to_date && self.config.fanout > 0
     }
 
@@ -720,7 +723,7 @@ impl Core {
     /// nobody could say what of it was replaced. It is removed at once (H32). Where this node let it in itself and does
     /// not remember, it is its own disk that is old: then it is behind, and removes nobody.
     fn remove_late_additions(&mut self, previous: &Membership, env: Env<'_>) {
-        if !self.config.rules.is_enabled(Rule::H32) {
+        if !self.config.rules.is_enabled(Rule::RemoveLateAdditions) {
             return;
         }
         let (local_id, watermark) = (self.meta.node, self.meta.stability.watermark);

@@ -241,7 +241,7 @@ impl Core {
         entry: Entry,
         env: Env<'_>,
     ) {
-        if !self.config.rules.is_enabled(Rule::H42) {
+        if !self.config.rules.is_enabled(Rule::MergeBeforeReadQuorum) {
             return self.record_response(from, request_id, digest, env);
         }
         if !env.store.admit_from_peer(&key, &entry) {
@@ -285,7 +285,8 @@ impl Core {
     /// How many others have answered, and how many must. Who was removed meanwhile counts for nothing, and who leaves stores
     /// nothing for anybody (H46).
     fn progress(&self, request_id: u64) -> Option<QuorumProgress> {
-        let (is_rule_enabled, membership) = (self.config.rules.is_enabled(Rule::H46), &self.meta.membership);
+        let (is_rule_enabled, membership) =
+            (self.config.rules.is_enabled(Rule::IgnoreAcksOfRemovedMembers), &self.meta.membership);
         let request = self.quorum_requests.pending.get(&request_id)?;
         Some(request.progress(
             self.meta.node,
@@ -311,7 +312,8 @@ impl Core {
         // The store has stopped, and says so.
         let Ok(stored_entry) = env.store.get(&request.key) else { return };
         let gc_bounds = self.meta.stability.gc_bounds();
-        let client_context = client_context.as_ref().filter(|_| self.config.rules.is_enabled(Rule::H43));
+        let client_context =
+            client_context.as_ref().filter(|_| self.config.rules.is_enabled(Rule::ReadWaitsForContext));
         let now_ms = env.clock.expiry_time(gc_bounds.horizon, env.now, self.config.rules).now_ms;
         let is_covered = |client_context: &ClientContext| {
             client_context.is_satisfied_by(
@@ -478,7 +480,7 @@ impl Core {
         if changed {
             self.rumors.enqueue(env.now.mono, key, informed.into_iter().chain([from]));
         }
-        if !self.config.rules.is_enabled(Rule::H41) {
+        if !self.config.rules.is_enabled(Rule::AckWriteOnlyDurable) {
             self.send_key_response(from, request_id, KeyResponse::Stored);
         } else if request_id != 0 {
             let op = self.register_op(PendingOp::ReplicaWriteFlush { from, request_id });

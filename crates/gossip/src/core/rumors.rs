@@ -117,10 +117,16 @@ impl Core {
     /// What of a rumor's entry is taken: what was replaced long ago is not (H8, H39). A blank entry keeps its place.
     pub(super) fn filter_rumor_entry(&mut self, key: Key, entry: Entry, env: Env<'_>) -> (Key, Entry) {
         let rules = self.config.rules;
-        let unfiltered = (!rules.is_enabled(Rule::H8) || !rules.is_enabled(Rule::H39)).then(|| entry.clone());
+        let unfiltered = (!rules.is_enabled(Rule::RejectStaleRumorSiblings)
+            || !rules.is_enabled(Rule::RejectStaleRumorEntries))
+        .then(|| entry.clone());
         match judge::filter_rumor(entry, self.meta.stability.watermark, || env.store.get(&key)) {
             Ok(FilteredRumor { entry, refused_siblings: rejected }) => {
-                let rule = if entry.is_blank() { Rule::H39 } else { Rule::H8 };
+                let rule = if entry.is_blank() {
+                    Rule::RejectStaleRumorEntries
+                } else {
+                    Rule::RejectStaleRumorSiblings
+                };
                 if let Some(unfiltered) = unfiltered.filter(|_| !rules.is_enabled(rule)) {
                     return (key, unfiltered);
                 }
@@ -228,6 +234,7 @@ impl Core {
     fn should_drop_entry(&self, entry: &Entry, too_far_ahead: bool) -> bool {
         let rules = self.config.rules;
         let over_limit = entry.siblings().len() > WriteLimits::default().siblings_max;
-        (over_limit && !rules.is_enabled(Rule::H5)) || (too_far_ahead && !rules.is_enabled(Rule::H19))
+        (over_limit && !rules.is_enabled(Rule::NoLimitsOnMerge))
+            || (too_far_ahead && !rules.is_enabled(Rule::SkewNeverRejectsData))
     }
 }

@@ -109,7 +109,9 @@ impl Core {
     /// Whether every member is known to be behind, this one too (H29).
     pub(super) fn all_behind(&self) -> bool {
         let is_behind = |id| self.peer_reported_behind(id) == Some(true);
-        self.config.rules.is_enabled(Rule::H29) && !self.meta.caught_up && self.other_members().all(is_behind)
+        self.config.rules.is_enabled(Rule::MergeWhenAllBehind)
+            && !self.meta.caught_up
+            && self.other_members().all(is_behind)
     }
 
     /// Whether a member has said that it is behind; none before it has said anything.
@@ -183,7 +185,7 @@ impl Core {
         if matches!(session.merge_mode(), MergeMode::UpToDate | MergeMode::AllBehind | MergeMode::Behind) {
             let peer_component = peer_vector.map_or(Hlc::ZERO, |peer_vector| peer_vector.get(self.meta.node));
             self.validate_after_session(session, peer_component, env.now.mono);
-        } else if !self.meta.caught_up && !self.config.rules.is_enabled(Rule::H28) {
+        } else if !self.meta.caught_up && !self.config.rules.is_enabled(Rule::WithholdUndecidableEntries) {
             // As if any session ended it.
             (self.meta.caught_up, self.meta.stability.behind_reason) = (true, None);
         }

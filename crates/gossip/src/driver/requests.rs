@@ -44,7 +44,7 @@ pub fn serving_snapshot(status: &Status, access: AccessKind, rules: Rules) -> Op
     let can_serve = match status.serving {
         ServingState::Ready | ServingState::Stopped(_) => true,
         ServingState::Leaving => access == AccessKind::Read,
-        ServingState::Behind => !rules.is_enabled(Rule::H22),
+        ServingState::Behind => !rules.is_enabled(Rule::BehindNodeRejectsClients),
         ServingState::Starting | ServingState::Removed | ServingState::Stopping => false,
     };
     can_serve.then_some(ServingSnapshot { membership: status.membership, watermark: status.gc.watermark })

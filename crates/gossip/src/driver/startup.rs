@@ -54,7 +54,7 @@ pub fn open_store(
 /// The first timestamp of an incarnation: above all that the member has said of itself before (H11). None while no reservation for
 /// it is on disk.
 pub fn first_timestamp(meta: &Meta, clock: &dyn TimeSource, wall_ms: u64, rules: Rules) -> Option<Hlc> {
-    if rules.is_enabled(Rule::H11) {
+    if rules.is_enabled(Rule::ClockStartsAboveWatermark) {
         clock.start_above(meta.clock_floor());
     }
     clock.tick(wall_ms)

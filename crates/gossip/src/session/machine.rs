@@ -343,7 +343,7 @@ impl Session {
         self.peer_unvalidated = remote.unvalidated;
         let all_behind = self.stability.all_behind && remote.all_behind;
         let mut merge_mode = MergeMode::from_flags(self.behind, peer_behind, all_behind);
-        if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::H28) {
+        if merge_mode == MergeMode::NoAuthority && !self.rules.is_enabled(Rule::WithholdUndecidableEntries) {
             merge_mode = MergeMode::Authority;
         }
         self.merge_filter = MergeFilter { mode: merge_mode, watermark: remote.watermark };
@@ -869,7 +869,7 @@ impl Session {
         let (Some(local), Some(remote)) = (self.local_close, self.peer_close) else { return Ok(Vec::new()) };
         let truncated = local.truncated || remote.truncated;
         if !truncated && local.remainder != remote.remainder {
-            if self.counters.searches >= 2 || !self.rules.is_enabled(Rule::H7) {
+            if self.counters.searches >= 2 || !self.rules.is_enabled(Rule::RetryDiffAtFullWidth) {
                 return Err(SessionError::RemainderMismatch);
             }
             tracing::info!(peer = %self.peer, "what differs was not all named; searching again at full width");
@@ -883,7 +883,7 @@ impl Session {
 
     /// Never, unless a rule is switched off: what was found on frozen roots counts, whatever is written meanwhile.
     fn is_stale(&self, store: &Store) -> bool {
-        !self.rules.is_enabled(Rule::H6) && store.root() != self.local_tree.root
+        !self.rules.is_enabled(Rule::SessionUsesSnapshotRoots) && store.root() != self.local_tree.root
     }
 
     /// Once all is exchanged and stored: flush, then say so; once both have, end.

@@ -122,13 +122,13 @@ impl StabilityState {
     /// Records were found lost: nothing is claimed any more of what others held, nor of what this node did itself (H17), and
     /// the node is behind (H30).
     pub fn handle_lost_records(&mut self, rules: Rules) {
-        if rules.is_enabled(Rule::H17) {
+        if rules.is_enabled(Rule::DataLossResetsVector) {
             self.vector = SummaryVector::default();
             // One that has just been let in has an empty engine, too, and vouched for nothing yet.
             self.lost_own_writes |= self.published_at > Hlc::ZERO;
             self.unvalidated_limit = Some(Hlc::ZERO);
         }
-        if rules.is_enabled(Rule::H30) {
+        if rules.is_enabled(Rule::BehindOwnWatermark) {
             self.behind_reason.get_or_insert(BehindReason::LostRecords);
         }
     }

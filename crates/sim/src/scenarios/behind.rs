@@ -12,7 +12,7 @@ use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H17,
+        rule: Rule::DataLossResetsVector,
         description: "A node loses the record of a delete and meets the one member that has the deleted value still. Did it go \
                 on to claim that it holds all that the others held, that member would be believed to know of the delete: \
                 the others forget it, and the value is back.",
@@ -20,13 +20,13 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: lost_tombstone,
     },
     Scenario {
-        rule: Rule::H21,
+        rule: Rule::DigestKeyFromCluster,
         description: "Two members with the same data. Had each a digest key of its own, they would differ for ever.",
         configure: default_config,
         script: shared_digest_key,
     },
     Scenario {
-        rule: Rule::H24,
+        rule: Rule::DataLossStartsIncarnation,
         description: "A write reaches one member, which is then cut off; its coordinator loses the record, is filled by another \
                 that never had it, and writes the key again. Were it the same writer still, the second write would claim \
                 to have seen the first.",
@@ -34,27 +34,27 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: record_lost_while_running,
     },
     Scenario {
-        rule: Rule::H27,
+        rule: Rule::BehindNodeIgnoresRumors,
         description: "A key has an old value and a new one, which is told on while a node joins. It knows how far the others \
                 have forgotten and holds nothing yet: it would take the old value for replaced, and tell that on.",
         configure: default_config,
         script: rumor_reaches_joining_node,
     },
     Scenario {
-        rule: Rule::H28,
+        rule: Rule::WithholdUndecidableEntries,
         description: "Two nodes have each lost another record, and meet while they are cut off from the two that know. Neither \
                 can say what was replaced. Did they serve after that, a write would replace what its node has not got.",
         configure: default_config,
         script: session_between_two_behind_nodes,
     },
     Scenario {
-        rule: Rule::H29,
+        rule: Rule::MergeWhenAllBehind,
         description: "Two members, and each loses a record. Nobody is left to wait for.",
         configure: default_config,
         script: all_members_behind,
     },
     Scenario {
-        rule: Rule::H30,
+        rule: Rule::BehindOwnWatermark,
         description: "A node that is cut off loses a record. Did it serve before it has met another, a write of that key would \
                 claim, by how far all have forgotten, to have seen what it lost.",
         configure: default_config,

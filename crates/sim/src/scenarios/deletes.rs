@@ -16,7 +16,7 @@ use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H1,
+        rule: Rule::DeleteMakesDot,
         description: "A value is old and everywhere. One node deletes it while it is cut off. Did the delete make no dot, all \
                 that it has seen would lie under the watermark, and nobody would remember it when the other node, which \
                 still holds the value, is back.",
@@ -24,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: delete_of_old_value,
     },
     Scenario {
-        rule: Rule::H3,
+        rule: Rule::ExactContexts,
         description: "A value reaches all three. While one node is down, the others overwrite it again and again, in several \
                 lives. Did they forget the writers of long ago to keep the context short, the first value would be a \
                 sibling again when the node is back.",
@@ -32,14 +32,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: many_writers_while_member_is_down,
     },
     Scenario {
-        rule: Rule::H6,
+        rule: Rule::SessionUsesSnapshotRoots,
         description: "Two nodes are written to without a pause: their roots are never equal at one moment. Sessions must \
                 complete all the same, or the watermark stands still for as long as anybody writes.",
         configure: high_latency,
         script: continuous_writes,
     },
     Scenario {
-        rule: Rule::H8,
+        rule: Rule::RejectStaleRumorSiblings,
         description: "A value is deleted, and that is forgotten everywhere. A node is put back to a backup from before, and \
                 before it meets anybody a client writes there beside the value. The rumor of that write has the value in \
                 it, which nobody else knows of any more.",
@@ -47,7 +47,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: rumor_from_restored_node,
     },
     Scenario {
-        rule: Rule::H9,
+        rule: Rule::PurgeAfterGrace,
         description: "In a session a value is on its way to a node when the connection stalls. Meanwhile the value is deleted, \
                 all know it, and the watermark passes the delete. Then the frame arrives, in a session that is still \
                 open.",
@@ -55,7 +55,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: delayed_session_frame,
     },
     Scenario {
-        rule: Rule::H39,
+        rule: Rule::RejectStaleRumorEntries,
         description: "The rumor of a delete is stuck in a connection while everyone learns of it in another way, the watermark \
                 passes it, and it is forgotten. Then the rumor arrives: were it taken for news, it would go round and be \
                 forgotten again and again.",

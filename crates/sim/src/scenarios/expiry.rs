@@ -18,7 +18,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H20,
+        rule: Rule::HorizonByMajority,
         description: "One clock is a day fast, and values are there that expire within the hour. Were they to leave by that \
                 clock alone, its node would tell the others that they are gone. And those that have expired leave all \
                 disks although a member is down.",
@@ -26,35 +26,35 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: clock_one_day_ahead,
     },
     Scenario {
-        rule: Rule::H35,
+        rule: Rule::EntryKeepsLatestExpiry,
         description: "A lasting value is replaced by one that expires, while a member that has the first is away. Did the entry \
                 leave with the second, the first would be back with that member.",
         configure: default_config,
         script: permanent_value_replaced_by_expiring,
     },
     Scenario {
-        rule: Rule::H36,
+        rule: Rule::TtlCountsFromHorizon,
         description: "A coordinator whose clock has stood still for a minute takes a value for thirty seconds: acknowledged \
                 there, it would have expired everywhere else before it was written.",
         configure: default_config,
         script: coordinator_with_slow_clock,
     },
     Scenario {
-        rule: Rule::H37,
+        rule: Rule::TwoMemberHorizon,
         description: "Two members, one a day fast, the other stalls for some seconds. The one that goes on is no majority: what \
                 expires within the hour must not go by its clock.",
         configure: default_config,
         script: one_of_two_members_pauses,
     },
     Scenario {
-        rule: Rule::H47,
+        rule: Rule::HorizonIgnoresClockJumps,
         description: "The clocks of two of three members are a year ahead for a minute. Did the horizon follow them, all would be gone \
                 that expires within the year.",
         configure: default_config,
         script: majority_of_clocks_briefly_ahead,
     },
     Scenario {
-        rule: Rule::H48,
+        rule: Rule::AdvanceByElapsedTime,
         description: "A node founds a cluster while its clock is a year ahead. That is put right, and others join. What is to live \
                 for five seconds must not live until the clocks have come to the horizon, nor deletes wait for that.",
         configure: default_config,

@@ -15,7 +15,7 @@ use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H13,
+        rule: Rule::ResyncAfterReconfiguration,
         description: "One of three, whose clock is slow, deletes a value, and only the second hears of it; the third is cut off. The \
                 first is removed. By what the two that are left hold of each other the watermark would pass the delete at \
                 once: the second forgets it, and the third's value comes back.",
@@ -23,42 +23,42 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: delete_by_removed_member,
     },
     Scenario {
-        rule: Rule::H14,
+        rule: Rule::HandOverBeforeLeaving,
         description: "A node that is cut off takes a write, and is told to leave. Were it to go at once, nobody would have the \
                 write.",
         configure: without_rumors,
         script: leave_with_unreplicated_write,
     },
     Scenario {
-        rule: Rule::H32,
+        rule: Rule::RemoveLateAdditions,
         description: "A member that is cut off lets a node in. The others remove that member, and their watermark passes the time of \
                 the addition. What the new node wrote meanwhile lies under their floors: it cannot be one of them.",
         configure: with_gc,
         script: orphan_meets_cluster,
     },
     Scenario {
-        rule: Rule::H45,
+        rule: Rule::NeverReadmitMember,
         description: "A member that is cut off lets a node in, and is removed. The new node asks one of the others, its seed, where the \
                 members are. Were it let in again, what it wrote before would count as written since.",
         configure: with_gc,
         script: orphan_contacts_seed,
     },
     Scenario {
-        rule: Rule::H33,
+        rule: Rule::EvictionNeedsEstablishedMajority,
         description: "A member that is cut off from the two others lets two nodes in, and with them it is three of five: they remove \
                 the two, as those two remove it. The merged roster would hold none of the three.",
         configure: with_gc,
         script: majority_of_new_members,
     },
     Scenario {
-        rule: Rule::H38,
+        rule: Rule::NoHandOverToLeavingNode,
         description: "Two nodes are told to leave at once, each with a write that the third cannot be told yet. Were they to hand \
                 over to each other, both would go, and the writes with them.",
         configure: without_rumors,
         script: two_leave_concurrently,
     },
     Scenario {
-        rule: Rule::H40,
+        rule: Rule::ClientFloorIsBounded,
         description: "A member that is cut off takes a write. The others remove it, and forget what everyone knows, them. A client \
                 reads at one of them and writes at the removed one, which has not heard of that: what it alone took lies under \
                 the floor of the client's token, and the client has never seen it.",

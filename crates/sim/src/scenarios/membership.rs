@@ -14,48 +14,48 @@ use crate::world::{SimConfig, World, seed_name};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H15,
+        rule: Rule::EvictionNeedsMajority,
         description: "Two members are cut apart, and on each side a new node asks to come in under the other's name. Were each to \
                 remove the other, the merged roster would hold neither.",
         configure: default_config,
         script: mutual_eviction,
     },
     Scenario {
-        rule: Rule::H16,
+        rule: Rule::RandomClusterId,
         description: "Two nodes that may found are started apart from each other and found two clusters. When they meet, both \
                 with data, they stay two.",
         configure: default_config,
         script: two_founders,
     },
     Scenario {
-        rule: Rule::H22,
+        rule: Rule::BehindNodeRejectsClients,
         description: "A node joins a cluster with data, and clients ask it at once: it must not say that there is nothing.",
         configure: default_config,
         script: read_at_joining_node,
     },
     Scenario {
-        rule: Rule::H23,
+        rule: Rule::JoinReplacesDownMember,
         description: "A member is wiped and comes back under its name with a new id: were it let in beside its former self, that \
                 one would stay in the roster for ever.",
         configure: default_config,
         script: wiped_member_rejoins,
     },
     Scenario {
-        rule: Rule::H34,
+        rule: Rule::ReplacementIsEviction,
         description: "A member is cut off from one other, and beside that one a second machine with the member's name asks to \
                 come in. One alone must not let it take the member's place.",
         configure: default_config,
         script: second_node_with_same_name,
     },
     Scenario {
-        rule: Rule::H44,
+        rule: Rule::ConnectionImpliesAlive,
         description: "No datagram passes between the members of a cluster, and connections stand. Each takes writes: were those that \
                 answer only those that heartbeats reach, each would keep them to itself.",
         configure: default_config,
         script: all_datagrams_lost,
     },
     Scenario {
-        rule: Rule::H49,
+        rule: Rule::CollectRemovedMembers,
         description: "A member that is cut off lets a node in. At the others machines come and go, until they have enough ids to forget those \
                 that are gone. Were they to forget up to their own time, the node that they have not heard of would count as one of \
                 these.",

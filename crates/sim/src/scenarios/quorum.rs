@@ -15,28 +15,28 @@ use crate::world::World;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H41,
+        rule: Rule::AckWriteOnlyDurable,
         description: "A write is to be stored by both members. Were the other one to say so before its disk has it, the client would \
                 count on two disks, and there is one.",
         configure: without_rumors,
         script: write_to_both_members,
     },
     Scenario {
-        rule: Rule::H42,
+        rule: Rule::MergeBeforeReadQuorum,
         description: "One member alone has a write, and a client asks the other one for what both hold. Were it answered before what \
                 the first one holds is merged, it would be told that there is nothing.",
         configure: without_rumors,
         script: read_from_both_members,
     },
     Scenario {
-        rule: Rule::H43,
+        rule: Rule::ReadWaitsForContext,
         description: "A client reads a value at one node, and then, with the token, at another that does not have it yet. Were it \
                 answered at once, the value that it has just seen would be gone.",
         configure: without_rumors,
         script: read_with_token_at_lagging_node,
     },
     Scenario {
-        rule: Rule::H46,
+        rule: Rule::IgnoreAcksOfRemovedMembers,
         description: "A write is to be stored by three of four members. One has stored it and leaves, and another one stores it later. \
                 Were both counted, the client would be told of three members, and there are two.",
         configure: without_rumors,

@@ -15,7 +15,7 @@ use crate::world::{World, seed_name};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H10,
+        rule: Rule::PublishOnlyDurable,
         description: "A session brings a delete to a node whose disk is slow: roots are equal, and nothing is durable yet. Did the \
                 node say now that it holds what the other held, and lost power, the others would forget the delete while \
                 the value is still on its disk.",
@@ -23,21 +23,21 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: crash_with_slow_disk,
     },
     Scenario {
-        rule: Rule::H11,
+        rule: Rule::ClockStartsAboveWatermark,
         description: "A node joins whose clock is an hour slow, and writes. Did its times not lie above the watermark, the others \
                 would take what it writes for something that was replaced long ago.",
         configure: default_config,
         script: join_with_slow_clock,
     },
     Scenario {
-        rule: Rule::H12,
+        rule: Rule::MembershipVersionIsHash,
         description: "Two members that are cut apart each let a node in. Were a roster's version the number of its changes, both \
                 would hold the same one for different members, and each count on publications that leave one out.",
         configure: default_config,
         script: concurrent_joins,
     },
     Scenario {
-        rule: Rule::H25,
+        rule: Rule::UnvalidatedNodeClaimsOnlyDisk,
         description: "A node is put back to a backup from before one of its writes, which the others have, and which lies under \
                 the watermark. The clocks of the others are fast, its own stands at now: by its vector nothing is missing. \
                 A write there folds the watermark over what it does not hold.",
@@ -45,7 +45,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         script: restored_node_with_complete_vector,
     },
     Scenario {
-        rule: Rule::H26,
+        rule: Rule::RestartIsReconfiguration,
         description: "A write is on two disks of three, and one of the two is put back to a backup from before. That node meets \
                 the third, then the second. All vectors are complete, and the third has never seen the write: the second's \
                 clock is fast, so that what it held long ago looks late.",

@@ -17,41 +17,41 @@ use crate::world::{SimConfig, World};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario {
-        rule: Rule::H2,
+        rule: Rule::NoDotReuse,
         description: "A node writes a key, everyone has it; its disk is put back to a backup from before, and it writes the key \
                 again while it is cut off. Were it the same writer, the second write would claim to have seen the first.",
         configure: default_config,
         script: write_after_restore,
     },
     Scenario {
-        rule: Rule::H4,
+        rule: Rule::ContextCoversOnlyReturnedSiblings,
         description: "Two write one key on two sides of a cut. A client reads it afterwards, is shown one of the two siblings, \
                 and writes with what it got. Did it get a token, the sibling that it never saw would be gone.",
         configure: default_config,
         script: overwrite_after_partial_read,
     },
     Scenario {
-        rule: Rule::H5,
+        rule: Rule::NoLimitsOnMerge,
         description: "Forty siblings on each side of a cut: more together than a coordinator accepts. Were members to refuse \
                 them, they would never be equal again.",
         configure: default_config,
         script: merge_exceeds_sibling_limit,
     },
     Scenario {
-        rule: Rule::H7,
+        rule: Rule::RetryDiffAtFullWidth,
         description: "Two values of one key, written on two sides of a cut, have digests that are equal in the field of the \
                 sketch: it shows no difference, now and at every retry.",
         configure: sketch_only,
         script: sketch_collision,
     },
     Scenario {
-        rule: Rule::H19,
+        rule: Rule::SkewNeverRejectsData,
         description: "A clock is a year fast. What its node writes must reach all others all the same.",
         configure: default_config,
         script: clock_one_year_ahead,
     },
     Scenario {
-        rule: Rule::H31,
+        rule: Rule::ContextDeleteMakesDot,
         description: "A client reads a value at one node and deletes it, with the token, at another that does not have it yet. \
                 It was told that the value is gone, and then the value arrives.",
         configure: without_rumors,
