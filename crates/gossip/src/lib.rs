@@ -7,7 +7,7 @@
 //! | module | what it holds |
 //! |---|---|
 //! | [`core`] | one member: the entry point, what comes in and what goes out |
-//! | [`driver`] | what the program and the simulator both do around that |
+//! | [`policy`] | what the program and the simulator both do around that |
 //! | [`session`] | anti-entropy between two members |
 //! | [`repair`] | which sessions run, and when they time out |
 //! | [`rumor`] | spreading news at once |
@@ -30,7 +30,6 @@ pub mod bootstrap;
 pub mod clock;
 pub mod coordinator;
 pub mod core;
-pub mod driver;
 #[cfg(test)]
 mod frozen;
 pub mod governor;
@@ -38,6 +37,7 @@ pub mod import;
 pub mod liveness;
 pub mod membership;
 pub mod meta;
+pub mod policy;
 pub mod promise;
 pub mod quorum;
 pub mod ranges;

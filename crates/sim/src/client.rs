@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{CoreResponse, Event, QuorumWrite, ReplyId, ServingState, Status};
-use gossip::driver::requests::{
+use gossip::policy::requests::{
     AccessKind, TooFewMembers, WriteCoordinator, WriteOp, WriteOutcome, WriteRejection, required_members,
     serving_snapshot,
 };

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gossip::core::{Action, CoreResponse, Env, Event, ReplyId, Status};
-use gossip::driver::merges::event_waits_for_merges;
-use gossip::driver::outgoing::{OutFrame, QueueFull};
-use gossip::driver::runtime::{self, Runtime};
-use gossip::driver::store;
-use gossip::driver::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
 use gossip::meta::Meta;
+use gossip::policy::merges::event_waits_for_merges;
+use gossip::policy::outgoing::{OutFrame, QueueFull};
+use gossip::policy::runtime::{self, Runtime};
+use gossip::policy::store;
+use gossip::policy::written_keys::{WRITE_BATCH_INTERVAL, WrittenKeys};
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
 use rand::RngExt;

@@ -17,13 +17,13 @@
 //! | `experiments` | measurements on many nodes, and a story for teaching |
 //! | `scenarios` | one named run for each hazard whose rule can be switched off |
 //!
-//! What is decided in [`gossip::driver`] runs here as it ships, down to what becomes of each action. The simulator stands in for disks,
+//! What is decided in [`gossip::policy`] runs here as it ships, down to what becomes of each action. The simulator stands in for disks,
 //! sockets and tasks, and for the code that waits for them: in virtual time, with the same bounds and in the same order.
 //!
 //! | here | in the program |
 //! |---|---|
 //! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` asks the seeds |
-//! | `driver` | `crates/node/src/driver/protocol.rs`, the other [`gossip::driver::runtime::Runtime`] |
+//! | `driver` | `crates/node/src/driver/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives; the driver's `arrivals.rs` decodes |
 //! | `client`, `reading` | `crates/node/src/driver/service.rs`, which answers writes and reads |
 //!

@@ -11,12 +11,12 @@ use gossip::bootstrap::{
 };
 use gossip::clock::Now;
 use gossip::core::{Core, CoreConfig, Env, Event, ReplyId, TimeSource};
-use gossip::driver::seeds::{
+use gossip::meta::Meta;
+use gossip::policy::seeds::{
     SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
-use gossip::driver::startup::{first_timestamp, open_store, persist_data_loss};
-use gossip::driver::written_keys::WrittenKeys;
-use gossip::meta::Meta;
+use gossip::policy::startup::{first_timestamp, open_store, persist_data_loss};
+use gossip::policy::written_keys::WrittenKeys;
 use gossip::rules::Rule;
 use model::{ClusterId, ContextTokenKey, DigestKey, NodeId, WriterId};
 use rand::RngExt;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use gossip::bootstrap::WireVersions;
 use gossip::core::Event;
-use gossip::driver::connections::Connection;
-use gossip::driver::outgoing::{
+use gossip::policy::connections::Connection;
+use gossip::policy::outgoing::{
     CONNECT_TIMEOUT, IDLE_TIMEOUT, OutFrame, QUEUE_BYTES_MAX, QUEUE_FRAMES_MAX, QUEUE_TIMEOUT, QueueFull,
 };
 use gossip::rules::Rule;

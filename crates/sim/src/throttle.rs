@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gossip::core::Event;
-use gossip::driver::connections::PARTIAL_FRAME_INTERVAL;
+use gossip::policy::connections::PARTIAL_FRAME_INTERVAL;
 
 use crate::host::HostId;
 use crate::network::{ConnectionId, Network, NetworkPath};

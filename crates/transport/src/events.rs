@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use gossip::driver::connections::SupersedeReason;
+use gossip::policy::connections::SupersedeReason;
 use model::{NodeId, WriterId};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use gossip::driver::connections::Connection;
+use gossip::policy::connections::Connection;
 use model::{NodeId, WriterId};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};

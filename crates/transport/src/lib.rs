@@ -17,7 +17,7 @@
 //!
 //! | file | what it holds |
 //! |---|---|
-//! | `peer`, `dial`, `writer` | the connection out, and asking to join; its queue is [`gossip::driver::outgoing`] |
+//! | `peer`, `dial`, `writer` | the connection out, and asking to join; its queue is [`gossip::policy::outgoing`] |
 //! | `accepted` | connections that come in, at most one for each peer |
 //! | `secured` | the streams under frames: TCP, or TLS, and why somebody is refused there |
 //! | `hello`, `twins` | the first exchange, and two processes that run as one node |
@@ -66,7 +66,7 @@ use datagrams::{AddressedDatagram, Datagram};
 pub use dial::JoinError;
 use events::EventSender;
 pub use events::{Direction, DisconnectReason, Inbox, JoinReply, TransportEvent};
-pub use gossip::driver::outgoing::OutFrame;
+pub use gossip::policy::outgoing::OutFrame;
 pub use keys::{Certificates, ClusterKeys, KeysError, crypto_provider};
 pub use limits::{Limits, WIRE_VERSION_MEMBER_GC};
 use model::NodeId;

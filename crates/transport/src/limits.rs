@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gossip::driver::outgoing;
+use gossip::policy::outgoing;
 
 /// From this wire version on a program knows memberships that have forgotten who was removed. Frames are as before.
 pub const WIRE_VERSION_MEMBER_GC: u16 = 2;

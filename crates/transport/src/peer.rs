@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gossip::driver::connections::Connection;
-use gossip::driver::outgoing::{Backoff, OutFrame, QueueFull, SendQueue};
+use gossip::policy::connections::Connection;
+use gossip::policy::outgoing::{Backoff, OutFrame, QueueFull, SendQueue};
 use model::{NodeId, WriterId};
 use thiserror::Error;
 use tokio::sync::Notify;

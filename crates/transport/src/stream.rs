@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use gossip::driver::connections::PARTIAL_FRAME_INTERVAL;
-use gossip::driver::outgoing::SMALL_FRAME_BYTES;
+use gossip::policy::connections::PARTIAL_FRAME_INTERVAL;
+use gossip::policy::outgoing::SMALL_FRAME_BYTES;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{FutureExt, StreamExt};
-use gossip::driver::outgoing::FrameBatch;
+use gossip::policy::outgoing::FrameBatch;
 use storage::Seq;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;

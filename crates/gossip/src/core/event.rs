@@ -39,7 +39,7 @@ pub enum Event {
         /// What it says.
         frame: Frame,
     },
-    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::driver::connections::PARTIAL_FRAME_INTERVAL`]
+    /// Part of a frame has arrived, and the rest takes its time. It comes about every [`crate::policy::connections::PARTIAL_FRAME_INTERVAL`]
     /// while bytes arrive.
     PartialFrame {
         /// The sender.
@@ -251,7 +251,7 @@ pub enum Action {
         op: u64,
         /// What to merge.
         entries: Vec<(Key, Entry)>,
-        /// Whether it may run beside the core ([`crate::driver::merges`]). Otherwise it is done at once.
+        /// Whether it may run beside the core ([`crate::policy::merges`]). Otherwise it is done at once.
         concurrent: bool,
     },
     /// Append these siblings, by key, to the quarantine file, durably; then take them out of the store, where their dots

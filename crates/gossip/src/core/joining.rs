@@ -24,7 +24,7 @@ use crate::rules::Rule;
 /// So many nodes are tried at a time at addresses that the membership does not name: anybody can ask from one, by any id.
 pub(super) const ALTERNATE_ADDRESSES_MAX: usize = 64;
 
-/// A request waits for so long at most: with time to connect, less than [`crate::driver::seeds::SEED_REQUEST_TIMEOUT`].
+/// A request waits for so long at most: with time to connect, less than [`crate::policy::seeds::SEED_REQUEST_TIMEOUT`].
 const JOIN_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Meanwhile it is decided again this often.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);

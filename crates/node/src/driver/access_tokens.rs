@@ -10,7 +10,7 @@ use std::time::Duration;
 use blake3::Hash;
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
-use gossip::driver::requests::WriteOp;
+use gossip::policy::requests::WriteOp;
 use http_api::{
     Access, AccessTokenRequest, NewAccessToken, PutRequest, Rights, ServiceError, UnixMillis, WriteOptions,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use gossip::coordinator;
-use gossip::driver::requests::WriteOp;
+use gossip::policy::requests::WriteOp;
 use http_api::{
     BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
 };

@@ -10,10 +10,10 @@ use gossip::bootstrap::{
     Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
 };
 use gossip::core::Event;
-use gossip::driver::seeds::{
+use gossip::meta::Meta;
+use gossip::policy::seeds::{
     SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
 };
-use gossip::meta::Meta;
 use http_api::Warning;
 use model::{ClusterId, DigestKey};
 use tokio::task::JoinSet;
@@ -130,7 +130,7 @@ fn found_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Resu
     Ok(meta)
 }
 
-// A member asks its seeds whether they are of its cluster, as [`gossip::driver::seeds`] says.
+// A member asks its seeds whether they are of its cluster, as [`gossip::policy::seeds`] says.
 
 impl Node {
     fn seed_request(&self, cluster: ClusterId) -> Bytes {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use api::{KeyRange, RangeDeleted, Show};
 use gossip::clock::ExpiryTime;
 use gossip::coordinator;
-use gossip::driver::requests::WriteOp;
+use gossip::policy::requests::WriteOp;
 use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
 use model::{Entry, Hlc, Key, Preconditions};
 use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};

@@ -1,4 +1,4 @@
-//! The threads that merge a session's entries while the protocol's thread takes the next frames. [`gossip::driver::merges`] says what
+//! The threads that merge a session's entries while the protocol's thread takes the next frames. [`gossip::policy::merges`] says what
 //! must wait for them.
 
 use std::io;
@@ -87,7 +87,7 @@ impl Drop for MergePool {
 
 impl Merger {
     fn merge(&self, op: u64, entries: &[(Key, Entry)]) {
-        let (event, dot_collisions) = gossip::driver::store::merge(&self.store, op, entries);
+        let (event, dot_collisions) = gossip::policy::store::merge(&self.store, op, entries);
         if dot_collisions > 0 {
             tracing::error!(
                 dots = dot_collisions,

@@ -5,8 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use gossip::driver::startup;
 use gossip::meta::Meta;
+use gossip::policy::startup;
 use gossip::rules::Rules;
 use storage::{
     DataLoss, Engine, EngineError, EngineKind, EngineOptions, OpenedEngine, ReadFailure, Store,

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, Status};
-use gossip::driver::merges::event_waits_for_merges;
-use gossip::driver::outgoing::QueueFull;
-use gossip::driver::runtime::{self, Runtime};
-use gossip::driver::store;
-use gossip::driver::written_keys::WRITE_BATCH_INTERVAL;
 use gossip::meta::Meta;
+use gossip::policy::merges::event_waits_for_merges;
+use gossip::policy::outgoing::QueueFull;
+use gossip::policy::runtime::{self, Runtime};
+use gossip::policy::store;
+use gossip::policy::written_keys::WRITE_BATCH_INTERVAL;
 use gossip::wire::Frame;
 use model::{Entry, Key, NodeId};
 use storage::{Seq, Store, StoreError};

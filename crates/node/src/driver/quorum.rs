@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use gossip::core::{CoreResponse, Event, QuorumRead, QuorumWrite, ServingState, Status};
-use gossip::driver::requests::{TooFewMembers, required_members};
 use gossip::liveness::LivenessState;
 use gossip::membership::MembershipVersion;
+use gossip::policy::requests::{TooFewMembers, required_members};
 use gossip::quorum::{DigestCheck, QuorumError, entry_digest};
 use http_api::ServiceError;
 use model::{ClientContext, Entry, HowMany, Key, NodeId, SpanRef};

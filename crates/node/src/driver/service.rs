@@ -11,7 +11,7 @@ use api::{Drills, Imported, KeyRange, Leave, RangeDeleted, RepairBegun, Repairs,
 use gossip::clock::{ExpiryTime, ReservationRequired};
 use gossip::coordinator::{self, WriteLimitError};
 use gossip::core::{Event, ServingState, TimeSource};
-use gossip::driver::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
+use gossip::policy::requests::{self, AccessKind, ServingSnapshot, WriteOp, WriteRejection};
 use http_api::{
     Access, AccessToken, AccessTokenRequest, BatchOutcomes, BatchRequest, ChangeStream, ClusterView,
     DeleteRequest, DeleteResponse, Encoder, EventStream, EvictionView, ExportStream, GetResponse,

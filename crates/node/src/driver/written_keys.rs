@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use gossip::driver::written_keys::WrittenKeys;
+use gossip::policy::written_keys::WrittenKeys;
 use model::Key;
 use tokio::sync::Notify;
 
