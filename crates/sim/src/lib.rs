@@ -23,9 +23,9 @@
 //! | here | in the program |
 //! |---|---|
 //! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` asks the seeds |
-//! | `driver` | `crates/node/src/driver/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
+//! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
 //! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives; the driver's `arrivals.rs` decodes |
-//! | `client`, `reading` | `crates/node/src/driver/service.rs`, which answers writes and reads |
+//! | `client`, `reading` | `crates/node/src/driver/service/mod.rs`, which answers writes and reads |
 //!
 //! Change both together: what differs is not simulated.
 

@@ -1,99 +1,29 @@
 //! A running node: settings in, a member of a cluster that serves clients until it is told to stop.
 //!
-//! | file | what it holds |
+//! | module | what it holds |
 //! |---|---|
-//! | `arrivals` | what the transport brings, decoded and unpacked beside the protocol's thread |
-//! | `at_disk` | the store on the threads that answer clients |
-//! | `batch` | batches of clients' operations |
-//! | `bootstrap` | a node without a cluster finds one; a member checks its seeds |
-//! | `clock` | the clock and its reservation |
-//! | `copies` | another process that runs as this node |
-//! | `damage` | looking for damage, what was found, and what became of it |
-//! | `drill` | holding the node apart, to practise |
-//! | `files` | the data directory |
-//! | `ground` | the data directory and the ports, once they are free; the transport's thread |
-//! | `history` | how things stood over the last hour |
-//! | `https` | the certificate that clients are shown |
-//! | `keys` | what proves the node to the others, looked at again |
-//! | `leave_evict` | leaving and evicting, in words |
-//! | `limits` | connections, by the files that may be open |
-//! | `listing` | listings, counts, and deletes of many keys |
-//! | `measures` | what the node measures of itself, for `/metrics` |
-//! | `member` | what the node is at the moment |
-//! | `merges` | the threads that merge what a session brings |
-//! | `news` | clients' writes on their way to the protocol |
-//! | `opening` | a start before the disk with the data is there; the store, whatever state its folder is in |
-//! | `patience` | how long a start waits for what may pass |
-//! | `protocol` | the thread that runs the protocol |
-//! | `quorum` | reads and writes that several members take part in |
-//! | `readiness` | why it does not serve clients; what somebody should look into although the node serves |
-//! | `repairs` | what people see and ask of repair |
-//! | `replies` | requests that wait for the protocol's answer |
-//! | `requests` | how long clients' requests take |
-//! | `reread` | files that may change while the node runs |
-//! | `service` | what the HTTP API asks of the node |
-//! | `serving` | the API before the node, and what follows the node as long as it serves |
-//! | `shown` | what people see of the node and its cluster |
-//! | `stalled` | the warning that no repair with a majority completes |
-//! | `space` | room on the disk |
-//! | `systemd` | what a service manager is told |
-//! | `tokens` | access tokens |
-//! | `traces` | spans for a collector of traces |
-//! | `transfer` | exports and imports |
-//! | `tree` | what the node holds in a range, as keyed hashes |
-//! | `unmet` | peers that take no connection; why this node meets nobody, or members by connections alone |
-//! | `watchdog` | detects disk operations that do not return |
-//! | `watches` | whoever follows keys is told what changes |
+//! | `startup` | acquiring the data directory and the ports, opening the store, and finding a cluster |
+//! | `runtime` | the thread that runs the protocol, and the queues and worker threads around it |
+//! | `service` | the requests of clients and operators |
+//! | `disk` | the node's files, free space, damage and hung operations |
+//! | `security` | secrets and certificates, and reloading them |
+//! | `telemetry` | status, readiness, metrics and traces |
+//! | `state` | the state that these modules share |
 
-mod access_tokens;
-mod batch;
-mod blocking_limiter;
-mod bootstrap;
-mod clock;
-mod cluster_view;
-mod connection_limits;
-mod connectivity;
-mod credentials;
-mod damage;
-mod disk_space;
-mod drill;
-mod duplicate_node;
-mod export_import;
-mod files;
-mod history;
-mod http_server;
-mod https;
-mod inbound;
-mod latency;
-mod leave_evict;
-mod listing;
-mod merge_pool;
-mod metrics;
-mod open_store;
-mod pending_requests;
-mod protocol;
-mod quorum;
-mod readiness;
-mod reload;
-mod repair_stall;
-mod repairs;
-mod resources;
-mod retry;
+mod disk;
+mod runtime;
+mod security;
 mod service;
+mod startup;
 mod state;
-mod systemd;
-mod traces;
-mod tree;
-mod watchdog;
-mod watches;
-mod written_keys;
+mod telemetry;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
-use files::NodeFiles;
+use disk::files::NodeFiles;
+use disk::watchdog::DiskOperation;
 use gossip::bootstrap::{JoinRequest, WireVersions};
 use gossip::coordinator::WriteLimits;
 use gossip::core::{Core, CoreConfig, Env};
@@ -103,15 +33,15 @@ use gossip::policy::startup::first_timestamp;
 use gossip::session::SessionConfig;
 use gossip::wire::WIRE_VERSION;
 use model::{ContextTokenKey, WriterId};
-use protocol::{ProtocolDriver, ProtocolOutput};
+use runtime::clock::{IncarnationClock, SharedClock, Timeline, wall_ms};
+use runtime::protocol::{ProtocolDriver, ProtocolOutput};
 use state::{ActiveMember, NodeState, WriteGate, initial_status};
 use storage::{Engine, Flusher};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use transport::{Inbox, Transport};
-use watchdog::DiskOperation;
 
-use crate::driver::resources::NodeResources;
+use crate::driver::startup::resources::NodeResources;
 use crate::exit::FatalError;
 use crate::settings::{Durability, FoundingPolicy, Settings};
 
@@ -151,12 +81,13 @@ pub(crate) struct Node {
 /// # Errors
 /// Why it could not start, or could not go on.
 pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
-    if !open_store::wait_for_data_dir(&settings, &shutdown).await {
+    if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
     // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
-    let acquire = NodeResources::acquire(&settings, resources::durable_gate(Arc::clone(&node_state_cell)));
+    let acquire =
+        NodeResources::acquire(&settings, startup::resources::durable_gate(Arc::clone(&node_state_cell)));
     let Some(resources) = shutdown.run_until_cancelled(acquire).await.transpose()? else { return Ok(()) };
     let NodeResources { files, meta, node: node_id, runtime: _runtime, http: listener, transport, mut inbox } =
         resources;
@@ -172,7 +103,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         ..WriteLimits::default()
     };
     let draining = CancellationToken::new();
-    let https = https::start(&settings, &draining).await?;
+    let https = security::https::start(&settings, &draining).await?;
     let certificate = https.as_ref().map(|https| Arc::clone(&https.resolver));
     let tls = https.map(|https| https.config);
     let gossip_bound = transport.local_address();
@@ -180,14 +111,15 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
         settings.advertised_gossip_address(gossip_bound),
         settings.advertised_http_address(http_bound, gossip_bound),
     );
-    let drills = drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
+    let drills = service::drill::DrillController::new(name.clone(), settings.allow_drills, transport.clone());
     let addresses = (http_address.clone(), gossip.clone());
-    let metrics = metrics::MetricsCollector::new(&settings.data_dir, transport.clone(), certificate);
-    let (tracer, exporter) = traces::start_exporter(&settings, &name)?.unzip();
+    let metrics =
+        telemetry::metrics::MetricsCollector::new(&settings.data_dir, transport.clone(), certificate);
+    let (tracer, exporter) = telemetry::traces::start_exporter(&settings, &name)?.unzip();
     let components = (drills, metrics, transport.clone());
     let node_state = NodeState::new(node_id, name.clone(), addresses, limits, components, tracer);
     let node_state = Arc::clone(node_state_cell.get_or_init(|| Arc::new(node_state)));
-    transport.set_rpc_handler(quorum::digest_request_handler(&node_state));
+    transport.set_rpc_handler(service::quorum::digest_request_handler(&node_state));
     let join_request = JoinRequest {
         node: node_id,
         name,
@@ -203,13 +135,13 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     // It also watches the last flush, which a stop waits for.
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
     let server = node.spawn_http_server(listener, tls, &draining);
-    readiness::log_if_removed(meta.as_ref());
+    telemetry::readiness::log_if_removed(meta.as_ref());
     let run_node =
         async |stop: &CancellationToken| node.run_until_shutdown(meta, &mut inbox, stop, &draining).await;
-    let result = resources::run_with_data_dir_check(&node.files, &shutdown, run_node).await;
+    let result = startup::resources::run_with_data_dir_check(&node.files, &shutdown, run_node).await;
     draining.cancel();
     let _ = server.await;
-    tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), traces::shutdown_exporter(exporter));
+    tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
     let Some(member) = node.node_state.member() else { return result };
     // Nothing is written from here on.
     let flushed = tokio::task::spawn_blocking(move || member.store.record_clean_stop()).await;
@@ -236,7 +168,7 @@ impl Node {
                 None => {
                     let new_meta = tokio::select! {
                         () = shutdown.cancelled() => return Ok(()),
-                        new_meta = bootstrap::find_cluster(self, inbox) => new_meta?,
+                        new_meta = startup::bootstrap::find_cluster(self, inbox) => new_meta?,
                     };
                     self.save_meta(&new_meta)?;
                     new_meta
@@ -276,8 +208,8 @@ impl Node {
         let Some(opened) = self.open_store(meta, engine, stop_signals.0).await? else {
             return Ok(MemberExit::Stopped);
         };
-        let open_store::OpenedStore { store, meta, open_started_ms } = opened;
-        disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
+        let startup::open_store::OpenedStore { store, meta, open_started_ms } = opened;
+        disk::disk_space::init_peer_budget(&store, &self.files.engine_dir(), self.settings.disk_kept_free);
         let (clock, incarnation) = (IncarnationClock::new(&self.clock), WriterId(rand::random()));
         let stamp = first_timestamp(&meta, &clock, wall_ms(), self.node_state.limits.rules)
             .ok_or_else(|| self.files.unusable_error("the clock's reservation cannot be written"))?;
@@ -287,7 +219,8 @@ impl Node {
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
             .map_err(|error| FatalError::Failed(format!("no thread for the flusher: {error}")))?;
-        let scrubber = damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
+        let scrubber =
+            disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
         let member = Arc::new(ActiveMember {
             cluster: meta.cluster,
             digest_key: meta.digest_key.clone(),
@@ -295,32 +228,32 @@ impl Node {
             incarnation,
             limits: self.node_state.limits,
             store,
-            blocking: blocking_limiter::BlockingLimiter::for_current_runtime(),
+            blocking: disk::blocking_limiter::BlockingLimiter::for_current_runtime(),
             flusher,
             acknowledge_early: self.settings.durability == Durability::Interval,
             clock: Arc::new(clock),
             transport: self.transport.clone(),
             events: events_tx,
-            written_keys: written_keys::WrittenKeyQueue::default(),
+            written_keys: runtime::written_keys::WrittenKeyQueue::default(),
             timeline: Timeline::start(),
             status: status_rx,
             write_gate: WriteGate::default(),
             pending_requests: Default::default(),
             scrubber,
-            watches: watches::Watches::new(
+            watches: service::watches::Watches::new(
                 incarnation,
-                connection_limits::from_settings(&self.settings).watches,
+                startup::connection_limits::from_settings(&self.settings).watches,
             ),
             peer_refusals: Default::default(),
             foreign_seeds: Default::default(),
             reservation_tracker: self.node_state.watchdog.tracker(DiskOperation::Reservation),
             files: Arc::clone(&self.files),
         });
-        damage::Scrubber::spawn(&member)?;
+        disk::damage::Scrubber::spawn(&member)?;
         self.node_state
             .metrics
             .observe_flushes(&member.store, self.node_state.watchdog.tracker(DiskOperation::Flush));
-        watches::spawn_dispatcher(&member, stop_signals.1.clone());
+        service::watches::spawn_dispatcher(&member, stop_signals.1.clone());
         let env = Env { now: member.timeline.now(), store: &member.store, clock: &*member.clock };
         let (core, initial_actions) = Core::start(self.core_config(), meta, contact, rand::random(), env);
         let protocol = ProtocolDriver {
@@ -331,7 +264,7 @@ impl Node {
             files: Arc::clone(&self.files),
             status: status_tx,
             join_replies: BTreeMap::new(),
-            replica_spans: traces::ReplicaSpans::default(),
+            replica_spans: telemetry::traces::ReplicaSpans::default(),
             has_left: false,
         };
         self.run_protocol(protocol, initial_actions, inbox, events_rx, is_restart, stop_signals).await
@@ -349,9 +282,9 @@ impl Node {
     ) -> Result<MemberExit, FatalError> {
         let member = Arc::clone(&protocol.member);
         self.node_state.set_member(Arc::clone(&member));
-        damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
+        disk::damage::DamageTracker::spawn_recovery_check(&self.node_state, &member);
         if let Some(tracer) = &self.node_state.tracer {
-            traces::spawn_repair_tracing(tracer, &member);
+            telemetry::traces::spawn_repair_tracing(tracer, &member);
         }
         let stop = CancellationToken::new();
         let owned_inbox = std::mem::replace(inbox, Inbox::closed());
@@ -372,8 +305,8 @@ impl Node {
             .map_err(|error| FatalError::Failed(format!("no thread for the protocol: {error}")))?;
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(MemberExit::Stopped),
-            engine = damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
-            dissolved = bootstrap::wait_until_dissolved(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
+            engine = disk::damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
+            dissolved = startup::bootstrap::wait_until_dissolved(self, &member, is_restart) => dissolved.map(|()| MemberExit::Dissolved),
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_member_exit(result),
         };

@@ -15,22 +15,22 @@ use storage::{Flusher, Seq, Store, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use transport::Transport;
 
-use super::blocking_limiter::BlockingLimiter;
-use super::bootstrap::ForeignSeeds;
-use super::clock::{IncarnationClock, Timeline};
-use super::connectivity::PeerRefusals;
-use super::damage::{DamageTracker, Scrubber};
-use super::disk_space::DiskSpace;
-use super::drill::DrillController;
-use super::files::NodeFiles;
-use super::history::History;
-use super::latency::LatencyTracker;
-use super::metrics::MetricsCollector;
-use super::pending_requests::PendingRequests;
-use super::traces::Tracer;
-use super::watchdog::{OperationTracker, Watchdog};
-use super::watches::Watches;
-use super::written_keys::WrittenKeyQueue;
+use super::disk::blocking_limiter::BlockingLimiter;
+use super::disk::damage::{DamageTracker, Scrubber};
+use super::disk::disk_space::DiskSpace;
+use super::disk::files::NodeFiles;
+use super::disk::watchdog::{OperationTracker, Watchdog};
+use super::runtime::clock::{IncarnationClock, Timeline};
+use super::runtime::pending_requests::PendingRequests;
+use super::runtime::written_keys::WrittenKeyQueue;
+use super::service::drill::DrillController;
+use super::service::watches::Watches;
+use super::startup::bootstrap::ForeignSeeds;
+use super::telemetry::connectivity::PeerRefusals;
+use super::telemetry::history::History;
+use super::telemetry::latency::LatencyTracker;
+use super::telemetry::metrics::MetricsCollector;
+use super::telemetry::traces::Tracer;
 
 /// A member at work: what clients' requests need of it.
 pub struct ActiveMember {
@@ -88,7 +88,7 @@ pub struct WriteGate {
     in_flight: AtomicUsize,
     closed: AtomicBool,
     /// Held by the one writer that waits for the disk on a thread of its own; the others wait for this.
-    pub(super) disk_wait_lock: Mutex<()>,
+    pub(crate) disk_wait_lock: Mutex<()>,
 }
 
 /// A write under way.
@@ -291,7 +291,7 @@ pub fn initial_status(meta: &Meta) -> Status {
 
 /// The status of a member to which nothing has happened: for tests of what is shown.
 #[cfg(test)]
-pub(super) fn test_status() -> Status {
+pub(crate) fn test_status() -> Status {
     initial_status(&Meta {
         node: NodeId(1),
         name: "a".into(),

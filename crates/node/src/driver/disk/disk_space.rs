@@ -1,0 +1,330 @@
+//! Disk space. Below a threshold the node refuses values from clients, so that deletes, repair and the engine's compaction still fit.
+//! A store whose disk is completely full stops until the node restarts.
+//!
+//! Values from other members are accepted for longer, because a node that refuses them differs from the others. Once half of the
+//! engine's headroom is used up, it takes only their deletes. That stops no writes elsewhere.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use http_api::ServiceError;
+use storage::{CompactionScheduler, DiskState, DiskUsage, Reserve, Store};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::driver::state::NodeState;
+use crate::driver::telemetry::metrics;
+use crate::settings::Settings;
+
+/// The disk is measured this often, and earlier if clients use up half of their budget.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The default of `disk_kept_free` is this fraction of the disk, up to this many bytes.
+const MIN_FREE_DIVISOR: u64 = 20;
+const DEFAULT_MIN_FREE_BYTES_MAX: u64 = 256 << 20;
+/// If `disk_kept_free` is set, the engine's headroom is limited to this, which covers the merges that fjall starts on its own.
+const HEADROOM_BYTES_MAX: u64 = 4 << 30;
+/// After a refusal, this fraction of `disk_kept_free` must be free in addition before clients may write again.
+const HYSTERESIS_DIVISOR: u64 = 10;
+/// A value takes up to this multiple of its size for a while: in the log, in its page or table, and as headroom.
+const WRITE_AMPLIFICATION: u64 = 4;
+/// The approximate size of a record and its index rows, apart from key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
+
+/// Values from other members leave this much free, in addition to half of the engine's headroom.
+const PEER_FLOOR_BYTES: u64 = 4 << 20;
+
+/// Admits or refuses clients' values, based on the last measurement of the disk.
+#[derive(Debug)]
+pub struct DiskSpace {
+    free: AtomicU64,
+    threshold: AtomicU64,
+    is_low: AtomicBool,
+    /// The bytes that clients may write until the next measurement. A fast client could fill a small disk between two of them.
+    budget: AtomicU64,
+    spent: AtomicU64,
+    /// A write did not fit into the budget. Compaction is then as urgent as on a low disk.
+    was_over_budget: AtomicBool,
+    measure_now: Notify,
+}
+
+impl Default for DiskSpace {
+    fn default() -> Self {
+        Self {
+            free: 0.into(),
+            threshold: 0.into(),
+            is_low: false.into(),
+            budget: u64::MAX.into(),
+            spent: 0.into(),
+            was_over_budget: false.into(),
+            measure_now: Notify::new(),
+        }
+    }
+}
+
+/// The disk and the engine at one moment, in bytes.
+#[derive(Debug, Clone, Copy)]
+struct DiskMeasurement {
+    free: u64,
+    size: u64,
+    engine: DiskUsage,
+}
+
+impl DiskMeasurement {
+    fn measure(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
+        let engine = store.map(Store::disk_usage).unwrap_or_default();
+        // The engine's folder may be on a disk of its own, and does not exist before the first opening.
+        let (free, size) = engine_dir.ancestors().take(2).find_map(metrics::free_and_total_bytes)?;
+        Some(Self { free, size, engine })
+    }
+
+    /// The bytes that other members may store until the next measurement, given the setting `disk_kept_free`.
+    fn peer_budget(self, configured_min_free: Option<u64>) -> u64 {
+        if configured_min_free == Some(0) {
+            return u64::MAX;
+        }
+        let reusable = if self.free >= PEER_FLOOR_BYTES { self.engine.reusable } else { 0 };
+        let floor = PEER_FLOOR_BYTES + self.engine.headroom.min(HEADROOM_BYTES_MAX) / 2;
+        self.free.saturating_add(reusable).saturating_sub(floor).min(self.free) / WRITE_AMPLIFICATION
+    }
+}
+
+/// Limits what other members may write to a store that has just been opened. [`spawn_monitor`] renews the limit.
+pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: Option<u64>) {
+    if let Some(measurement) = DiskMeasurement::measure(engine_dir, Some(store)) {
+        store.set_peer_budget(measurement.peer_budget(configured_min_free));
+    }
+}
+
+impl DiskSpace {
+    /// Whether clients may write values.
+    pub fn check_available(&self) -> Result<(), ServiceError> {
+        if self.is_low.load(Ordering::Relaxed) { Err(self.disk_full_error()) } else { Ok(()) }
+    }
+
+    /// Admits a client's write of this many bytes.
+    pub fn admit(&self, bytes: usize) -> Result<(), ServiceError> {
+        self.check_available()?;
+        let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
+        let budget = self.budget.load(Ordering::Relaxed);
+        let spend = |spent: u64| spent.checked_add(cost).filter(|spent| *spent <= budget);
+        let Ok(spent_before) = self.spent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend) else {
+            self.was_over_budget.store(true, Ordering::Relaxed);
+            return Err(self.disk_full_error());
+        };
+        if spent_before + cost > budget / 2 {
+            self.measure_now.notify_one();
+        }
+        Ok(())
+    }
+
+    fn disk_full_error(&self) -> ServiceError {
+        let (free_bytes, kept_bytes) =
+            (self.free.load(Ordering::Relaxed), self.threshold.load(Ordering::Relaxed));
+        ServiceError::DiskNearlyFull { free_bytes, reserved_bytes: kept_bytes }
+    }
+
+    /// Applies a measurement, given the setting `disk_kept_free`. Returns whether clients are now treated differently.
+    fn update(
+        &self,
+        DiskMeasurement { free, size, engine }: DiskMeasurement,
+        configured_min_free: Option<u64>,
+    ) -> bool {
+        let (min_free, headroom) = match configured_min_free {
+            Some(0) => return false,
+            Some(min_free) => (min_free, engine.headroom.min(HEADROOM_BYTES_MAX)),
+            None => ((size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_BYTES_MAX), engine.headroom),
+        };
+        let threshold = min_free.saturating_add(headroom);
+        // The reusable space is an estimate, so it counts only while a part of the kept space is really free.
+        let usable = if free >= min_free / 4 { free.saturating_add(engine.reusable) } else { free };
+        let was_low = self.is_low.load(Ordering::Relaxed);
+        let is_low =
+            usable < threshold.saturating_add(if was_low { min_free / HYSTERESIS_DIVISOR } else { 0 });
+        // The budget reaches below the threshold, so that ordinary writes are refused only after a measurement.
+        let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
+        self.free.store(free, Ordering::Relaxed);
+        self.threshold.store(threshold, Ordering::Relaxed);
+        self.budget.store(budget, Ordering::Relaxed);
+        self.spent.store(0, Ordering::Relaxed);
+        self.is_low.store(is_low, Ordering::Relaxed);
+        is_low != was_low
+    }
+}
+
+/// Measures the disk and has the engine reclaim space, until the node stops. Call it before the store is opened, because it releases
+/// the reserve file on a full disk.
+pub fn spawn_monitor(
+    node_state: &Arc<NodeState>,
+    settings: &Settings,
+    engine_dir: PathBuf,
+    stop: CancellationToken,
+) {
+    let configured_min_free = settings.disk_kept_free;
+    let reserve = engine_dir
+        .parent()
+        .filter(|_| configured_min_free != Some(0))
+        .map(|dir| Arc::new(Reserve::open(dir)));
+    let display_dir = settings.data_dir.join("engine");
+    let monitor = Arc::new(DiskMonitor {
+        node_state: Arc::clone(node_state),
+        engine_dir,
+        display_dir,
+        reserve,
+        configured_min_free,
+    });
+    let (measured_tx, measured_rx) = sync_channel(1);
+    let weak = Arc::downgrade(node_state);
+    if let Err(error) = std::thread::Builder::new()
+        .name("reclaim".into())
+        .spawn(move || run_reclaim_loop(&weak, &measured_rx))
+    {
+        tracing::error!(%error, "no thread for compaction: the space of deleted values is not reclaimed");
+    }
+    tokio::spawn(async move {
+        let space = &monitor.node_state.disk_space;
+        loop {
+            // A disk that hangs blocks this one thread.
+            let task_monitor = Arc::clone(&monitor);
+            if let Ok(Some(measurement)) = tokio::task::spawn_blocking(move || task_monitor.measure()).await {
+                if space.update(measurement, configured_min_free) {
+                    log_change(space);
+                }
+                // A full channel means that the thread is busy. It reads a later state when it is done.
+                let _ = measured_tx.try_send(());
+            }
+            let next = tokio::time::timeout(MEASURE_INTERVAL, space.measure_now.notified());
+            if stop.run_until_cancelled(next).await.is_none() {
+                return;
+            }
+        }
+    });
+}
+
+/// The part of the work that may wait for the disk.
+struct DiskMonitor {
+    node_state: Arc<NodeState>,
+    engine_dir: PathBuf,
+    /// The same folder under the configured path, for messages.
+    display_dir: PathBuf,
+    reserve: Option<Arc<Reserve>>,
+    configured_min_free: Option<u64>,
+}
+
+impl DiskMonitor {
+    fn measure(&self) -> Option<DiskMeasurement> {
+        self.node_state.set_moved_aside(storage::list_damaged_dirs(&self.display_dir));
+        let store = self.node_state.member().map(|member| Arc::clone(&member.store));
+        if let (Some(store), Some(reserve)) = (&store, &self.reserve) {
+            store.set_reserve(Arc::clone(reserve));
+            reserve.adjust();
+        }
+        let measurement = DiskMeasurement::measure(&self.engine_dir, store.as_deref())?;
+        if let Some(store) = store {
+            store.set_peer_budget(measurement.peer_budget(self.configured_min_free));
+        }
+        Some(measurement)
+    }
+}
+
+/// Runs one step of the engine's background work after each measurement.
+fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
+    let mut current = None;
+    for () in measurements {
+        let Some(node_state) = node_state.upgrade() else { return };
+        let Some((incarnation, store)) =
+            node_state.member().map(|member| (member.incarnation, Arc::clone(&member.store)))
+        else {
+            continue;
+        };
+        current.take_if(|(previous, _)| *previous != incarnation);
+        let (_, reclaimer) = current.get_or_insert_with(|| (incarnation, CompactionScheduler::new(&store)));
+        let space = &node_state.disk_space;
+        let is_low = space.was_over_budget.swap(false, Ordering::Relaxed) || space.check_available().is_err();
+        let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
+        let bytes_before = store.disk_usage().stored;
+        // A store that fails reports that itself.
+        if let Ok(true) = reclaimer.step(&store, disk) {
+            tracing::info!(
+                bytes_before = bytes_before,
+                bytes = store.disk_usage().stored,
+                "the store was compacted"
+            );
+            space.measure_now.notify_one();
+        }
+    }
+}
+
+fn log_change(space: &DiskSpace) {
+    let (free, threshold) = (space.free.load(Ordering::Relaxed), space.threshold.load(Ordering::Relaxed));
+    if space.check_available().is_ok() {
+        tracing::info!(free, kept = threshold, "the disk has room again: clients' writes are taken");
+    } else {
+        tracing::error!(
+            free,
+            kept = threshold,
+            "the disk is nearly full: clients' writes are refused, deletes and repair go on; delete keys, free space, or lower disk_kept_free"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn disk(free: u64, size: u64, headroom: u64, reusable: u64) -> DiskMeasurement {
+        DiskMeasurement { free, size, engine: DiskUsage { stored: 0, headroom, reusable } }
+    }
+
+    #[test]
+    fn low_space_state_has_hysteresis() {
+        let space = DiskSpace::default();
+        for (free, expect_change, accepts_writes) in [
+            (1_500, false, true),
+            (1_499, true, false),
+            (1_500, false, false),
+            (1_599, false, false),
+            (1_600, true, true),
+        ] {
+            let changed = space.update(disk(free, 0, 500, 0), Some(1_000));
+            assert_eq!((changed, space.check_available().is_ok()), (expect_change, accepts_writes), "{free}");
+        }
+        let full = Err(ServiceError::DiskNearlyFull { free_bytes: 7, reserved_bytes: 9 });
+        assert_eq!((space.update(disk(7, 0, 1, 0), Some(8)), space.check_available()), (true, full));
+    }
+
+    #[test]
+    fn threshold_is_setting_plus_engine_headroom() {
+        let threshold = |size, headroom, configured_min_free| {
+            let space = DiskSpace::default();
+            space.update(disk(0, size, headroom, 0), configured_min_free);
+            space.threshold.load(Ordering::Relaxed)
+        };
+        assert_eq!(threshold(40 << 20, 7, None), (2 << 20) + 7);
+        assert_eq!(threshold(1 << 40, 100 << 30, None), (256 << 20) + (100 << 30));
+        assert_eq!(threshold(1 << 40, 100 << 30, Some(5)), 5 + (4 << 30));
+        assert_eq!(threshold(1 << 40, 100 << 30, Some(0)), 0);
+    }
+
+    #[test]
+    fn reusable_space_counts_unless_the_disk_is_almost_full() {
+        for (free, accepts_writes) in [(250, true), (249, false)] {
+            let space = DiskSpace::default();
+            space.update(disk(free, 0, 0, 5_000), Some(1_000));
+            assert_eq!(space.check_available().is_ok(), accepts_writes, "{free}");
+        }
+    }
+
+    #[test]
+    fn budget_limits_writes_between_measurements() {
+        let (space, measurement) = (DiskSpace::default(), disk(30 << 20, 400 << 20, 0, 0));
+        space.update(measurement, None);
+        assert!(space.admit(16 << 20).is_err(), "one large value");
+        assert_eq!((0..100).filter(|_| space.admit(1 << 20).is_ok()).count(), 4);
+        space.update(measurement, None);
+        assert!(space.admit(1 << 20).is_ok());
+    }
+}

@@ -1,0 +1,8 @@
+//! The thread that runs the protocol, and the queues and worker threads around it.
+
+pub(super) mod clock;
+pub(super) mod inbound;
+pub(super) mod merge_pool;
+pub(super) mod pending_requests;
+pub(super) mod protocol;
+pub(super) mod written_keys;

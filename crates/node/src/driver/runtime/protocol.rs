@@ -1,0 +1,325 @@
+//! The protocol's thread: hands events to the core, one at a time, and does what it returns, in order. Only a session's merges overlap.
+//!
+//! A thread of its own, since the core reads the store and merges into it, which may wait for a disk:
+//! clients' requests go on meanwhile.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use gossip::core::{Action, Core, CoreResponse, Env, Event, ReplyId, Status};
+use gossip::meta::Meta;
+use gossip::policy::merges::event_waits_for_merges;
+use gossip::policy::outgoing::QueueFull;
+use gossip::policy::runtime::{self, Runtime};
+use gossip::policy::store;
+use gossip::policy::written_keys::WRITE_BATCH_INTERVAL;
+use gossip::wire::Frame;
+use model::{Entry, Key, NodeId};
+use storage::{Seq, Store, StoreError};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use transport::{
+    Direction, Inbox, JoinReply, OutFrame, RefusalCode, SendError, Transport, TransportEvent,
+    WIRE_VERSION_MEMBER_GC,
+};
+
+use super::inbound::{InboundDecoder, InboundMessage};
+use super::merge_pool::MergePool;
+use crate::driver::disk::files::NodeFiles;
+use crate::driver::disk::watchdog::{DiskOperation, OperationTracker};
+use crate::driver::state::{ActiveMember, NodeState};
+use crate::driver::telemetry::connectivity::ConnectivityLogger;
+use crate::driver::telemetry::latency::LATENCY_WINDOW;
+use crate::driver::telemetry::traces::ReplicaSpans;
+
+/// The protocol of a running member.
+pub struct ProtocolDriver {
+    /// The state machine.
+    pub core: Core,
+    /// The member it belongs to.
+    pub member: Arc<ActiveMember>,
+    /// The node.
+    pub node_state: Arc<NodeState>,
+    /// Moves frames.
+    pub transport: Transport,
+    /// Keeps the durable record.
+    pub files: Arc<NodeFiles>,
+    /// Where people's view goes.
+    pub status: watch::Sender<Status>,
+    /// Requests to join that wait for an answer.
+    pub join_replies: BTreeMap<ReplyId, JoinReply>,
+    /// Members' questions whose clients are traced.
+    pub replica_spans: ReplicaSpans,
+    /// Whether this node has left its cluster.
+    pub has_left: bool,
+}
+
+/// What remains of a protocol that has ended.
+pub struct ProtocolOutput {
+    /// What the transport brings.
+    pub inbox: Inbox,
+    /// Whether this node has left its cluster.
+    pub has_left: bool,
+}
+
+/// What goes on beside the protocol, and how the core hears what came of it.
+struct BackgroundWork {
+    merge_pool: MergePool,
+    completion_tx: mpsc::UnboundedSender<Event>,
+    /// A turn of the protocol blocks on nothing but the disk.
+    tracker: OperationTracker,
+}
+
+impl ProtocolDriver {
+    /// Runs until `stop`, or until this node has left its cluster; then says goodbye. Gives the inbox back.
+    ///
+    /// # Errors
+    /// The durable record cannot be written: the node must not go on.
+    pub async fn run(
+        mut self,
+        initial_actions: Vec<Action>,
+        inbox: Inbox,
+        mut events: mpsc::Receiver<Event>,
+        stop: CancellationToken,
+    ) -> Result<ProtocolOutput, String> {
+        let (completion_tx, mut completion_rx) = mpsc::unbounded_channel();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let merge_pool = MergePool::start(Arc::clone(&self.member.store), completion_tx.clone(), cores);
+        let mut background = BackgroundWork {
+            merge_pool,
+            completion_tx,
+            tracker: self.node_state.watchdog.tracker(DiskOperation::Protocol),
+        };
+        background.tracker.clone().track(|| self.execute(initial_actions, &mut background))?;
+        let mut window_deadline = Instant::now() + LATENCY_WINDOW;
+        let member = Arc::clone(&self.member);
+        let mut next_keys_at = Instant::now();
+        let mut inbound = InboundDecoder::new(inbox);
+        let mut connectivity_logger = ConnectivityLogger::default();
+        while !self.has_left {
+            let deadline = self.core.next_deadline().map(|wake_at| self.member.timeline.to_instant(wake_at));
+            // None of the sources may starve another: one that is ready is taken at random.
+            let event = tokio::select! {
+                () = stop.cancelled() => break,
+                Some(event) = completion_rx.recv() => event,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Event::Wake,
+                Some(event) = events.recv() => event,
+                keys = next_written_keys(&member, next_keys_at) => {
+                    next_keys_at = Instant::now() + WRITE_BATCH_INTERVAL;
+                    Event::LocalWrites { keys }
+                }
+                () = sleep_until(window_deadline) => {
+                    connectivity_logger.poll(&self.node_state);
+                    let window = self.node_state.latency.finish_window();
+                    // Without clients and repair there is nothing to be quick about.
+                    let is_active = window.requests > 0 || self.core.is_repairing();
+                    window_deadline = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
+                    Event::ForegroundLoad(window)
+                }
+                message = inbound.next() => match self.to_event(message?) {
+                    Some(event) => event,
+                    None => continue,
+                },
+            };
+            // Where a request to join waits the core wakes soon.
+            let abandoned = self.join_replies.iter().filter(|(_, join_reply)| join_reply.is_abandoned());
+            for reply_id in abandoned.map(|(reply_id, _)| *reply_id).collect::<Vec<_>>() {
+                self.join_replies.remove(&reply_id);
+                self.handle(Event::Cancel { reply: reply_id }, &mut background)?;
+            }
+            self.handle(event, &mut background)?;
+        }
+        self.handle(Event::LocalWrites { keys: member.written_keys.take_last() }, &mut background)?;
+        self.handle(Event::Stop, &mut background)?;
+        Ok(ProtocolOutput { inbox: inbound.into_inbox(), has_left: self.has_left })
+    }
+
+    fn handle(&mut self, event: Event, background: &mut BackgroundWork) -> Result<(), String> {
+        background.tracker.clone().track(|| {
+            if event_waits_for_merges(&event) {
+                background.merge_pool.wait()?;
+            }
+            let env = Env {
+                now: self.member.timeline.now(),
+                store: &self.member.store,
+                clock: &*self.member.clock,
+            };
+            let actions = self.core.handle(event, env);
+            self.execute(actions, background)
+        })
+    }
+
+    fn execute(&mut self, actions: Vec<Action>, background: &mut BackgroundWork) -> Result<(), String> {
+        let mut node_runtime = NodeRuntime { driver: self, background };
+        actions.into_iter().try_for_each(|action| runtime::execute(&mut node_runtime, action))
+    }
+
+    /// What the transport tells, in the core's terms.
+    fn to_event(&mut self, message: InboundMessage) -> Option<Event> {
+        match message {
+            InboundMessage::Frame { peer, incarnation, frame: Ok(frame) } => {
+                if let Some(tracer) = &self.node_state.tracer {
+                    self.replica_spans.handle_request(peer, &frame, tracer);
+                }
+                Some(Event::Frame { from: peer, incarnation, frame })
+            }
+            InboundMessage::Frame { peer, frame: Err(error), .. } => {
+                self.transport.report_bad_frame(peer, &error.to_string());
+                None
+            }
+            InboundMessage::Other(incoming) => self.incoming_to_event(incoming),
+        }
+    }
+
+    fn incoming_to_event(&mut self, incoming: TransportEvent) -> Option<Event> {
+        match incoming {
+            TransportEvent::Accepted { peer, incarnation, contact, wire_version: wire, .. } => {
+                let supports_gc = wire >= WIRE_VERSION_MEMBER_GC;
+                Some(Event::Connected { peer, incarnation, address: Some(contact.gossip), supports_gc })
+            }
+            TransportEvent::Dialed { peer, incarnation, wire_version: wire, .. } => {
+                self.member.peer_refusals.clear_refusal(peer);
+                Some(Event::Connected {
+                    peer,
+                    incarnation,
+                    address: None,
+                    supports_gc: wire >= WIRE_VERSION_MEMBER_GC,
+                })
+            }
+            // It comes as an arrival of its own.
+            TransportEvent::Frame { .. } => None,
+            TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
+            TransportEvent::Disconnected { peer, direction, reason, .. } => {
+                tracing::debug!(%peer, way = ?direction, why = %reason, "connection ended");
+                Some(Event::Disconnected { peer, dialed: direction == Direction::Outbound })
+            }
+            TransportEvent::Refused { peer, refusal } => {
+                tracing::debug!(%peer, ?refusal, "connection refused");
+                self.member.peer_refusals.record_refusal(peer, &refusal);
+                if refusal.code == RefusalCode::DuplicateNode
+                    && self.transport.should_yield_to_duplicate(peer)
+                {
+                    self.member.peer_refusals.record_duplicate(peer);
+                }
+                None
+            }
+            TransportEvent::JoinRequest { reply, .. } if reply.is_abandoned() => None,
+            TransportEvent::JoinRequest { request, reply, .. } => {
+                let reply_id = self.member.pending_requests.next_id();
+                self.join_replies.insert(reply_id, reply);
+                Some(Event::JoinRequest { reply: reply_id, request })
+            }
+            TransportEvent::Datagram { bytes, .. } => Some(Event::Heartbeat { bytes }),
+        }
+    }
+}
+
+/// The threads, sockets and files on which a protocol's actions are done.
+struct NodeRuntime<'a> {
+    driver: &'a mut ProtocolDriver,
+    background: &'a mut BackgroundWork,
+}
+
+impl Runtime for NodeRuntime<'_> {
+    fn wait_for_merges(&mut self) -> Result<(), String> {
+        self.background.merge_pool.wait()
+    }
+
+    fn merge(&mut self, op: u64, entries: Vec<(Key, Entry)>, concurrent: bool) -> Result<(), String> {
+        self.background.merge_pool.merge(op, entries, concurrent)
+    }
+
+    /// Into the file first, durably.
+    fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
+        let ProtocolDriver { member, files, .. } = &self.driver;
+        let event = match files.append_to_quarantine(member.cluster, member.timeline.now().wall_ms, entries) {
+            Ok(()) => store::remove_quarantined(&member.store, op, entries),
+            Err(error) => Event::StoreStopped { reason: error.to_string() },
+        };
+        let _ = self.background.completion_tx.send(event);
+    }
+
+    fn run_store_step(&mut self, step: impl FnOnce(&Store) -> Option<Event>) {
+        if let Some(event) = step(&self.driver.member.store) {
+            let _ = self.background.completion_tx.send(event);
+        }
+    }
+
+    fn await_durable(&mut self, op: u64, seq: Seq) {
+        let completion_tx = self.background.completion_tx.clone();
+        let on_durable = move |result: Result<(), StoreError>| {
+            let event = match result {
+                Ok(()) => Event::Durable { op },
+                Err(error) => Event::StoreStopped { reason: error.to_string() },
+            };
+            let _ = completion_tx.send(event);
+        };
+        self.driver.member.flusher.on_durable(seq, Box::new(on_durable));
+    }
+
+    fn save(&mut self, meta: Box<Meta>) -> Result<(), String> {
+        self.driver.files.save_meta(&meta).map_err(|error| error.to_string())
+    }
+
+    fn send_heartbeat(&mut self, to: NodeId, address: &str, bytes: Bytes) {
+        self.driver.transport.send_datagram(to, address, bytes);
+    }
+
+    fn send(&mut self, to: NodeId, frame: &Frame, out: OutFrame) -> Result<(), QueueFull> {
+        let ProtocolDriver { node_state, replica_spans, member, transport, .. } = &mut self.driver;
+        if let Some(tracer) = &node_state.tracer
+            && let Some(replica_span) = replica_spans.take_for_response(to, frame)
+        {
+            tracer.record_when_durable(replica_span, &member.flusher, out.after);
+        }
+        match transport.try_send(to, out) {
+            Ok(()) | Err(SendError::NoAddress | SendError::ShuttingDown) => Ok(()),
+            Err(SendError::QueueFull | SendError::InvalidLength) => Err(QueueFull),
+        }
+    }
+
+    fn set_address(&mut self, peer: NodeId, address: String) {
+        self.driver.transport.set_contact(peer, &address);
+    }
+
+    fn disconnect(&mut self, peer: NodeId, forget: bool) {
+        let transport = &self.driver.transport;
+        if forget { transport.remove_peer(peer) } else { transport.close(peer) }
+    }
+
+    fn respond_to_join(&mut self, reply: ReplyId, response: Bytes) {
+        if let Some(reply) = self.driver.join_replies.remove(&reply) {
+            reply.send(response);
+        }
+    }
+
+    fn respond(&mut self, reply_id: ReplyId, response: CoreResponse) {
+        self.driver.member.pending_requests.complete(reply_id, response);
+    }
+
+    fn update_status(&mut self, status: Status) {
+        self.driver.status.send_replace(status);
+    }
+
+    /// What clients write now is answered 503; those that came before are waited for.
+    fn close_writes(&mut self) {
+        let (member, completion_tx) =
+            (Arc::clone(&self.driver.member), self.background.completion_tx.clone());
+        tokio::spawn(async move {
+            member.write_gate.close().await;
+            let _ = completion_tx.send(Event::WritesClosed);
+        });
+    }
+
+    fn notify_left(&mut self) {
+        self.driver.has_left = true;
+    }
+}
+
+/// What clients have written, from an instant on.
+async fn next_written_keys(member: &ActiveMember, not_before: Instant) -> Vec<Key> {
+    sleep_until(not_before).await;
+    member.written_keys.next_batch().await
+}

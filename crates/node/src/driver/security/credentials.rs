@@ -1,0 +1,183 @@
+//! What proves the node to the others: read at the start, and looked at again while the node runs, so that secrets and
+//! certificates change without a restart.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use model::NodeId;
+use model::text::{decode_text, normalize_to_utf8};
+use transport::{Certificates, ClusterKeys, Transport};
+
+use super::reload;
+use crate::exit::FatalError;
+use crate::secret::Secrets;
+use crate::settings::{Settings, read_small_file};
+
+/// Of a file's mode: what everybody on the machine may do with it.
+const OTHERS_MODE_MASK: u32 = 0o007;
+
+/// Where proofs come from, and what was found there.
+pub struct CredentialReloader {
+    source: CredentialSource,
+    /// What is in use.
+    current: Credentials,
+}
+
+struct CredentialSource {
+    node: NodeId,
+    /// Where others reach the node.
+    address: String,
+    secrets: SecretSource,
+    certificates: Option<TlsFiles>,
+}
+
+/// The operator's own certificates, as PEM files.
+struct TlsFiles {
+    cert: PathBuf,
+    key: PathBuf,
+    ca: PathBuf,
+}
+
+enum SecretSource {
+    /// Said by a variable: it stays as it is.
+    Inline(Secrets),
+    File(PathBuf),
+}
+
+#[derive(PartialEq, Eq)]
+pub(crate) struct Credentials {
+    secrets: Secrets,
+    certificates: Option<Certificates>,
+}
+
+impl CredentialReloader {
+    /// Reads what the settings name; `None` where they name no secret.
+    ///
+    /// # Errors
+    /// What they name cannot be read or used.
+    pub async fn load(settings: &Settings, node: NodeId) -> Result<Option<(Self, ClusterKeys)>, FatalError> {
+        let secrets = match (&settings.secret, &settings.secret_file) {
+            (Some(secrets), _) => SecretSource::Inline(secrets.clone()),
+            (None, Some(path)) => SecretSource::File(path.clone()),
+            (None, None) => return Ok(None),
+        };
+        let certificates = match (&settings.tls_cert, &settings.tls_key, &settings.tls_ca) {
+            (Some(cert), Some(key), Some(ca)) => {
+                Some(TlsFiles { cert: cert.clone(), key: key.clone(), ca: ca.clone() })
+            }
+            _ => None,
+        };
+        // Port 0 becomes another one; the host is all that counts here.
+        let address = settings.advertised_gossip_address(settings.gossip);
+        let source = CredentialSource { node, address, secrets, certificates };
+        let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
+        let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
+        // Better than none: its day may come, or another one in its place.
+        if let Some(reason) = keys.validity_error() {
+            tracing::error!(
+                "the certificate of tls_cert {reason}: until that changes other nodes refuse this one"
+            );
+        }
+        source.log_in_use(&current, "members prove themselves by the cluster secret");
+        Ok(Some((Self { source, current }, keys)))
+    }
+
+    /// Looks again and again, and hands on what has changed.
+    pub async fn run(self, transport: Transport) {
+        let Self { source, current } = self;
+        let apply = |credentials: &Credentials| {
+            let keys = source.build_keys(credentials)?;
+            if let Some(reason) = keys.validity_error() {
+                return Err(format!("the certificate of tls_cert {reason}"));
+            }
+            transport.set_keys(keys);
+            source.log_in_use(credentials, "what proves members was read anew");
+            Ok(())
+        };
+        if source.can_change() {
+            reload::poll_for_changes(
+                current,
+                || source.read(),
+                apply,
+                "the node goes on with what it had before",
+            )
+            .await;
+        }
+    }
+}
+
+impl CredentialSource {
+    fn can_change(&self) -> bool {
+        self.certificates.is_some() || matches!(self.secrets, SecretSource::File(_))
+    }
+
+    fn read(&self) -> Result<Credentials, String> {
+        let secrets = match &self.secrets {
+            SecretSource::Inline(secrets) => secrets.clone(),
+            SecretSource::File(path) => {
+                let invalid_file = |reason: String| {
+                    let path = path.display();
+                    format!(
+                        "secret_file {path} cannot be used: {reason}; make one with: mangrove secret new FILE"
+                    )
+                };
+                let text = decode_text(read_setting_file("secret_file", path)?)
+                    .map_err(|error| invalid_file(error.to_string()))?;
+                Secrets::parse(&text).map_err(|error| invalid_file(error.to_string()))?
+            }
+        };
+        let certificates = match &self.certificates {
+            Some(TlsFiles { cert, key, ca }) => Some(Certificates {
+                chain: read_setting_file("tls_cert", cert)?,
+                key: read_setting_file("tls_key", key)?,
+                authorities: read_setting_file("tls_ca", ca)?,
+            }),
+            None => None,
+        };
+        Ok(Credentials { secrets, certificates })
+    }
+
+    fn build_keys(&self, Credentials { secrets, certificates }: &Credentials) -> Result<ClusterKeys, String> {
+        let keys = match certificates {
+            Some(certificates) => {
+                ClusterKeys::from_certificates(secrets, certificates, self.node, &self.address)
+            }
+            None => ClusterKeys::from_secrets(secrets, self.node),
+        };
+        keys.map_err(|error| error.to_string())
+    }
+
+    /// Says what is in use now. Ids of secrets tell nothing of them.
+    fn log_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
+        let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
+        let own_certificates = certificates.is_some();
+        tracing::info!(used = %secrets.primary().id(), accepted = %accepted.join(","), own_certificates, "{message}");
+        self.warn_on_loose_permissions();
+    }
+
+    /// A group may be let in: that is how orchestrators hand out files.
+    fn warn_on_loose_permissions(&self) {
+        let secret = match &self.secrets {
+            SecretSource::File(path) => Some(("secret_file", path)),
+            SecretSource::Inline(_) => None,
+        };
+        let key = self.certificates.as_ref().map(|files| ("tls_key", &files.key));
+        secret.into_iter().chain(key).for_each(|(setting, path)| warn_if_world_accessible(setting, path));
+    }
+}
+
+/// Warns of a secret that everybody on the machine may read.
+pub(crate) fn warn_if_world_accessible(setting: &str, path: &Path) {
+    if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & OTHERS_MODE_MASK != 0) {
+        let path = path.display();
+        tracing::warn!("{setting} {path} is open to everybody on this machine: chmod o= {path}");
+    }
+}
+
+/// Reads a text file that a setting names, whichever way it was saved. The error says which.
+pub(crate) fn read_setting_file(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = read_small_file(path);
+    bytes
+        .map(normalize_to_utf8)
+        .map_err(|reason| format!("{setting} {} cannot be read: {reason}", path.display()))
+}

@@ -1,0 +1,24 @@
+//! Access tokens as a cluster keeps them, held to the bytes that were promised: see `tests/frozen`.
+
+use model::{Dot, Expiry, WriterId};
+
+use super::*;
+use crate::golden::GoldenFile;
+
+#[test]
+fn stored_access_token_format_is_frozen() {
+    let mut golden = GoldenFile::parse(include_str!("../../../../../../tests/frozen/access-tokens.txt"));
+    golden.check_encoding("the key", storage_key("web").unwrap().as_bytes());
+    let text = "mangrove-token-web.CQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQk";
+    let access_token = AccessToken::parse(text).unwrap();
+    assert_eq!(access_token.encode(), text, "clients keep access tokens as they were given out");
+    let rights =
+        Rights { read: vec![b"a b/".to_vec(), Vec::new()], write: vec![b"c/".to_vec()], admin: true };
+    let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();
+    golden.check_round_trip("the record", &(access_token.hash(), rights), &record, |record| {
+        let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(1) };
+        StoredAccessToken::decode(&Sibling::new(dot, record.to_vec().into(), None, Expiry::NEVER))
+            .ok_or("no record")
+    });
+    golden.finish();
+}

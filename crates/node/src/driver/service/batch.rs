@@ -1,0 +1,237 @@
+//! Batches: one operation after the other, one wait for the disk, and one for other members.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::{StreamExt, stream};
+use gossip::coordinator;
+use gossip::policy::requests::WriteOp;
+use http_api::{
+    BatchGetResponse, BatchOperation, BatchOutcome, BatchOutcomes, BatchRequest, DeleteRequest, ServiceError,
+};
+use model::{Entry, Key};
+use storage::Seq;
+
+use super::listing::WRITES_PER_YIELD;
+use super::quorum::Quorum;
+use super::{NodeService, ServingMember, apply_write, store_error, to_put_change, to_version};
+use crate::driver::state::ActiveMember;
+
+/// What the values read in one batch may weigh together, in bytes: one of the greatest size.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+
+/// Batches that are done at a time, whether or not their clients are still there. Others wait.
+pub(crate) const CONCURRENT_BATCHES_MAX: usize = 8;
+
+/// Keys of all batches that wait for other members at a time.
+pub(crate) const REPLICATIONS_MAX: usize = 512;
+/// ... and of one batch.
+const REPLICATIONS_PER_BATCH_MAX: usize = 128;
+
+/// How far a batch is.
+#[derive(Default)]
+struct BatchProgress {
+    outcomes: BatchOutcomes,
+    /// The places of those that have written, or rest on what was written, and their keys.
+    write_indexes: Vec<(usize, Key)>,
+    /// What the last write of each key has made of its entry, and whether any has changed it.
+    written_entries: BTreeMap<Key, (Entry, bool)>,
+    last_seq: Option<Seq>,
+    response_bytes: usize,
+}
+
+/// Writes that nobody has been told of. What is left when this is dropped is news.
+struct UnannouncedWrites {
+    member: Arc<ActiveMember>,
+    written_entries: BTreeMap<Key, (Entry, bool)>,
+}
+
+pub(crate) async fn run_batch(
+    service: &NodeService,
+    request: BatchRequest,
+) -> Result<BatchOutcomes, ServiceError> {
+    let internal = |reason: String| ServiceError::Internal { reason };
+    // Batches that wait for a hung disk keep their permits.
+    if let Some(reason) =
+        service.node_state.watchdog.hang_reason().filter(|_| service.batch_permits.available_permits() == 0)
+    {
+        return Err(ServiceError::NotReady { reason });
+    }
+    let permit = Arc::clone(&service.batch_permits).acquire_owned().await;
+    let permit = permit.map_err(|error| internal(error.to_string()))?;
+    let task_service = service.clone();
+    // A client that goes away must not leave it half done; nor may it leave more behind than there are places.
+    let task = tokio::spawn(async move {
+        let _permit = permit;
+        run_operations(&task_service, request).await
+    });
+    let (mut progress, replication) = task.await.map_err(|error| internal(error.to_string()))??;
+    if let Some((quorum, unannounced)) = replication {
+        progress.replicate(service, quorum, unannounced).await;
+    }
+    Ok(progress.outcomes)
+}
+
+/// Does all operations. What others are to store, too, comes back with it.
+async fn run_operations(
+    service: &NodeService,
+    request: BatchRequest,
+) -> Result<(BatchProgress, Option<(Quorum, UnannouncedWrites)>), ServiceError> {
+    let BatchRequest { operations, w, timeout, trace } = request;
+    let mut progress = BatchProgress::default();
+    if operations.iter().all(|operation| matches!(operation, BatchOperation::Get(_))) {
+        let member = service.member_for_read()?;
+        for operation in operations {
+            if let BatchOperation::Get(key) = operation {
+                progress.get(&member, &key).await;
+                tokio::task::yield_now().await;
+            }
+        }
+        return Ok((progress, None));
+    }
+    let writer = service.member_for_write()?;
+    let member = &writer.0;
+    let quorum = member.resolve_quorum(w, timeout, trace)?;
+    let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
+    for (operation, count) in operations.into_iter().zip(1..) {
+        match operation {
+            BatchOperation::Get(key) => progress.get(member, &key).await,
+            BatchOperation::Put(request) => {
+                match service.node_state.disk_space.admit(request.key.as_bytes().len() + request.value.len())
+                {
+                    Ok(()) => progress.write(&writer, BatchOperation::Put(request)).await,
+                    Err(error) => progress.outcomes.push(Err(error)),
+                }
+            }
+            delete => progress.write(&writer, delete).await,
+        }
+        if count % WRITES_PER_YIELD == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    let unannounced = progress.wait_durable(member, quorum).await;
+    Ok((progress, unannounced.filter(|_| !quorum.is_local_only()).map(|unannounced| (quorum, unannounced))))
+}
+
+impl BatchProgress {
+    async fn get(&mut self, member: &ActiveMember, key: &Key) {
+        let read = member.blocking.run(|| read_key(member, key)).await.and_then(|read| {
+            let bytes = read.winner.as_ref().map_or(0, |winner| winner.value.len());
+            if self.response_bytes + bytes > RESPONSE_BYTES_MAX {
+                return Err(ServiceError::ResponseTooLarge { limit_bytes: RESPONSE_BYTES_MAX });
+            }
+            self.response_bytes += bytes;
+            Ok(BatchOutcome::Get(read))
+        });
+        self.outcomes.push(read);
+    }
+
+    async fn write(&mut self, writer: &ServingMember, operation: BatchOperation) {
+        let outcome = match operation {
+            BatchOperation::Put(request) => {
+                let (key, context) = (request.key.clone(), request.context.clone());
+                let conditions = request.options.conditions.clone();
+                let applied =
+                    apply_write(writer, &key, context.as_deref(), &conditions, &to_put_change(request)).await;
+                applied.map(|(created, updated)| {
+                    let written = writer.0.put_response(&key, created, &updated.entry);
+                    (key, updated, BatchOutcome::Put(written))
+                })
+            }
+            BatchOperation::Delete(DeleteRequest { key, context, options }) => {
+                let applied =
+                    apply_write(writer, &key, context.as_deref(), &options.conditions, &WriteOp::Delete)
+                        .await;
+                applied.map(|(_, updated)| {
+                    let deleted = writer.0.delete_response(&key, &updated.entry);
+                    (key, updated, BatchOutcome::Delete(deleted))
+                })
+            }
+            BatchOperation::Get(key) => return self.get(&writer.0, &key).await,
+        };
+        let outcome = outcome.map(|(key, updated, outcome)| {
+            self.write_indexes.push((self.outcomes.len(), key.clone()));
+            self.last_seq = self.last_seq.max(Some(updated.seq));
+            let changed_before = self.written_entries.get(&key).is_some_and(|(_, changed)| *changed);
+            self.written_entries.insert(key, (updated.entry, updated.changed || changed_before));
+            outcome
+        });
+        self.outcomes.push(outcome);
+    }
+
+    /// Waits once for all writes, and gives them to be told to others. Where it fails none of them is acknowledged.
+    async fn wait_durable(
+        &mut self,
+        member: &Arc<ActiveMember>,
+        quorum: Quorum,
+    ) -> Option<UnannouncedWrites> {
+        let seq = self.last_seq?;
+        let result = match quorum.is_local_only() {
+            true => member.wait_until_acknowledgeable(seq).await,
+            // What is sent to others is on this node's disk, whenever its own clients are answered.
+            false => member.flusher.wait_durable(seq).await,
+        };
+        if let Err(error) = result {
+            let error = member.handle_write_error(&error);
+            self.fail_writes(|_| Some(error.clone()));
+            return None;
+        }
+        Some(UnannouncedWrites {
+            member: Arc::clone(member),
+            written_entries: std::mem::take(&mut self.written_entries),
+        })
+    }
+
+    /// Waits until so many members store each key's entry as the last write has left it, which has seen all before it.
+    async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unannounced: UnannouncedWrites) {
+        let member = Arc::clone(&unannounced.member);
+        // There is nothing to store of a delete that found nothing.
+        let mut entries: Vec<(Key, Entry)> = unannounced
+            .written_entries
+            .iter()
+            .map(|(key, (entry, _))| (key.clone(), entry.clone()))
+            .collect();
+        entries.retain(|(_, entry)| !entry.is_blank());
+        let member = &member;
+        let replications = entries.into_iter().map(|(key, entry)| async move {
+            let _permit = service.replication_permits.acquire().await;
+            member.replicate_write(quorum, key.clone(), entry).await.err().map(|error| (key, error))
+        });
+        let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_BATCH_MAX);
+        let failures: BTreeMap<Key, ServiceError> = results.filter_map(std::future::ready).collect().await;
+        // They were told by that.
+        unannounced.written_entries.clear();
+        self.fail_writes(|key| failures.get(key).cloned());
+    }
+
+    /// Says of writes that they have failed.
+    fn fail_writes(&mut self, error_for: impl Fn(&Key) -> Option<ServiceError>) {
+        for (index, key) in &self.write_indexes {
+            if let (Some(outcome), Some(error)) = (self.outcomes.get_mut(*index), error_for(key)) {
+                *outcome = Err(error);
+            }
+        }
+    }
+}
+
+impl Drop for UnannouncedWrites {
+    fn drop(&mut self) {
+        let entries = std::mem::take(&mut self.written_entries).into_iter();
+        entries.filter(|(_, (_, changed))| *changed).for_each(|(key, _)| self.member.written_keys.push(key));
+    }
+}
+
+fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, ServiceError> {
+    let Some(entry) = member.store.get(key).map_err(|error| store_error(&error))? else {
+        return Ok(BatchGetResponse::default());
+    };
+    let time = member.expiry_time();
+    let visible = coordinator::visible_siblings(&entry, time.now_ms);
+    // No token covers what is not shown.
+    let is_complete = visible.len() == entry.siblings().len() && visible.len() < 2;
+    Ok(BatchGetResponse {
+        winner: visible.last().map(|winner| to_version(winner, time)),
+        siblings: visible.len(),
+        context: is_complete.then(|| member.issue_context_token(key, &entry)),
+    })
+}

@@ -1,0 +1,105 @@
+//! Drills: a node that is told to hold itself apart from the others for a bounded time, so that its operators can
+//! practise a partition.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use http_api::{DRILL_DURATION_MAX, DRILL_DURATION_MIN, ServiceError};
+use transport::Transport;
+
+use crate::driver::runtime::clock::wall_ms;
+
+/// The drills of one node.
+pub struct DrillController {
+    node: String,
+    allowed: bool,
+    transport: Transport,
+    until_ms: Arc<Mutex<u64>>,
+}
+
+impl DrillController {
+    /// Of the node of this name. None runs yet.
+    pub fn new(node: String, allowed: bool, transport: Transport) -> Self {
+        Self { node, allowed, transport, until_ms: Arc::default() }
+    }
+
+    /// Holds the node apart from all others for this long, in place of a drill that runs; HTTP goes on. Called within a tokio runtime.
+    ///
+    /// # Errors
+    /// Drills are not allowed, or not for this long. Nothing has changed.
+    pub fn isolate(&self, duration: Duration) -> Result<api::Drills, ServiceError> {
+        if !self.allowed {
+            return Err(ServiceError::DrillsNotAllowed);
+        }
+        // The API lets no other time through.
+        if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
+            return Err(ServiceError::Internal { reason: format!("no drill may last {duration:?}") });
+        }
+        let mut until_ms = self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        self.transport.isolate(Some(duration));
+        *until_ms = wall_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
+        tracing::warn!(
+            seconds = duration.as_secs_f64(),
+            "a drill: this node holds itself apart from all others"
+        );
+        self.spawn_end_log(duration, *until_ms);
+        drop(until_ms);
+        Ok(self.view())
+    }
+
+    /// Says so in the log when this drill is over, if no other has taken its place.
+    fn spawn_end_log(&self, duration: Duration, expected_until_ms: u64) {
+        let until_ms = Arc::clone(&self.until_ms);
+        tokio::spawn(async move {
+            tokio::time::sleep(duration).await;
+            if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == expected_until_ms {
+                tracing::warn!("the drill is over: this node takes part again");
+            }
+        });
+    }
+
+    /// What a drill does to the node now.
+    pub fn view(&self) -> api::Drills {
+        let until_ms = *self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let until_ms = self.transport.is_isolated().then_some(until_ms);
+        api::Drills {
+            node: self.node.clone(),
+            allowed: self.allowed,
+            isolated_until_ms: until_ms,
+            remaining_ms: until_ms.map(|until_ms| until_ms.saturating_sub(wall_ms())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use transport::{DurabilityGate, Limits};
+
+    use super::*;
+
+    async fn new_controller(allowed: bool) -> DrillController {
+        let any_port = "127.0.0.1:0".parse().unwrap();
+        let (transport, _inbox) =
+            Transport::start(any_port, Limits::default(), DurabilityGate::always_open(), None).await.unwrap();
+        DrillController::new("n1".to_owned(), allowed, transport)
+    }
+
+    #[tokio::test]
+    async fn isolates_only_if_allowed_and_for_bounded_time() {
+        let disabled = new_controller(false).await;
+        assert_eq!(disabled.isolate(Duration::from_secs(5)), Err(ServiceError::DrillsNotAllowed));
+        assert!(!disabled.view().allowed && !disabled.transport.is_isolated());
+        let drills = new_controller(true).await;
+        for invalid_duration in [Duration::ZERO, Duration::from_millis(999), Duration::from_secs(601)] {
+            assert!(drills.isolate(invalid_duration).is_err());
+        }
+        assert_eq!(drills.view().isolated_until_ms, None);
+        let until = drills.isolate(Duration::from_secs(600)).unwrap().isolated_until_ms.unwrap();
+        assert!(until >= wall_ms() + 590_000);
+        assert_eq!(drills.view().isolated_until_ms, Some(until));
+        let sooner = drills.isolate(Duration::from_secs(1)).unwrap().isolated_until_ms.unwrap();
+        assert!(sooner < until);
+        tokio::time::sleep(Duration::from_millis(1_050)).await;
+        assert_eq!(drills.view().isolated_until_ms, None, "it ends by itself");
+    }
+}

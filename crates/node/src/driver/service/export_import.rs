@@ -1,0 +1,359 @@
+//! Entries on their way to a file, and back.
+
+use std::sync::Arc;
+
+use api::{Changed, DRY_RUN_CHANGES_MAX, Imported, Refused};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use gossip::clock::ReservationRequired;
+use gossip::coordinator::{self, NewValue, WriteLimitError};
+use gossip::import::{self, ImportContext, ImportStatus};
+use http_api::{ExportStream, ImportRequest, ServiceError};
+use merkle::RangeDigest;
+use model::{
+    Context, Dot, EXPORT_RANGE_COUNT, Entry, ExportEntry, ExportHeader, ExportWriter, Hlc, Key, Sibling,
+};
+use storage::{GcBounds, ListingQuery, ListingRow, Seq, Store, StoreError, UpdateError};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::tree::entry_hash;
+use super::{reserve_clock, store_error};
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::state::ActiveMember;
+
+/// Exports that are made at once.
+pub const CONCURRENT_EXPORTS_MAX: usize = 4;
+/// Pieces of an export that wait for its reader.
+const QUEUED_CHUNKS_MAX: usize = 2;
+/// A piece ends with the entry that brings it to this many bytes, or to so many entries.
+const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_ROWS: usize = 2_048;
+
+/// Streams all entries of a member that have a value, in token order; those of a prefix in key order, so that no others
+/// are read. Made by a thread that waits for whoever reads, and ends when nobody does.
+pub fn export(member: Arc<ActiveMember>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
+    let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        if let Err(error) = Exporter::new(&member, prefix).run(&chunk_tx) {
+            let _ = chunk_tx.blocking_send(Err(store_error(&error)));
+        }
+    });
+    stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) }).boxed()
+}
+
+/// An export under way.
+struct Exporter<'a> {
+    store: &'a Store,
+    digest_key: &'a [u8; 32],
+    prefix: Vec<u8>,
+    writer: ExportWriter,
+    buffer: Vec<u8>,
+    total_digest: RangeDigest,
+    /// By the first byte of the token.
+    range_digests: Vec<RangeDigest>,
+}
+
+impl<'a> Exporter<'a> {
+    fn new(member: &'a ActiveMember, prefix: Vec<u8>) -> Self {
+        let mut buffer = Vec::new();
+        let header = ExportHeader { cluster: member.cluster, started_ms: wall_ms(), prefix: prefix.clone() };
+        let writer = ExportWriter::start(&header, &mut buffer);
+        let (store, digest_key) = (&*member.store, &member.digest_key.0);
+        Self {
+            store,
+            digest_key,
+            prefix,
+            writer,
+            buffer,
+            total_digest: RangeDigest::ZERO,
+            range_digests: vec![RangeDigest::ZERO; EXPORT_RANGE_COUNT],
+        }
+    }
+
+    /// Until the end, or until nobody reads any more.
+    fn run(mut self, chunk_tx: &mpsc::Sender<Result<Bytes, ServiceError>>) -> Result<(), StoreError> {
+        let mut cursor = None;
+        loop {
+            let has_more = if self.prefix.is_empty() {
+                self.read_in_token_order(&mut cursor)?
+            } else {
+                self.read_in_key_order(&mut cursor)?
+            };
+            // A store that met a damaged record may have it taken out meanwhile: then something is missing.
+            if let Some(reason) = self.store.stop_reason() {
+                return Err(StoreError::Stopped(reason.into()));
+            }
+            if !self.buffer.is_empty()
+                && chunk_tx.blocking_send(Ok(std::mem::take(&mut self.buffer).into())).is_err()
+            {
+                return Ok(());
+            }
+            if !has_more {
+                break;
+            }
+        }
+        let hash = |digest: &RangeDigest| digest.root_hash(self.digest_key);
+        let range_hashes: Vec<_> =
+            self.range_digests.iter().filter(|_| self.prefix.is_empty()).map(hash).collect();
+        let mut trailer = Vec::new();
+        self.writer.finish(&hash(&self.total_digest), &range_hashes, &mut trailer);
+        let _ = chunk_tx.blocking_send(Ok(trailer.into()));
+        Ok(())
+    }
+
+    /// Adds the next entries in token order. `place` is the last key that was read. False at the end.
+    fn read_in_token_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
+        let page = self.store.read_range(cursor.as_ref(), 0, u64::MAX, CHUNK_BYTES, CHUNK_ROWS)?;
+        for (key, stored) in &page.rows {
+            self.add(key, &stored.entry, stored.digest);
+        }
+        *cursor = page.rows.into_iter().next_back().map(|(key, _)| key).or(cursor.take());
+        Ok(page.has_more)
+    }
+
+    /// Adds the next entries in key order. `place` is where to go on. False at the end.
+    fn read_in_key_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
+        let start = cursor.as_ref().map(|key| key.as_bytes().to_vec());
+        // What has expired and is still in the store is part of its root, too.
+        let listing = ListingQuery {
+            prefix: self.prefix.clone(),
+            start,
+            include_entries: true,
+            ..ListingQuery::default()
+        };
+        let page = self.store.list(&listing, CHUNK_ROWS, CHUNK_BYTES)?;
+        let digest_key = model::DigestKey(*self.digest_key);
+        for row in &page.rows {
+            if let ListingRow::Key(key, Some(entry)) = row {
+                self.add(key, entry, entry.digest(key, &digest_key));
+            }
+        }
+        *cursor = page.next;
+        Ok(cursor.is_some())
+    }
+
+    fn add(&mut self, key: &Key, entry: &Entry, digest: u128) {
+        if entry.siblings().is_empty() {
+            return;
+        }
+        let entry_digest = RangeDigest::from_entry(digest);
+        self.total_digest = self.total_digest.add(entry_digest);
+        if let Some(range) = self.range_digests.get_mut((key.token().0 >> 56) as usize) {
+            *range = range.add(entry_digest);
+        }
+        self.writer.write_entry(key, entry, &entry_hash(digest, self.digest_key), &mut self.buffer);
+    }
+}
+
+/// Takes back what an export has, each entry for itself, and answers once all is durable.
+pub async fn import(
+    member: &Arc<ActiveMember>,
+    watermark: Hlc,
+    request: ImportRequest,
+) -> Result<Imported, ServiceError> {
+    let mut importer = Importer {
+        member,
+        watermark,
+        is_same_cluster: request.header.cluster == member.cluster,
+        undelete: request.bring_back || request.restore,
+        restore: request.restore,
+        dry_run: request.dry_run,
+        report: Imported::default(),
+        last_seq: Seq(0),
+        changed_keys: Vec::new(),
+    };
+    for exported in &request.entries {
+        if let Err(error) = importer.import_entry(exported).await {
+            return Err(importer.partial_import_error(error));
+        }
+        // There may be thousands, and others wait for this thread.
+        tokio::task::yield_now().await;
+    }
+    if let Err(error) = member.wait_until_acknowledgeable(importer.last_seq).await {
+        return Err(importer.partial_import_error(member.handle_write_error(&error)));
+    }
+    importer.changed_keys.into_iter().for_each(|key| member.written_keys.push(key));
+    Ok(importer.report)
+}
+
+/// Why an entry was not written.
+enum ImportWriteError {
+    /// The clock may go no further yet.
+    ReservationNeeded(ReservationRequired),
+    /// No entry may become so.
+    Refused(WriteLimitError),
+}
+
+/// An entry with these values, each as a write of its own: beside what it holds, or, where they `replace`, the first of them in its place.
+fn write_siblings<'a>(
+    member: &ActiveMember,
+    watermark: Hlc,
+    mut entry: Entry,
+    siblings: impl IntoIterator<Item = &'a Sibling>,
+    replace: bool,
+) -> Result<Entry, ImportWriteError> {
+    for (index, sibling) in siblings.into_iter().enumerate() {
+        let hlc = member
+            .clock
+            .stamp(entry.context().max_timestamp())
+            .map_err(ImportWriteError::ReservationNeeded)?;
+        let new_value = NewValue {
+            value: sibling.value().clone(),
+            content_type: sibling.content_type().map(str::to_owned),
+            expiry: sibling.expiry(),
+        };
+        let (dot, empty_context) = (Dot { hlc, writer: member.incarnation }, Context::default());
+        let context = if replace && index == 0 { None } else { Some(&empty_context) };
+        let result = coordinator::put(entry, context, dot, new_value, watermark, &member.limits);
+        entry = result.map_err(ImportWriteError::Refused)?;
+    }
+    Ok(entry)
+}
+
+struct Importer<'a> {
+    member: &'a Arc<ActiveMember>,
+    watermark: Hlc,
+    is_same_cluster: bool,
+    undelete: bool,
+    restore: bool,
+    dry_run: bool,
+    report: Imported,
+    last_seq: Seq,
+    changed_keys: Vec<Key>,
+}
+
+impl Importer<'_> {
+    async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
+        let ExportEntry { key, entry, hash } = exported;
+        // An export has access tokens, for its root to be the cluster's. Back they would open what was closed since, or let in
+        // those of another cluster.
+        if key.is_reserved() {
+            return Ok(());
+        }
+        let member = self.member;
+        // Its dots are to count as seen: nobody may make them up.
+        if self.is_same_cluster
+            && entry_hash(entry.digest(key, &member.digest_key), &member.digest_key.0) != *hash
+        {
+            self.reject(key, "it says that it is of this cluster, and no member of it wrote that".to_owned());
+            return Ok(());
+        }
+        // As the API takes them from clients, since it gives them back as a header.
+        let is_printable = |content_type: &str| content_type.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        if !entry.siblings().iter().filter_map(Sibling::content_type).all(is_printable) {
+            self.reject(key, "a content type is not printable ASCII".to_owned());
+            return Ok(());
+        }
+        let mut classes = Vec::new();
+        loop {
+            member.wait_for_write_capacity().await;
+            let update = || {
+                member
+                    .store
+                    .update(key, |stored_entry| self.merge_exported(stored_entry, entry, &mut classes))
+            };
+            match member.blocking.run_write(update).await {
+                Ok(updated) => {
+                    self.last_seq = self.last_seq.max(updated.seq);
+                    self.changed_keys.extend(updated.changed.then(|| key.clone()));
+                    classes.iter().for_each(|class| self.count_sibling(*class));
+                    self.record_dry_run_change(key, &classes);
+                    return Ok(());
+                }
+                Err(UpdateError::Rejected(ImportWriteError::ReservationNeeded(needed))) => {
+                    reserve_clock(member, needed).await?
+                }
+                Err(UpdateError::Rejected(ImportWriteError::Refused(refusal))) => {
+                    self.reject(key, refusal.to_string());
+                    return Ok(());
+                }
+                Err(UpdateError::Store(error)) => return Err(member.handle_write_error(&error)),
+            }
+        }
+    }
+
+    /// The entry held with those values that come; none where none does.
+    fn merge_exported(
+        &self,
+        stored_entry: Entry,
+        exported: &Entry,
+        classes: &mut Vec<ImportStatus>,
+    ) -> Result<Option<Entry>, ImportWriteError> {
+        let member = self.member;
+        let gc_bounds = GcBounds { watermark: self.watermark, horizon: member.store.gc_bounds().horizon };
+        let conditions = ImportContext {
+            is_same_cluster: self.is_same_cluster,
+            gc_bounds,
+            wall_ms: member.expiry_time().now_ms,
+        };
+        *classes = match self.restore {
+            true => import::classify_for_restore(&stored_entry, exported, conditions),
+            false => import::classify(&stored_entry, exported, conditions),
+        };
+        let pairs = exported.siblings().iter().zip(classes.iter());
+        let to_import: Vec<&Sibling> =
+            pairs.filter(|(_, class)| self.should_import(**class)).map(|(sibling, _)| sibling).collect();
+        if to_import.is_empty() || self.dry_run {
+            return Ok(None);
+        }
+        let mut entry =
+            write_siblings(member, self.watermark, stored_entry, to_import.iter().copied(), self.restore)?;
+        if self.is_same_cluster {
+            entry = import::with_imported_dots(entry, exported, to_import.into_iter());
+        }
+        Ok(Some(entry))
+    }
+
+    fn should_import(&self, class: ImportStatus) -> bool {
+        match class {
+            ImportStatus::Missing => true,
+            ImportStatus::Deleted => self.undelete,
+            ImportStatus::Superseded => self.restore,
+            ImportStatus::Present | ImportStatus::Expired => false,
+        }
+    }
+
+    fn count_sibling(&mut self, class: ImportStatus) {
+        let report = &mut self.report;
+        let counter = match class {
+            ImportStatus::Missing => &mut report.brought,
+            ImportStatus::Deleted if self.undelete => &mut report.brought_back,
+            ImportStatus::Deleted => &mut report.deleted,
+            ImportStatus::Present => &mut report.there,
+            ImportStatus::Superseded if self.restore => &mut report.restored,
+            ImportStatus::Superseded => &mut report.newer,
+            ImportStatus::Expired => &mut report.expired,
+        };
+        *counter += 1;
+    }
+
+    /// Names a key that would be written.
+    fn record_dry_run_change(&mut self, key: &Key, classes: &[ImportStatus]) {
+        let Some(class) = classes.iter().find(|class| self.should_import(**class)) else { return };
+        if self.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
+            let change = match class {
+                ImportStatus::Superseded => "restored",
+                ImportStatus::Deleted => "brought_back",
+                _ => "brought",
+            };
+            self.report.changes.push(Changed { key: key.to_percent(), change: change.to_owned() });
+        }
+    }
+
+    fn reject(&mut self, key: &Key, reason: String) {
+        self.report.refused.push(Refused { key: key.to_percent(), reason });
+    }
+
+    /// A failure that leaves a part stored must say so.
+    fn partial_import_error(&self, error: ServiceError) -> ServiceError {
+        if self.changed_keys.is_empty() {
+            return error;
+        }
+        let stored_count = self.changed_keys.len();
+        let reason = format!(
+            "{stored_count} entries of this import were stored, and then: {error}; the same import again stores none twice"
+        );
+        ServiceError::Timeout { reason }
+    }
+}

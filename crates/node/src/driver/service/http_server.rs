@@ -1,0 +1,87 @@
+//! The API before the node, and what looks after the node as long as it serves.
+
+use std::sync::Arc;
+
+use http_api::{RouterOptions, ServeOptions};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_util::sync::CancellationToken;
+
+use super::NodeService;
+use crate::driver::Node;
+use crate::driver::disk::disk_space;
+use crate::driver::startup::connection_limits;
+use crate::driver::startup::connection_limits::ConnectionLimits;
+use crate::driver::startup::systemd;
+use crate::driver::telemetry::history;
+use crate::settings::Settings;
+
+impl Node {
+    /// Serves clients until `draining`, and keeps watch over what that takes. Ends once the last of them is served.
+    pub(crate) fn spawn_http_server(
+        &self,
+        listener: TcpListener,
+        tls: Option<Arc<ServerConfig>>,
+        draining: &CancellationToken,
+    ) -> JoinHandle<()> {
+        let (settings, limits) = (&self.settings, connection_limits::from_settings(&self.settings));
+        history::History::spawn_sampler(&self.node_state, draining.clone());
+        disk_space::spawn_monitor(&self.node_state, settings, self.files.engine_dir(), draining.clone());
+        systemd::spawn_notifier(&self.node_state, draining.clone());
+        let service = NodeService::new(Arc::clone(&self.node_state), draining.clone());
+        let options = RouterOptions {
+            allowed_hosts: settings.allowed_hosts(),
+            require_access_token: settings.require_token,
+            ready_when_isolated: settings.ready_isolated,
+            https: tls.is_some(),
+            requests_max: settings.requests_max,
+            body_bytes_max: usize::try_from(settings.body_memory_max).unwrap_or(usize::MAX),
+            ..RouterOptions::default()
+        };
+        let router = http_api::router(Arc::new(service), options);
+        let options = serve_options(settings, &limits);
+        let server = http_api::serve(
+            listener,
+            router,
+            ServeOptions { tls, ..options },
+            draining.clone().cancelled_owned(),
+        );
+        tokio::spawn(async {
+            let aborted = server.await;
+            if aborted > 0 {
+                tracing::warn!(connections = aborted, "cut off connections that did not end in time");
+            }
+        })
+    }
+}
+
+/// How connections are kept.
+fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {
+    ServeOptions {
+        connections_max: limits.connections,
+        connections_per_address_max: limits.connections_per_address,
+        header_timeout: settings.connections_idle_max,
+        ..ServeOptions::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// What nginx and the load balancers of clouds keep theirs for.
+    const PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+    #[test]
+    fn default_idle_timeout_exceeds_that_of_proxies() {
+        let idle_timeout = |settings: &Settings| {
+            serve_options(settings, &connection_limits::from_settings(settings)).header_timeout
+        };
+        assert!(idle_timeout(&Settings::default()) >= 2 * PROXY_IDLE_TIMEOUT);
+        let idle = Duration::from_secs(25);
+        assert_eq!(idle_timeout(&Settings { connections_idle_max: idle, ..Settings::default() }), idle);
+    }
+}

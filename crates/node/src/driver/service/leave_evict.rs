@@ -1,0 +1,345 @@
+//! What an operator does about who belongs: this node leaves, another member is removed. Made of what the protocol
+//! answers, in words that say what would be lost and what to do.
+
+use std::time::Duration;
+
+use api::{Leave, LeaveState};
+use gossip::core::{
+    CoreResponse, Event, EvictError, EvictionResult, LeaveError, LeavingStatus, RemovedStatus,
+    ReplicatedBound, ServingState, Status,
+};
+use gossip::liveness::LivenessState;
+use http_api::{ProblemKind, ServiceError, UnixMillis};
+use model::NodeId;
+use storage::{Store, StoreError};
+
+use crate::driver::runtime::pending_requests::NoResponseError;
+use crate::driver::state::ActiveMember;
+use crate::driver::telemetry::readiness::pending_quarantine_note;
+use crate::node_lookup::find_node;
+
+/// How long the protocol may take to answer: longer than it tries to evict.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request to leave waits for the end; then it answers how far it is.
+const LEAVE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// What is read of the store in one step, to count what nobody else is known to hold.
+const SCAN_PAGE_BYTES: usize = 1 << 20;
+const SCAN_PAGE_ROWS: usize = 1_024;
+
+impl ActiveMember {
+    /// How far this node is that leaves, or what it would leave behind. Changes nothing.
+    pub async fn leave_status(&self) -> Result<Leave, ServiceError> {
+        let status = self.status.borrow().clone();
+        if status.leaving.is_none() && status.serving == ServingState::Removed {
+            return Err(self.leave_error(LeaveError::NotAMember));
+        }
+        let unreplicated = self.count_unreplicated_keys(status.replicated).await?;
+        Ok(leave_view(&status, unreplicated))
+    }
+
+    /// This node leaves its cluster, or goes on leaving. Answers once it has left, or after some seconds.
+    pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
+        // Before, since nothing is known of the others afterwards.
+        let replicated = self.status.borrow().replicated;
+        let unreplicated = if force { self.count_unreplicated_keys(replicated).await? } else { None };
+        let request = |reply| Event::LeaveRequest { reply, force };
+        match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
+            Ok(CoreResponse::Leave(Ok(()))) => {}
+            Ok(CoreResponse::Leave(Err(refusal))) => return Err(self.leave_error(refusal)),
+            Ok(_) => return Err(no_response_error(NoResponseError::TimedOut)),
+            Err(error) => return Err(no_response_error(error)),
+        }
+        let mut status = self.status.clone();
+        let is_finished = |status: &Status| {
+            let has_left = status.leaving == Some(LeavingStatus::Left);
+            (has_left && !status.quarantine_pending)
+                || (status.quarantine_pending && status.store_error.is_some())
+        };
+        let finished = status.wait_for(is_finished);
+        let _ = tokio::time::timeout(LEAVE_WAIT_TIMEOUT, finished).await;
+        let status = self.status.borrow().clone();
+        if let (true, Some(_)) = (status.quarantine_pending, &status.store_error) {
+            return Err(ServiceError::Stopped { reason: leave_progress(&status).1 });
+        }
+        let has_left = status.leaving == Some(LeavingStatus::Left);
+        let unreplicated = if has_left || force {
+            unreplicated
+        } else {
+            self.count_unreplicated_keys(status.replicated).await?
+        };
+        Ok(leave_view(&status, unreplicated))
+    }
+
+    fn leave_error(&self, refusal: LeaveError) -> ServiceError {
+        let kind = match refusal {
+            LeaveError::LastMember => ProblemKind::LastMember,
+            LeaveError::AllOthersLeaving => ProblemKind::AllMembersLeaving,
+            LeaveError::NotAMember => {
+                let detail = capitalize(&self.removal_message(&self.status.borrow()));
+                return ServiceError::AdminActionRefused { kind: ProblemKind::NotAMember, detail };
+            }
+            LeaveError::NotReady => return ServiceError::NotReady { reason: refusal.to_string() },
+        };
+        let keys = self.blocking.run_now(|| self.store.counts()).keys;
+        let detail = format!(
+            "{refusal}. Its {keys} keys would be kept in its data directory and be served by nobody. Let another node \
+             join first; or force it (mangrove leave --force), which puts them into a quarantine file there."
+        );
+        ServiceError::AdminActionRefused { kind, detail }
+    }
+
+    /// How many keys have values that no other member is known to hold.
+    async fn count_unreplicated_keys(
+        &self,
+        replicated: ReplicatedBound,
+    ) -> Result<Option<u64>, ServiceError> {
+        let store = self.store.clone();
+        let result = tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated)).await;
+        let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+        // A store that has stopped cannot be counted; to leave it is all the more reason.
+        Ok(result.ok())
+    }
+
+    /// Removes the member of this name or id for ever.
+    pub async fn evict(&self, name_or_id: &str, force: bool) -> Result<http_api::EvictionView, ServiceError> {
+        if self.status.borrow().serving == ServingState::Removed {
+            return Err(self.leave_error(LeaveError::NotAMember));
+        }
+        let (target, name) = self.find_member(name_or_id)?;
+        let request = |reply| Event::EvictRequest { reply, target, force };
+        match self.pending_requests.request(&self.events, RESPONSE_TIMEOUT, request).await {
+            Ok(CoreResponse::Evict(Ok(evicted))) => Ok(evict_view(target, name, force, &evicted)),
+            Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
+                Err(self.self_eviction_error(&name).await?)
+            }
+            // Somebody else has removed it meanwhile: of this very one, whoever has its name by now.
+            Ok(CoreResponse::Evict(Err(EvictError::NotAMember))) => {
+                Err(no_such_member_error(&self.status.borrow(), &target.to_string()))
+            }
+            Ok(CoreResponse::Evict(Err(refusal))) => Err(self.eviction_error(&name, &refusal)),
+            Ok(_) => Err(no_response_error(NoResponseError::TimedOut)),
+            Err(error) => Err(no_response_error(error)),
+        }
+    }
+
+    fn find_member(&self, name_or_id: &str) -> Result<(NodeId, String), ServiceError> {
+        let status = self.status.borrow();
+        let matching = find_node(&status.members, name_or_id, |member| (member.id, &member.name));
+        matching
+            .map(|member| (member.id, member.name.clone()))
+            .ok_or_else(|| no_such_member_error(&status, name_or_id))
+    }
+
+    /// A node is asked to evict itself.
+    async fn self_eviction_error(&self, name: &str) -> Result<ServiceError, ServiceError> {
+        let (is_last, replicated) = {
+            let status = self.status.borrow();
+            (status.members.len() == 1, status.replicated)
+        };
+        if is_last {
+            return Ok(self.leave_error(LeaveError::LastMember));
+        }
+        let data_at_risk = match self.count_unreplicated_keys(replicated).await? {
+            Some(keys) => {
+                format!("up to {keys} of its keys have values that nobody else is known to hold, which")
+            }
+            None => "what nobody else is known to hold".to_owned(),
+        };
+        let detail = format!(
+            "{name} is this node itself. Have it leave (mangrove leave), which hands over what it holds. Forced (--force), \
+             it leaves at once and hands nothing over: {data_at_risk} would go into a quarantine file in its data directory, and \
+             be lost to the others."
+        );
+        Ok(ServiceError::AdminActionRefused { kind: ProblemKind::CannotEvictSelf, detail })
+    }
+
+    fn eviction_error(&self, name: &str, refusal: &EvictError) -> ServiceError {
+        let to_error = |kind, detail| ServiceError::AdminActionRefused { kind, detail };
+        let last_verified = {
+            let status = self.status.borrow();
+            let member = status.members.iter().find(|member| member.name == name);
+            let timestamp = member.and_then(|member| member.last_identical_ms).and_then(http_api::rfc3339);
+            timestamp.map_or_else(
+                || "and told nobody".to_owned(),
+                |timestamp| format!("since it was last proven identical ({timestamp})"),
+            )
+        };
+        let force_note = format!(
+            "Forced (--force), it is removed without asking anybody: what {name} took {last_verified} may then be lost to the \
+             others; it stays in its data directory; if it comes back it puts that into a quarantine file and serves \
+             nothing"
+        );
+        match refusal {
+            EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
+                ServiceError::NotReady { reason: refusal.to_string() }
+            }
+            EvictError::TargetNotDown => to_error(
+                ProblemKind::MemberReachable,
+                format!(
+                    "{name} answers, or was not looked for long enough. Have it leave (mangrove leave), or stop it first \
+                     and ask again. {force_note}."
+                ),
+            ),
+            EvictError::NoMajority(..)
+            | EvictError::TooFewPromises { .. }
+            | EvictError::PromiseConflict(_) => to_error(
+                ProblemKind::NoMajority,
+                format!(
+                    "{}. More than half of all members must promise it, those that are down counted in, so that two \
+                     halves of a cluster never remove each other. Bring members back, or ask again. {force_note}.",
+                    self.describe_refusal(refusal)
+                ),
+            ),
+        }
+    }
+
+    /// The refusal, with the names of those who refused.
+    fn describe_refusal(&self, refusal: &EvictError) -> String {
+        let EvictError::TooFewPromises { rejections: refusals, .. } = refusal else {
+            return refusal.to_string();
+        };
+        let status = self.status.borrow();
+        let name = |id: &NodeId| member_name(&status, *id);
+        let reasons: Vec<String> =
+            refusals.iter().map(|(id, reason)| format!("{}: {reason}", name(id))).collect();
+        if reasons.is_empty() { refusal.to_string() } else { format!("{refusal} ({})", reasons.join("; ")) }
+    }
+}
+
+fn no_response_error(error: NoResponseError) -> ServiceError {
+    match error {
+        NoResponseError::NotSubmitted => {
+            ServiceError::NotReady { reason: "this node is stopping, or busy with other requests".into() }
+        }
+        NoResponseError::TimedOut => ServiceError::Timeout {
+            reason: "this node did not come to an answer in time. See `mangrove members`, here and at another node"
+                .into(),
+        },
+    }
+}
+
+/// With a capital first.
+fn capitalize(text: &str) -> String {
+    let mut letters = text.chars();
+    letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
+}
+
+/// No member has this name or id. One that was removed is said to be, when and by whom.
+pub(crate) fn no_such_member_error(status: &Status, name_or_id: &str) -> ServiceError {
+    let removed = find_node(status.removed.iter(), name_or_id, |removed| (removed.id, &removed.name));
+    ServiceError::NoSuchMember {
+        name: name_or_id.to_owned(),
+        members: status.members.iter().map(|member| member.name.clone()).collect(),
+        removal_notice: removed.map(|removed| {
+            let timestamp = http_api::rfc3339(removed.removed_at.millis()).unwrap_or_default();
+            let RemovedStatus { id, name, removed_by: by, .. } = removed;
+            // Whoever leaves removes itself.
+            if name == by {
+                format!("{name} ({id}) is no member any more: it left at {timestamp}")
+            } else {
+                format!("{name} ({id}) is no member any more: {by} removed it at {timestamp}")
+            }
+        }),
+    }
+}
+
+fn member_name(status: &Status, id: NodeId) -> String {
+    let member = status.members.iter().find(|member| member.id == id);
+    member.map_or_else(|| id.to_string(), |member| member.name.clone())
+}
+
+fn scan_unreplicated_keys(store: &Store, replicated: ReplicatedBound) -> Result<u64, StoreError> {
+    let (mut keys, mut after) = (0, None);
+    loop {
+        let page = store.read_range(after.as_ref(), 0, u64::MAX, SCAN_PAGE_BYTES, SCAN_PAGE_ROWS)?;
+        let is_unreplicated =
+            |entry: &model::Entry| entry.siblings().iter().any(|sibling| !replicated.covers(sibling.dot()));
+        keys += page.rows.iter().filter(|(_, stored)| is_unreplicated(&stored.entry)).count() as u64;
+        after = page.rows.into_iter().next_back().map(|(key, _)| key);
+        if !page.has_more {
+            return Ok(keys);
+        }
+    }
+}
+
+fn leave_view(status: &Status, unreplicated_keys: Option<u64>) -> Leave {
+    let (waits_for, detail) = leave_progress(status);
+    Leave {
+        node: status.name.clone(),
+        node_id: status.node,
+        state: match status.leaving {
+            None => LeaveState::Member,
+            Some(LeavingStatus::Left) if !status.quarantine_pending => LeaveState::Left,
+            Some(_) => LeaveState::Leaving,
+        },
+        detail,
+        waits_for,
+        keys_alone: unreplicated_keys,
+    }
+}
+
+/// Whom a node waits for that is leaving, and a sentence of it.
+pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
+    let others = || status.members.iter().filter(|member| member.id != status.node);
+    let handoff_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
+    let names = || handoff_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
+    let any_reachable = handoff_targets.iter().any(|member| member.state != LivenessState::Down);
+    // A name that begins a sentence would be given a capital.
+    let node = format!("Node {}", status.name);
+    let prefix = format!("{node} is leaving the cluster, and takes no writes any more");
+    match status.leaving {
+        None => (Vec::new(), format!("{node} is not leaving.")),
+        Some(LeavingStatus::Left) => {
+            (Vec::new(), format!("{node} has left the cluster.{}", pending_quarantine_note(status)))
+        }
+        Some(LeavingStatus::Announcing) => (
+            names(),
+            format!(
+                "{node} has left the cluster, and tells the others until one has heard it.{}",
+                pending_quarantine_note(status)
+            ),
+        ),
+        Some(LeavingStatus::ClosingWrites) => (Vec::new(), format!("{prefix}; some are still under way.")),
+        Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::Stopped(_)) => (
+            Vec::new(),
+            format!(
+                "{prefix}; its store has stopped, so it can hand nothing over. Restart it, or use --force."
+            ),
+        ),
+        Some(LeavingStatus::HandingOver) if handoff_targets.is_empty() => (
+            Vec::new(),
+            format!("{prefix}; nobody is left to hand over to. Let a node join, or use --force."),
+        ),
+        Some(LeavingStatus::HandingOver) if !any_reachable => (
+            names(),
+            format!(
+                "{prefix}; it waits for one of {} to answer, and goes on by itself then. --force ends the waiting.",
+                names().join(", ")
+            ),
+        ),
+        Some(LeavingStatus::HandingOver) => {
+            (names(), format!("{prefix}; it hands over what it holds to one of {}.", names().join(", ")))
+        }
+    }
+}
+
+fn evict_view(
+    target: NodeId,
+    name: String,
+    forced: bool,
+    evicted: &EvictionResult,
+) -> http_api::EvictionView {
+    let promises = evicted.promise_counts;
+    http_api::EvictionView {
+        detail: format!(
+            "{name} is no member any more, for ever. What it took since it was last proven identical and told nobody is in \
+             its data directory; if it comes back it puts that into a quarantine file and serves nothing."
+        ),
+        member: name,
+        member_id: target,
+        forced,
+        promised: promises.map(|votes| votes.promised as u64),
+        needed: promises.map(|votes| votes.needed as u64),
+        last_identical: evicted.last_identical_ms.map(UnixMillis),
+    }
+}

@@ -1,0 +1,161 @@
+//! What clients ask about many keys: listings, counts, and the deletion of a range.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use api::{KeyRange, RangeDeleted, Show};
+use gossip::clock::ExpiryTime;
+use gossip::coordinator;
+use gossip::policy::requests::WriteOp;
+use http_api::{ListItem, ListPage, ListRequest, ListRow, ServiceError};
+use model::{Entry, Hlc, Key, Preconditions};
+use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
+
+use super::{NodeService, ServingMember, apply_write, store_error};
+use crate::driver::state::ActiveMember;
+
+/// Keys counted between two looks at whether anybody still waits.
+const COUNT_PAGE_KEYS: usize = 16 * 1024;
+/// Keys deleted with one flush.
+const DELETE_PAGE_KEYS: usize = 1_024;
+/// After this time a deletion answers with how far it is.
+const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
+/// Writes between two pauses for other requests.
+pub(crate) const WRITES_PER_YIELD: usize = 32;
+
+pub(crate) async fn list(service: &NodeService, request: ListRequest) -> Result<ListPage, ServiceError> {
+    let ListRequest { range, reverse, delimiter, show, limit } = request;
+    let member = service.member_for_read()?;
+    let time = member.expiry_time();
+    let now = Hlc::new(time.now_ms, u16::MAX);
+    let listing =
+        ListingQuery { reverse, delimiter, include_entries: show != Show::Keys, now, ..to_listing(range) };
+    let to_list_row = move |row| match row {
+        ListingRow::CommonPrefix(prefix) => Some(ListRow::CommonPrefix(prefix)),
+        ListingRow::Key(key, None) => Some(ListRow::Key(key, None)),
+        ListingRow::Key(key, Some(entry)) => Some(ListRow::Key(key, Some(to_list_item(&entry, time, show)?))),
+    };
+    read_page(member, listing, limit, move |page| ListPage {
+        rows: page.rows.into_iter().filter_map(to_list_row).collect(),
+        next: page.next,
+    })
+    .await
+}
+
+pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64, ServiceError> {
+    let now = Hlc::new(service.member_for_read()?.expiry_time().now_ms, u16::MAX);
+    let mut listing = ListingQuery { now, ..to_listing(range) };
+    let mut count = 0;
+    loop {
+        let count_page = |page: ListingPage| (page.rows.len() as u64, page.next);
+        let (keys, next) =
+            read_page(service.member_for_read()?, listing.clone(), COUNT_PAGE_KEYS, count_page).await?;
+        count += keys;
+        let Some(next) = next else { return Ok(count) };
+        listing.start = Some(next.as_bytes().to_vec());
+    }
+}
+
+/// Once a part of it is done a failure is told as where to go on: whoever does meets it.
+pub(crate) async fn delete_range(
+    service: &NodeService,
+    range: KeyRange,
+    limit: u64,
+) -> Result<RangeDeleted, ServiceError> {
+    let deadline = Instant::now() + DELETE_TIME_BUDGET;
+    // What has expired here may be shown elsewhere: it is deleted, too.
+    let mut listing = ListingQuery { now: Hlc::ZERO, ..to_listing(range) };
+    let (mut deleted, mut remaining) = (RangeDeleted::default(), limit);
+    loop {
+        let page_size =
+            usize::try_from(remaining).map_or(DELETE_PAGE_KEYS, |remaining| remaining.min(DELETE_PAGE_KEYS));
+        let (deleted_count, scanned, next) = match delete_page(service, &listing, page_size).await {
+            Ok(progress) => progress,
+            Err(error) if deleted.next.is_none() => return Err(error),
+            Err(_) => return Ok(deleted),
+        };
+        deleted.keys += deleted_count;
+        remaining = remaining.saturating_sub(scanned);
+        deleted.next = next;
+        let Some(next) = &deleted.next else { return Ok(deleted) };
+        if remaining == 0 || Instant::now() >= deadline {
+            return Ok(deleted);
+        }
+        listing.start = Some(next.as_bytes().to_vec());
+    }
+}
+
+/// Deletes the first keys of a listing, with one flush: how many had something to show, how many there were, and
+/// where the next ones begin.
+async fn delete_page(
+    service: &NodeService,
+    listing: &ListingQuery,
+    keys_max: usize,
+) -> Result<(u64, u64, Option<Key>), ServiceError> {
+    let writer: ServingMember = service.member_for_write()?;
+    let member = &writer.0;
+    let ListingPage { rows, next } =
+        read_page(Arc::clone(member), listing.clone(), keys_max, |page| page).await?;
+    let _write_permit = member.write_gate.enter().ok_or_else(|| service.not_ready_error())?;
+    let (mut next, mut last_seq) = (next, None);
+    let (mut deleted_count, mut scanned, mut changed) = (0, 0, Vec::new());
+    for (row, count) in rows.iter().zip(1..) {
+        let ListingRow::Key(key, _) = row else { continue };
+        let (was_empty, updated) =
+            match apply_write(&writer, key, None, &Preconditions::default(), &WriteOp::Delete).await {
+                Ok(applied) => applied,
+                Err(error) if last_seq.is_none() => return Err(error),
+                Err(_) => {
+                    next = Some(key.clone());
+                    break;
+                }
+            };
+        (last_seq, scanned) = (last_seq.max(Some(updated.seq)), count);
+        if updated.changed {
+            changed.push(key);
+            deleted_count += u64::from(!was_empty);
+        }
+        if count % WRITES_PER_YIELD == 0 {
+            tokio::task::yield_now().await;
+        }
+    }
+    if let Some(seq) = last_seq {
+        member.wait_until_acknowledgeable(seq).await.map_err(|error| member.handle_write_error(&error))?;
+    }
+    changed.into_iter().for_each(|key| member.written_keys.push(key.clone()));
+    Ok((deleted_count, scanned as u64, next))
+}
+
+fn to_listing(range: KeyRange) -> ListingQuery {
+    let KeyRange { prefix, start, end } = range;
+    ListingQuery { prefix, start, end, ..ListingQuery::default() }
+}
+
+/// Reads a page, and makes of it what is wanted, off the runtime's threads.
+async fn read_page<T: Send + 'static>(
+    member: Arc<ActiveMember>,
+    listing: ListingQuery,
+    limit: usize,
+    convert: impl FnOnce(ListingPage) -> T + Send + 'static,
+) -> Result<T, ServiceError> {
+    let read = move || member.store.list(&listing, limit, LIST_BYTES_MAX).map(convert);
+    let result = tokio::task::spawn_blocking(read).await;
+    result
+        .map_err(|error| ServiceError::Internal { reason: error.to_string() })?
+        .map_err(|error| store_error(&error))
+}
+
+/// What a listing shows of an entry; none where all of it has expired.
+fn to_list_item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
+    let visible = coordinator::visible_siblings(entry, time.now_ms);
+    let winner = *visible.last()?;
+    Some(ListItem {
+        size: winner.value().len() as u64,
+        value: (show == Show::Values).then(|| winner.value().clone()),
+        etag: winner.etag(),
+        content_type: winner.content_type().map(str::to_owned),
+        dot: winner.dot(),
+        siblings: visible.len(),
+        expires_ms: time.to_wall_ms(winner.expiry()),
+    })
+}

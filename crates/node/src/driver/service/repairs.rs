@@ -1,0 +1,87 @@
+//! What people see of repair, and how they begin one.
+
+use std::time::Duration;
+
+use api::{Governor, RepairBegun, Repairs};
+use gossip::core::{Event, ServingState};
+use gossip::governor::GovernorStatus;
+use gossip::liveness::LivenessState;
+use http_api::ServiceError;
+
+use super::leave_evict::no_such_member_error;
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::state::{ActiveMember, NodeState};
+use crate::node_lookup::find_node;
+
+impl NodeState {
+    /// The sessions of this node; none before it is a member.
+    pub fn repairs_view(&self) -> Repairs {
+        let mut view = Repairs {
+            node: self.name.clone(),
+            node_id: self.node,
+            now_ms: wall_ms(),
+            repairs: Vec::new(),
+            checks: 0,
+            outcomes: Default::default(),
+            failures: Default::default(),
+            totals: Default::default(),
+            governor: None,
+        };
+        if let Some(member) = self.member() {
+            let status = member.status.borrow();
+            view.node = status.name.clone();
+            view.repairs = status.repairs.clone();
+            view.checks = status.checks;
+            view.outcomes =
+                status.session_outcomes.iter().map(|(kind, count)| ((*kind).to_owned(), *count)).collect();
+            view.failures = status.session_failures.clone();
+            view.totals = status.totals;
+            view.governor = Some(governor_view(&status.governor));
+        }
+        view
+    }
+}
+
+impl ActiveMember {
+    /// Asks for a session with the member of this name or id.
+    pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
+        let started = self.find_live_peer(name_or_id)?;
+        // The protocol takes what waits in its mailbox all the time: this is full under load, and for moments.
+        let send = self.events.send(Event::RepairRequest { peer: started.peer_id });
+        match tokio::time::timeout(Duration::from_secs(5), send).await {
+            Ok(Ok(())) => Ok(started),
+            Ok(Err(_)) => Err(ServiceError::NotReady { reason: "stopping".into() }),
+            Err(_) => Err(ServiceError::NotReady { reason: "the node is busy".into() }),
+        }
+    }
+
+    /// Another member of this name or id that answers.
+    pub fn find_live_peer(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
+        let status = self.status.borrow();
+        if let ServingState::Stopped(reason) = &status.serving {
+            return Err(ServiceError::Stopped { reason: format!("the store has stopped: {reason}") });
+        }
+        let Some(member) = find_node(&status.members, name_or_id, |member| (member.id, &member.name)) else {
+            return Err(no_such_member_error(&status, name_or_id));
+        };
+        let name = member.name.clone();
+        if member.id == status.node {
+            return Err(ServiceError::NotAPeer { name });
+        }
+        if member.state == LivenessState::Down {
+            return Err(ServiceError::MemberDown { name });
+        }
+        Ok(RepairBegun { peer: name, peer_id: member.id, since_ms: wall_ms() })
+    }
+}
+
+fn governor_view(status: &GovernorStatus) -> Governor {
+    Governor {
+        limit_bytes_per_second: status.limit_bytes_per_second,
+        brake: status.brake,
+        reason: status.brake.to_string(),
+        rate_bytes_per_second: status.rate_bytes_per_second,
+        p99_us: status.p99_us,
+        baseline_p99_us: status.baseline_p99_us,
+    }
+}

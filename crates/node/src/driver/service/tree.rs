@@ -1,0 +1,217 @@
+//! What this node holds in a range of tokens, for people and tools: counts and keyed hashes, never the digests themselves.
+//!
+//! All of an answer is of one instant, and follows from the entries and the marks alone: where the range is finer than the
+//! leaves of this node's tree its digests are added up from the entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use api::{RepairBegun, TreeEntry, TreePart, TreeRange};
+use gossip::core::{CoreResponse, Event};
+use gossip::ranges::{self, LISTED_ENTRIES_MAX, RangeQuery, RangeSummary};
+use http_api::{KeyDifference, RangeComparison, ServiceError, TreeComparison, TreePath};
+use merkle::{RangeDigest, SnapshotError, TokenPrefix};
+use model::{Key, NodeId, ShownHash};
+use storage::{SnapshotId, Store};
+use tokio::sync::Semaphore;
+
+use super::store_error;
+use crate::driver::state::ActiveMember;
+
+/// Ranges that are read at once: the store has few frozen views, and sessions need them.
+pub const TREE_READS_MAX: usize = 2;
+/// Of a range with more entries only its parts are told.
+const ENTRIES_MAX: u64 = 1_024;
+const DIGIT_BITS: u8 = 4;
+
+/// How long another member may take to say what it holds.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A frozen view that is given back however its reading ends.
+struct SnapshotGuard<'a> {
+    store: &'a Store,
+    id: SnapshotId,
+}
+
+impl Drop for SnapshotGuard<'_> {
+    fn drop(&mut self) {
+        self.store.release_snapshot(self.id);
+    }
+}
+
+/// Reads one range.
+pub async fn read_tree_range(
+    member: Arc<ActiveMember>,
+    (node_id, node): (NodeId, String),
+    path: TreePath,
+    permits: &Arc<Semaphore>,
+) -> Result<TreeRange, ServiceError> {
+    let (cluster, digest_key) = (member.cluster, member.digest_key.clone());
+    let (TreePart { count, hash }, parts, entries) =
+        to_hashed_range(read_range(member, to_prefix(path)?, ENTRIES_MAX, permits).await?, &digest_key.0);
+    Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
+}
+
+/// Where this member differs from another in one range, which that one is asked for.
+pub async fn compare(
+    member: Arc<ActiveMember>,
+    peer: &str,
+    path: TreePath,
+    permits: &Arc<Semaphore>,
+) -> Result<TreeComparison, ServiceError> {
+    let range = to_prefix(path)?;
+    let RepairBegun { peer, peer_id, .. } = member.find_live_peer(peer)?;
+    let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
+    let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
+    let Ok(CoreResponse::Range(Some(remote))) = response else {
+        return Err(ServiceError::NotReady { reason: format!("{peer} does not say what it holds") });
+    };
+    let local = read_range(member, range, LISTED_ENTRIES_MAX, permits).await?;
+    Ok(build_comparison(peer, path, local, *remote))
+}
+
+fn build_comparison(
+    peer: String,
+    path: TreePath,
+    local: RangeSummary,
+    remote: RangeSummary,
+) -> TreeComparison {
+    let parts = local.subranges.iter().zip(&remote.subranges);
+    let compare_part = |(local, remote): (&RangeDigest, &RangeDigest)| RangeComparison {
+        local_entries: local.count,
+        remote_entries: remote.count,
+        equal: local == remote,
+    };
+    let total = compare_part((&local.total, &remote.total));
+    let parts = parts.map(compare_part).collect();
+    let differences = local.entries.zip(remote.entries).map(|(local, remote)| {
+        let (local, remote): (BTreeMap<Key, u128>, BTreeMap<Key, u128>) =
+            (local.into_iter().collect(), remote.into_iter().collect());
+        let keys: BTreeSet<&Key> = local.keys().chain(remote.keys()).collect();
+        let differing_keys = keys.into_iter().filter(|key| local.get(*key) != remote.get(*key));
+        let to_difference = |key: &Key| KeyDifference {
+            key: key.clone(),
+            on_local: local.contains_key(key),
+            on_remote: remote.contains_key(key),
+        };
+        differing_keys.map(to_difference).collect()
+    });
+    TreeComparison { peer, path, total, parts, differing_keys: differences }
+}
+
+fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
+    let range = TokenPrefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
+    range.ok_or_else(|| ServiceError::Internal { reason: format!("no range is {path:?}") })
+}
+
+/// Reads a range of this node's store, off the runtime's threads.
+async fn read_range(
+    member: Arc<ActiveMember>,
+    range: TokenPrefix,
+    entries_max: u64,
+    permits: &Arc<Semaphore>,
+) -> Result<RangeSummary, ServiceError> {
+    let permit = Arc::clone(permits).acquire_owned().await;
+    let permit = permit.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
+    let task = tokio::task::spawn_blocking(move || {
+        // It goes on although its client has gone away.
+        let _permit = permit;
+        let (id, _) = member.store.take_snapshot().map_err(|error| store_error(&error))?;
+        let snapshot = SnapshotGuard { store: &member.store, id };
+        let keys_max = ranges::entry_limit(&member.store, range, entries_max);
+        ranges::summarize(&snapshot.store.snapshot(id), range, keys_max)
+            .map_err(|error| snapshot_error(&error))
+    });
+    task.await.map_err(|error| ServiceError::Internal { reason: error.to_string() })?
+}
+
+fn snapshot_error(error: &SnapshotError) -> ServiceError {
+    match error {
+        SnapshotError::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
+        SnapshotError::Overflowed => {
+            ServiceError::NotReady { reason: "more is written just now than can be looked at".to_owned() }
+        }
+        _ => ServiceError::Internal { reason: error.to_string() },
+    }
+}
+
+type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
+
+/// As people are shown it.
+fn to_hashed_range(contents: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
+    let to_part = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
+    let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };
+    let entries = contents.entries.map(|entries| entries.into_iter().map(to_entry).collect());
+    (to_part(contents.total), contents.subranges.into_iter().map(to_part).collect(), entries)
+}
+
+/// What people are shown of one entry's digest: what they would be of a range that holds it alone.
+pub fn entry_hash(digest: u128, digest_key: &[u8; 32]) -> ShownHash {
+    RangeDigest::from_entry(digest).root_hash(digest_key)
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{Context, DigestKey, Dot, Entry, Expiry, Hlc, Sibling, WriterId};
+    use storage::{GcBounds, MemoryEngine};
+
+    use super::*;
+
+    const DIGEST_KEY: DigestKey = DigestKey([3; 32]);
+
+    fn entry(number: u64) -> Entry {
+        let (dot, mut entry) = (Dot { hlc: Hlc::new(number + 1, 0), writer: WriterId(1) }, Entry::default());
+        let value = Sibling::new(dot, number.to_string().into(), None, Expiry::NEVER);
+        entry.write(&Context::default(), dot, Some(value));
+        entry
+    }
+
+    fn store(keys: u64) -> Store {
+        let engine = Arc::new(MemoryEngine::new());
+        let store = Store::open(engine, DIGEST_KEY, GcBounds::default(), &mut |_| {}).unwrap();
+        for number in 0..keys {
+            let key = Key::new(format!("k{number}")).unwrap();
+            store.update(&key, |_| Ok::<_, ()>(Some(entry(number)))).unwrap();
+        }
+        store
+    }
+
+    fn read_at(store: &Store, digits: u8, value: u64) -> HashedRange {
+        let (id, _) = store.take_snapshot().unwrap();
+        let snapshot = SnapshotGuard { store, id };
+        let range = TokenPrefix::new(digits * 4, value).unwrap();
+        to_hashed_range(
+            ranges::summarize(&snapshot.store.snapshot(id), range, ENTRIES_MAX).unwrap(),
+            &DIGEST_KEY.0,
+        )
+    }
+
+    /// Down to single tokens, far below the leaves: each part is told as its parent told it, and the entries add up.
+    #[test]
+    fn subranges_match_the_parts_reported_by_their_parent() {
+        let store = store(3_000);
+        let (total, parts, entries) = read_at(&store, 0, 0);
+        assert_eq!((total.hash, total.count), (store.root().root_hash(&DIGEST_KEY.0), 3_000));
+        assert!(entries.is_none() && parts.len() == 16);
+        let token = Key::new("k7").unwrap().token().0;
+        let mut parts = parts;
+        for digits in 1..=16 {
+            let (total, children, entries) = read_at(&store, digits, token >> (64 - 4 * u32::from(digits)));
+            let digit = (token >> (64 - 4 * u32::from(digits))) & 0xf;
+            assert_eq!(parts[digit as usize], total, "{digits}");
+            assert_eq!(
+                children.iter().map(|part| part.count).sum::<u64>(),
+                if digits == 16 { 0 } else { total.count }
+            );
+            let entries = entries.unwrap();
+            assert_eq!(entries.len() as u64, total.count);
+            assert!(entries.iter().any(|entry| entry.key.as_bytes() == b"k7"));
+            parts = children;
+        }
+        assert!(
+            (0..40).all(|_| store.take_snapshot().map(|(id, _)| store.release_snapshot(id)).is_ok()),
+            "views are given back"
+        );
+    }
+}

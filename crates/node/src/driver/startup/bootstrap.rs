@@ -1,0 +1,290 @@
+//! Asking the seeds. A node without a cluster looks for one there, as [`gossip::bootstrap`] says; a member checks that they are of its own.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use api::WarningType;
+use bytes::Bytes;
+use gossip::bootstrap::{
+    Bootstrap, BootstrapSettings, BootstrapStep, ClusterSummary, JoinRequest, JoinResponse, SeedResult,
+};
+use gossip::core::Event;
+use gossip::meta::Meta;
+use gossip::policy::seeds::{
+    SEED_POLL_INTERVAL, SEED_REQUEST_TIMEOUT, SeedDecision, SeedRound, should_poll_seeds,
+};
+use http_api::Warning;
+use model::{ClusterId, DigestKey};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+use transport::{Inbox, Transport, TransportEvent};
+
+use crate::driver::Node;
+use crate::driver::Timeline;
+use crate::driver::random_bytes;
+use crate::driver::state::ActiveMember;
+use crate::driver::telemetry::connectivity::join_truncated;
+use crate::exit::FatalError;
+use crate::settings::FoundingPolicy;
+
+/// Nodes that start together find each other within this time. Until then the log is told nothing of seeds that are not there yet.
+const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
+
+/// Looks until the node has founded a cluster or was let into one; then the record of the new member.
+///
+/// # Errors
+/// The clock cannot be used.
+pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
+    let timeline = Timeline::start();
+    let settings = BootstrapSettings {
+        request: node.join_request.clone(),
+        seeds: node.settings.join.clone(),
+        cluster: ClusterId(random_bytes()),
+        digest_key: DigestKey(random_bytes()),
+        require_all_seeds: node.settings.found == FoundingPolicy::Together,
+    };
+    let mut bootstrap = Bootstrap::new(timeline.now(), settings, rand::random());
+    let mut attempts: JoinSet<(u64, SeedResult)> = JoinSet::new();
+    let mut logged = BTreeMap::new();
+    loop {
+        let deadline = bootstrap
+            .next_deadline()
+            .map_or_else(|| Instant::now() + SEED_REQUEST_TIMEOUT, |wake_at| timeline.to_instant(wake_at));
+        let steps = tokio::select! {
+            () = sleep_until(deadline) => bootstrap.poll(timeline.now()),
+            Some(Ok((attempt, result))) = attempts.join_next() => bootstrap.handle_result(timeline.now(), attempt, result),
+            incoming = inbox.recv() => { handle_join_request(incoming, &mut bootstrap, &timeline); Vec::new() }
+        };
+        for step in steps {
+            match step {
+                BootstrapStep::Dial { attempt, seed } => {
+                    let (transport, request) =
+                        (node.transport.clone(), Bytes::from(node.join_request.encode()));
+                    attempts.spawn(async move { (attempt, query_seed(&transport, &seed, request).await) });
+                }
+                BootstrapStep::Founded { cluster, digest_key } => {
+                    return found_cluster(node, cluster, digest_key);
+                }
+                BootstrapStep::Joined { cluster, digest_key, membership } => {
+                    return Ok(Meta::joined(&node.join_request, cluster, digest_key, *membership));
+                }
+            }
+        }
+        report_progress(&bootstrap, &timeline, node, &mut logged);
+    }
+}
+
+/// Says what is waited for, to clients always and to the log when it changes.
+fn report_progress(
+    bootstrap: &Bootstrap,
+    timeline: &Timeline,
+    node: &Node,
+    logged: &mut BTreeMap<String, String>,
+) {
+    let now = timeline.now();
+    let report = bootstrap.report(now);
+    node.node_state.set_starting(report.to_string());
+    if report.rounds > 0 {
+        unlogged_statuses(report.seeds, now.mono, logged)
+            .for_each(|(seed, seed_status)| tracing::info!(%seed, "{seed_status}"));
+    }
+}
+
+/// Of what seeds have said, so long after the beginning, that which the log was not told yet. That is told then.
+fn unlogged_statuses(
+    seeds: Vec<(String, String)>,
+    elapsed: Duration,
+    logged: &mut BTreeMap<String, String>,
+) -> impl Iterator<Item = (String, String)> {
+    let seeds = seeds.into_iter().filter(move |_| elapsed >= SEED_LOG_DELAY);
+    seeds.filter(move |(seed, seed_status)| {
+        logged.insert(seed.clone(), seed_status.clone()).as_ref() != Some(seed_status)
+    })
+}
+
+pub(crate) async fn query_seed(transport: &Transport, seed: &str, request: Bytes) -> SeedResult {
+    match timeout(SEED_REQUEST_TIMEOUT, transport.join(seed, request)).await {
+        Err(_) => SeedResult::Unreachable("no answer in time".into()),
+        Ok(Err(error)) if error.is_rejection() => SeedResult::Declined(error.to_string()),
+        Ok(Err(error)) => SeedResult::Unreachable(error.to_string()),
+        Ok(Ok(response)) => SeedResult::from_bytes(&response),
+    }
+}
+
+/// Another node asks this one, which has no cluster either.
+fn handle_join_request(incoming: Option<TransportEvent>, bootstrap: &mut Bootstrap, timeline: &Timeline) {
+    let Some(TransportEvent::JoinRequest { request, reply, .. }) = incoming else { return };
+    let response =
+        JoinResponse::for_request(&request, |request| bootstrap.handle_join_request(timeline.now(), request));
+    reply.send(response.encode().into());
+}
+
+fn found_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Result<Meta, FatalError> {
+    let founding_error =
+        |reason: String| FatalError::Failed(format!("the cluster could not be founded: {reason}"));
+    node.files.check_can_found_cluster()?;
+    let clock = &node.clock;
+    let timestamp = clock.tick().ok_or_else(|| founding_error(clock.failure().unwrap_or_default()))?;
+    let meta = Meta::founded(&node.join_request, cluster, digest_key, timestamp);
+    let meta = meta.map_err(|error| founding_error(error.to_string()))?;
+    tracing::info!(%cluster, "founded a cluster");
+    Ok(meta)
+}
+
+// A member asks its seeds whether they are of its cluster, as [`gossip::policy::seeds`] says.
+
+impl Node {
+    fn seed_request(&self, cluster: ClusterId) -> Bytes {
+        JoinRequest { cluster: Some(cluster), ..self.join_request.clone() }.encode().into()
+    }
+
+    async fn query_seeds(&self, cluster: ClusterId) -> Vec<(String, SeedResult)> {
+        let mut attempts = JoinSet::new();
+        for seed in &self.settings.join {
+            let (transport, seed, request) =
+                (self.transport.clone(), seed.clone(), self.seed_request(cluster));
+            attempts.spawn(async move {
+                let result = query_seed(&transport, &seed, request).await;
+                (seed, result)
+            });
+        }
+        attempts.join_all().await
+    }
+}
+
+/// The seeds that answered for another cluster when they were last asked, each with that cluster.
+#[derive(Debug, Default)]
+pub struct ForeignSeeds(Mutex<BTreeMap<String, ClusterId>>);
+
+impl ForeignSeeds {
+    /// Stores the result of a round, and returns that of the round before.
+    fn replace(&self, seeds: &[(String, ClusterSummary)]) -> BTreeMap<String, ClusterId> {
+        let seeds = seeds.iter().map(|(seed, remote)| (seed.clone(), remote.cluster)).collect();
+        std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), seeds)
+    }
+
+    /// The warning for operators, if there is such a seed.
+    pub fn warning(&self) -> Option<Warning> {
+        let seeds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seeds: Vec<String> =
+            seeds.iter().map(|(seed, cluster)| format!("{seed} (cluster {cluster})")).collect();
+        (!seeds.is_empty()).then(|| Warning {
+            kind: WarningType::ForeignSeed.name().to_owned(),
+            since: None,
+            detail: format!("A seed belongs to another cluster: {}. Two clusters never merge, so correct --join on one of them.", join_truncated(&seeds)),
+        })
+    }
+}
+
+fn local_cluster_facts(member: &ActiveMember) -> ClusterSummary {
+    let member_count = member.status.borrow().members.len();
+    member.blocking.run_now(|| ClusterSummary::from_store(member.cluster, member_count, &member.store))
+}
+
+/// Asks the seeds for as long as the node lives; returns when the node's cluster has given way to theirs (H16): it then takes no
+/// more writes. `with_data` is whether the node started on the record of a former incarnation.
+///
+/// # Errors
+/// [`FatalError::ClusterMismatch`], by the first round only.
+pub(crate) async fn wait_until_dissolved(
+    node: &Node,
+    member: &Arc<ActiveMember>,
+    is_restart: bool,
+) -> Result<(), FatalError> {
+    let mut just_restarted = is_restart;
+    // Before the protocol has spoken it is not known how many members there are.
+    if member.status.clone().wait_for(|status| !status.members.is_empty()).await.is_err() {
+        return std::future::pending().await;
+    }
+    loop {
+        // A foreign seed is asked again, so that the warning ends once the seed is corrected.
+        if just_restarted
+            || member.foreign_seeds.warning().is_some()
+            || should_poll_seeds(&member.status.borrow())
+        {
+            let round = SeedRound::new(
+                (node.join_request.node, member.cluster),
+                node.query_seeds(member.cluster).await,
+            );
+            if handle_seed_round(node, member, round, just_restarted).await? {
+                return Ok(());
+            }
+        }
+        just_restarted = false;
+        tokio::time::sleep(SEED_POLL_INTERVAL).await;
+    }
+}
+
+/// Takes in what the seeds have answered; whether the node's cluster has given way.
+async fn handle_seed_round(
+    node: &Node,
+    member: &ActiveMember,
+    round: SeedRound,
+    just_restarted: bool,
+) -> Result<bool, FatalError> {
+    let local_cluster = member.cluster;
+    match decide(member, &round, just_restarted).await {
+        SeedDecision::Dissolve(remote) => {
+            tracing::warn!(ours = %local_cluster, theirs = %remote.cluster, "this cluster of one without keys gives way to the seed's");
+            node.node_state.set_starting("giving way to the cluster of the seeds".into());
+            Ok(true)
+        }
+        SeedDecision::Exit(remote) => Err(FatalError::ClusterMismatch {
+            path: node.files.path(),
+            local_cluster: local_cluster.to_string(),
+            seed_cluster: remote.cluster.to_string(),
+        }),
+        SeedDecision::Continue => {
+            let previous = member.foreign_seeds.replace(&round.foreign_seeds);
+            for (seed, remote) in round
+                .foreign_seeds
+                .iter()
+                .filter(|(seed, remote)| previous.get(seed) != Some(&remote.cluster))
+            {
+                tracing::error!(%seed, ours = %local_cluster, theirs = %remote.cluster, "the seed is of another cluster; the two never merge: correct --join on one of them");
+            }
+            for membership in round.memberships {
+                let _ = member.events.try_send(Event::SeedMembership { membership });
+            }
+            Ok(false)
+        }
+    }
+}
+
+/// A cluster gives way only if it still must once clients cannot write any more. Then they never can again.
+async fn decide(member: &ActiveMember, round: &SeedRound, just_restarted: bool) -> SeedDecision {
+    // The facts take the store's lock, and only count beside those of another cluster.
+    if round.foreign_seeds.is_empty() {
+        return SeedDecision::Continue;
+    }
+    let evaluate = || {
+        let local = local_cluster_facts(member);
+        round.decide(local, &member.status.borrow().members, just_restarted)
+    };
+    let initial = evaluate();
+    if !matches!(initial, SeedDecision::Dissolve(_)) {
+        return initial;
+    }
+    member.write_gate.close().await;
+    let confirmed = evaluate();
+    if !matches!(confirmed, SeedDecision::Dissolve(_)) {
+        member.write_gate.open();
+    }
+    confirmed
+}
+
+#[cfg(test)]
+mod tests {
+
+    use super::*;
+
+    #[test]
+    fn logs_unreachable_seed_once_after_delay() {
+        let (mut logged, unreachable_seeds) =
+            (BTreeMap::new(), || vec![("a:1".to_owned(), "the seed is unreachable".to_owned())]);
+        let mut count =
+            |elapsed: Duration| unlogged_statuses(unreachable_seeds(), elapsed, &mut logged).count();
+        assert_eq!([count(Duration::ZERO), count(SEED_LOG_DELAY), count(2 * SEED_LOG_DELAY)], [0, 1, 0]);
+    }
+}

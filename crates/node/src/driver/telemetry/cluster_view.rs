@@ -1,0 +1,266 @@
+//! What people see of this node and its cluster: made of what the protocol published last, at each request.
+
+use std::collections::BTreeMap;
+
+use api::{WaitingTombstones, WaitsWhy};
+use gossip::core::{MemberStatus, RemovedStatus, Status};
+use gossip::stability::MemberPair;
+use gossip::wire::WIRE_VERSION;
+use http_api::{
+    ClusterView, GcBlockerView, GcView, MemberView, NodeView, PairView, RemovedView, UnixMillis, may_differ,
+};
+use model::hex::hex;
+use model::{Hlc, NodeId};
+use storage::TombstoneStats;
+
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::state::NodeState;
+use crate::driver::telemetry::connectivity::PeerRefusals;
+
+impl NodeState {
+    /// What this node knows of itself and its cluster.
+    pub(crate) fn cluster_view(&self) -> ClusterView {
+        let reason = self.not_ready_reason();
+        let node_view = |id, name: &str| NodeView {
+            ready: Some(reason.is_none()),
+            reason: reason.clone(),
+            warnings: self.warnings(),
+            id,
+            name: name.to_owned(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            wire: Some([WIRE_VERSION; 2]),
+            uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
+            http: self.http.clone(),
+            gossip: self.gossip.clone(),
+        };
+        let Some(member) = self.member() else {
+            return ClusterView {
+                cluster: None,
+                node: node_view(self.node, &self.name),
+                root: String::new(),
+                converged_at: None,
+                difference_age_ms: None,
+                keys: 0,
+                tombstones: 0,
+                tree_bytes: 0,
+                forgetting: GcView::default(),
+                scrub: None,
+                damage: self.damage.view(),
+                quarantine_bytes: 0,
+                disk_nearly_full: self.disk_space.check_available().is_err(),
+                members: Vec::new(),
+                removed: Vec::new(),
+            };
+        };
+        let status: Status = member.status.borrow().clone();
+        let root = hex(&member.store.root().root_hash(&member.digest_key.0));
+        let counts = member.store.counts();
+        let members: Vec<MemberView> = status
+            .members
+            .iter()
+            .map(|member_status| member_view(member_status, &status, &root, &member.peer_refusals))
+            .collect();
+        let (converged_at, difference_age_ms) = convergence(&status, &members, wall_ms());
+        ClusterView {
+            cluster: Some(status.cluster),
+            node: node_view(status.node, &status.name),
+            root,
+            converged_at,
+            difference_age_ms,
+            keys: counts.keys,
+            tombstones: counts.tombstones,
+            tree_bytes: member.store.tree_bytes() as u64,
+            forgetting: gc_view(&status, member.store.tombstone_stats(), wall_ms(), &member.peer_refusals),
+            scrub: Some(member.scrubber.view(wall_ms())),
+            damage: self.damage.view(),
+            quarantine_bytes: member.files.quarantine_bytes(),
+            disk_nearly_full: self.disk_space.check_available().is_err(),
+            members,
+            removed: status.removed.iter().map(removed_view).collect(),
+        }
+    }
+
+    /// When each two members were last proven identical.
+    pub(crate) fn pair_views(&self) -> Vec<PairView> {
+        self.member().map(|member| build_pair_views(&member.status.borrow())).unwrap_or_default()
+    }
+}
+
+/// Since when all members hold the same, and how old a difference may be, where there may be one. Who is alone agrees.
+fn convergence(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<UnixMillis>, Option<u64>) {
+    if members.len() == 1 {
+        return (Some(UnixMillis(now_ms)), None);
+    }
+    // The clock may have been set back since: then nobody knows how long ago that was.
+    let is_past = |time_ms: &u64| *time_ms <= now_ms;
+    let Some(converged_ms) = status.converged_ms.filter(is_past) else {
+        // Without a proof they may have differed since the last one came: with an empty disk, or one that has lost something.
+        let arrival_times = status.members.iter().flat_map(|member| [member.joined_ms, member.started_ms]);
+        return (None, arrival_times.flatten().filter(is_past).max().map(|arrival_ms| now_ms - arrival_ms));
+    };
+    let local = members.iter().find(|member| member.id == status.node);
+    let may_differ =
+        |member: &MemberView| local.is_none_or(|local| may_differ(member, local, members.len(), now_ms));
+    (Some(UnixMillis(converged_ms)), members.iter().any(may_differ).then(|| now_ms - converged_ms))
+}
+
+fn build_pair_views(status: &Status) -> Vec<PairView> {
+    let names: BTreeMap<NodeId, &str> =
+        status.members.iter().map(|member| (member.id, member.name.as_str())).collect();
+    let name = |id: NodeId| names.get(&id).map_or_else(|| id.to_string(), |name| (*name).to_owned());
+    let view = |pair: &MemberPair| PairView {
+        ids: [pair.first, pair.second].map(|id| id.to_string()),
+        names: [name(pair.first), name(pair.second)],
+        last_identical: pair.synced_ms.map(UnixMillis),
+    };
+    status.pairs.iter().map(view).collect()
+}
+
+fn removed_view(removed: &RemovedStatus) -> RemovedView {
+    let RemovedStatus { id, name, removed_at: at, removed_by: by } = removed.clone();
+    RemovedView { id, name, at: Some(UnixMillis(at.millis())), by }
+}
+
+fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusals: &PeerRefusals) -> GcView {
+    let gc = &status.gc;
+    let to_moment = |timestamp: Hlc| (timestamp != Hlc::ZERO).then(|| UnixMillis(timestamp.millis()));
+    let name =
+        |id: NodeId| status.members.iter().find(|member| member.id == id).map(|member| member.name.clone());
+    let waits_for = gc.blocker.map(|blocker| GcBlockerView {
+        id: blocker.member,
+        name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
+        since: to_moment(blocker.since),
+        why: Some(match refusals.reason_for(blocker.member) {
+            Some(_) => WaitsWhy::Wire,
+            None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
+        }),
+    });
+    // Where this node does not forget, a watermark that it has heard of holds nothing up.
+    let active_watermark = to_moment(gc.watermark).filter(|_| gc.enabled);
+    GcView {
+        on: gc.enabled,
+        watermark: to_moment(gc.watermark),
+        watermark_lag_ms: active_watermark.map(|watermark| watermark.age_ms(now_ms)),
+        waits_for,
+        horizon: to_moment(gc.horizon),
+        behind: gc.behind_reason.map(|cause| cause.to_string()),
+        resurrections_blocked: gc.resurrections_blocked,
+        quarantined: gc.quarantined,
+        waiting: WaitingTombstones {
+            tombstones: tombstone_stats.tombstones,
+            tombstone_bytes: tombstone_stats.tombstone_bytes,
+            purged: tombstone_stats.collected,
+            purged_bytes: tombstone_stats.collected_bytes,
+        },
+    }
+}
+
+fn member_view(
+    member: &MemberStatus,
+    status: &Status,
+    local_root: &str,
+    refusals: &PeerRefusals,
+) -> MemberView {
+    let is_local = member.id == status.node;
+    MemberView {
+        id: member.id,
+        name: member.name.clone(),
+        liveness: member.state,
+        leaving: member.leaving,
+        joined: member.joined_ms.map(UnixMillis),
+        root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
+        // A node is identical to itself as of the moment it is asked.
+        last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
+        holds_until: member.complete_until_ms.map(UnixMillis),
+        clock_ahead_ms: member.skew_ms,
+        repair: member.session.map(|_| "running".to_owned()),
+        refused: refusals.reason_for(member.id),
+        http: member.http.clone(),
+        gossip: member.gossip.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gossip::stability::WatermarkBlocker;
+
+    use super::*;
+    use crate::driver::state::test_status;
+
+    const NOW: u64 = 1_700_000_000_000;
+
+    /// Three members that agreed a moment ago, as this node, 1, knows it.
+    fn converged_cluster() -> (Status, Vec<MemberView>) {
+        let member = |id: u64| MemberStatus {
+            id: NodeId(id),
+            name: format!("n{id}"),
+            state: api::Liveness::Alive,
+            connection_only_since: None,
+            leaving: false,
+            joined_ms: Some(NOW - 7_000_000 - id),
+            started_ms: Some(NOW - 5_000_000 - id),
+            gossip: None,
+            http: None,
+            root: Some([7; 16]),
+            last_identical_ms: Some(NOW - 9_000),
+            complete_until_ms: Some(NOW - 12_000),
+            session: None,
+            skew_ms: 0,
+        };
+        let members = (1..=3).map(member).collect();
+        let status = Status { members, converged_ms: Some(NOW - 12_000), ..test_status() };
+        let view = |member| member_view(member, &status, &hex(&[7; 16]), &PeerRefusals::default());
+        let views = status.members.iter().map(view).collect();
+        (status, views)
+    }
+
+    #[test]
+    fn stale_root_does_not_imply_convergence() {
+        let (mut status, views) = converged_cluster();
+        assert_eq!(convergence(&status, &views, NOW), (Some(UnixMillis(NOW - 12_000)), None));
+        // Heartbeats of 3 go on, and no session has got through for five minutes.
+        let verified_ms = NOW - 300_000;
+        let mut stale = views.clone();
+        (stale[2].last_identical, stale[2].holds_until) =
+            (Some(UnixMillis(verified_ms)), Some(UnixMillis(verified_ms)));
+        status.converged_ms = Some(verified_ms);
+        assert_eq!(convergence(&status, &stale, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
+        let mut refused = views;
+        refused[2].refused = Some("the two speak no common wire version".into());
+        assert_eq!(convergence(&status, &refused, NOW), (Some(UnixMillis(verified_ms)), Some(300_000)));
+    }
+
+    #[test]
+    fn unverified_difference_age_starts_at_latest_arrival() {
+        let (mut status, views) = converged_cluster();
+        for unverified in [None, Some(NOW + 1)] {
+            status.converged_ms = unverified;
+            assert_eq!(convergence(&status, &views, NOW), (None, Some(5_000_001)));
+            // By a clock that is wrong one has joined in the time to come.
+            status.members[0].joined_ms = Some(NOW + 60_000);
+        }
+        assert_eq!(convergence(&status, &views[..1], NOW), (Some(UnixMillis(NOW)), None), "alone");
+    }
+
+    /// What others have said goes on rising, or not, whatever this node makes of it: no alarm is to go off for that.
+    #[test]
+    fn reports_watermark_lag_only_when_gc_is_enabled() {
+        let mut status = test_status();
+        status.gc.watermark = Hlc::new(4_000, 0);
+        let view =
+            |status: &Status| gc_view(status, TombstoneStats::default(), 9_000, &PeerRefusals::default());
+        assert_eq!(
+            (view(&status).watermark, view(&status).watermark_lag_ms),
+            (Some(UnixMillis(4_000)), None)
+        );
+        status.gc.enabled = true;
+        status.gc.blocker = Some(WatermarkBlocker { member: NodeId(2), since: Hlc::ZERO });
+        status.gc.blocker_reason = Some(WaitsWhy::Silent);
+        let enabled_view = view(&status);
+        assert_eq!(enabled_view.watermark_lag_ms, Some(5_000));
+        assert_eq!(
+            enabled_view.waits_for.map(|blocker| (blocker.since, blocker.why)),
+            Some((None, Some(WaitsWhy::Silent)))
+        );
+    }
+}

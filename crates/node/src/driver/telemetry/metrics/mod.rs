@@ -1,0 +1,264 @@
+//! What the node measures of itself for `/metrics`, beside what people are shown.
+
+mod process;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use http_api::{Encoder, Histogram, metric};
+use storage::{FlushEvent, Store};
+use tokio::sync::Semaphore;
+use transport::{CounterSnapshot, Transport};
+use walkdir::WalkDir;
+
+use self::process::ProcessStats;
+use super::repair_stall::NO_ERROR;
+use crate::driver::disk::watchdog::OperationTracker;
+use crate::driver::security::https::CertificateResolver;
+use crate::driver::state::NodeState;
+
+/// A disk that has not answered by then is left out of this scrape.
+const DISK_STATS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Where it is measured.
+pub struct MetricsCollector {
+    data_dir: PathBuf,
+    transport: Transport,
+    /// What clients are shown, where HTTPS is served.
+    certificate: Option<Arc<CertificateResolver>>,
+    flushes: Arc<FlushMetrics>,
+    /// One look at the disk at a time: on a disk that hangs each would keep a thread.
+    disk_stats_permit: Arc<Semaphore>,
+}
+
+/// The flushes of all runs in this process.
+#[derive(Default)]
+struct FlushMetrics {
+    durations: Histogram,
+    /// When the one began that runs now.
+    started_at: Mutex<Option<Instant>>,
+}
+
+impl FlushMetrics {
+    fn record(&self, record: FlushEvent) {
+        let mut started_at = self.started_at.lock().unwrap_or_else(PoisonError::into_inner);
+        match record {
+            FlushEvent::Started => *started_at = Some(Instant::now()),
+            FlushEvent::Finished => {
+                if let Some(started_at) = started_at.take() {
+                    self.durations.observe(started_at.elapsed());
+                }
+            }
+        }
+    }
+
+    /// For how long the flush has run that runs now.
+    fn current_duration(&self) -> Option<Duration> {
+        self.started_at.lock().unwrap_or_else(PoisonError::into_inner).map(|started_at| started_at.elapsed())
+    }
+}
+
+impl MetricsCollector {
+    /// Of a node with this data directory, and this certificate for clients.
+    pub fn new(data_dir: &Path, transport: Transport, certificate: Option<Arc<CertificateResolver>>) -> Self {
+        let disk_stats_permit = Arc::new(Semaphore::new(1));
+        let data_dir = data_dir.to_owned();
+        Self { data_dir, transport, certificate, flushes: Arc::default(), disk_stats_permit }
+    }
+
+    /// Measures the flushes of this store from now on, and reports them to the watchdog's tracker.
+    pub fn observe_flushes(&self, store: &Store, tracker: OperationTracker) {
+        let flushes = Arc::clone(&self.flushes);
+        store.on_flush(Box::new(move |step| {
+            match step {
+                FlushEvent::Started => tracker.start(),
+                FlushEvent::Finished => tracker.finish(),
+            }
+            flushes.record(step);
+        }));
+    }
+
+    /// For whom there is a certificate that ends, and when.
+    fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
+        let clients = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
+        let members = self.transport.keys().and_then(|keys| keys.expires_at());
+        [("clients", clients), ("members", members)]
+            .into_iter()
+            .filter_map(|(audience, expires_at)| Some((audience, expires_at?)))
+            .collect()
+    }
+
+    async fn read_system_stats(&self) -> (Option<DiskStats>, Option<ProcessStats>) {
+        let Ok(permit) = Arc::clone(&self.disk_stats_permit).try_acquire_owned() else { return (None, None) };
+        let data_dir = self.data_dir.clone();
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            (read_disk_stats(&data_dir), process::read_stats())
+        });
+        match tokio::time::timeout(DISK_STATS_TIMEOUT, task).await {
+            Ok(Ok(stats)) => stats,
+            _ => (None, None),
+        }
+    }
+}
+
+impl NodeState {
+    /// Writes down all of it, as it is now.
+    pub(crate) async fn encode_metrics(&self, encoder: &mut Encoder) {
+        let (member, collector) = (self.member(), &self.metrics);
+        let member = member.as_ref();
+        let (disk, process) = collector.read_system_stats().await;
+        encoder.write_value(
+            &metric::WRITES_STOPPED,
+            member.is_some_and(|member| member.store.stop_reason().is_some()),
+        );
+        encoder.write_value(&metric::DISK_NEARLY_FULL, self.disk_space.check_available().is_err());
+        let watches = member.map(|member| member.watches.stats()).unwrap_or_default();
+        encoder.write_value(&metric::WATCHES, watches.open);
+        encoder.write_value(&metric::WATCHES_MAX, watches.max);
+        encoder.write_value(&metric::WATCH_QUEUED_BYTES, watches.queued_bytes);
+        encoder.write_histogram(&metric::FLUSH_DURATION, [([], &collector.flushes.durations)]);
+        encoder.write_value(
+            &metric::FLUSH_AGE,
+            collector.flushes.current_duration().unwrap_or_default().as_secs_f64(),
+        );
+        encoder.write_value(&metric::DISK_HUNG, self.watchdog.hang_reason().is_some());
+        let stall = self.repair_stall();
+        let (error, age) =
+            stall.as_ref().map_or((NO_ERROR, Duration::ZERO), |stall| (&stall.error_kind, stall.age));
+        encoder.write_series(&metric::REPAIR_STALLED, [([error], age.as_secs_f64())]);
+        encoder.write_optional(&metric::DISK_FREE, disk.map(|disk| disk.free));
+        encoder.write_optional(&metric::DISK_SIZE, disk.map(|disk| disk.size));
+        let parts = |disk: DiskStats| [(["engine"], disk.engine), (["aside"], disk.moved_aside)];
+        encoder.write_series(&metric::DATA_BYTES, disk.into_iter().flat_map(parts));
+        encode_transport_metrics(encoder, &collector.transport.counters().snapshot());
+        encoder.write_series(
+            &metric::CERTIFICATE_EXPIRY,
+            collector
+                .certificate_expiries()
+                .into_iter()
+                .map(|(audience, expires_at)| ([audience], expires_at)),
+        );
+        encoder.write_value(&metric::LOG_DROPPED, crate::logging::dropped_lines());
+        let spans = self.tracer.as_ref().map(|tracer| tracer.stats()).unwrap_or_default();
+        encoder.write_series(&metric::SPANS, [(["sent"], spans.sent), (["lost"], spans.lost)]);
+        if let Some(process) = process {
+            process.encode(encoder);
+        }
+    }
+}
+
+fn encode_transport_metrics(encoder: &mut Encoder, counters: &CounterSnapshot) {
+    encoder.write_value(&metric::PEER_SENT, counters.bytes_out);
+    encoder.write_value(&metric::PEER_RECEIVED, counters.bytes_in);
+    encoder.write_value(&metric::PEER_DIAL_FAILURES, counters.dial_failures);
+    let dropped = [(["queue_full"], counters.queue_full), (["connection"], counters.frames_dropped)];
+    encoder.write_series(&metric::PEER_DROPPED, dropped);
+    let refused = |(name, count): (&'static str, u64)| Some(([name.strip_prefix("bad_")?], count));
+    encoder.write_series(&metric::PEER_REFUSED, counters.named().into_iter().filter_map(refused));
+    encoder.write_value(&metric::HEARTBEATS_SENT, counters.datagrams_out);
+    encoder.write_value(&metric::HEARTBEATS_RECEIVED, counters.datagrams_in);
+    encoder.write_value(&metric::HEARTBEATS_DROPPED, counters.datagrams_dropped);
+}
+
+// The data directory, and the disk that it lies on.
+
+/// Files that are looked at in one folder: an engine has a handful.
+const FILES_MAX: usize = 10_000;
+/// How the names of what a node puts aside begin.
+const MOVED_ASIDE_PREFIXES: [&str; 3] = ["engine.damaged", "damaged", "quarantine"];
+
+/// The data directory and its disk, in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct DiskStats {
+    /// What is left to the node.
+    free: u64,
+    /// The whole disk.
+    size: u64,
+    /// What the engine's folder takes.
+    engine: u64,
+    /// What was put aside takes: damaged folders and records, quarantine.
+    moved_aside: u64,
+}
+
+/// What is free of the disk under a folder, and how large it is, in bytes. None where the system does not say.
+pub fn free_and_total_bytes(directory: &Path) -> Option<(u64, u64)> {
+    let disk = rustix::fs::statvfs(directory).ok()?;
+    Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+}
+
+/// None where the system does not say.
+fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
+    let (free, size) = free_and_total_bytes(data_dir)?;
+    let moved_aside = std::fs::read_dir(data_dir).ok()?.flatten().filter(|entry| {
+        let name = entry.file_name();
+        MOVED_ASIDE_PREFIXES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix))
+    });
+    Some(DiskStats {
+        free,
+        size,
+        engine: total_file_bytes(&data_dir.join("engine")),
+        moved_aside: moved_aside.take(FILES_MAX).map(|entry| total_file_bytes(&entry.path())).sum(),
+    })
+}
+
+/// Of a file, or of all files in a folder.
+fn total_file_bytes(path: &Path) -> u64 {
+    let files =
+        WalkDir::new(path).into_iter().flatten().take(FILES_MAX).filter(|entry| entry.file_type().is_file());
+    files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn reports_duration_of_flush_in_progress() {
+        let flushes = FlushMetrics::default();
+        assert_eq!(flushes.current_duration(), None);
+        flushes.record(FlushEvent::Started);
+        assert!(flushes.current_duration().is_some());
+        flushes.record(FlushEvent::Finished);
+        assert_eq!(flushes.current_duration(), None);
+    }
+
+    #[test]
+    fn labels_transport_rejections_by_reason() {
+        let counters = CounterSnapshot { bad_cluster: 3, queue_full: 2, ..CounterSnapshot::default() };
+        let mut encoder = Encoder::default();
+        encode_transport_metrics(&mut encoder, &counters);
+        let text = encoder.into_text();
+        for series in [
+            r#"mangrove_peer_refused_total{reason="cluster"} 3"#,
+            r#"mangrove_peer_frames_dropped_total{reason="queue_full"} 2"#,
+            r#"mangrove_peer_frames_dropped_total{reason="connection"} 0"#,
+        ] {
+            assert!(text.lines().any(|line| line == series), "{series}\n{text}");
+        }
+    }
+
+    #[test]
+    fn separates_engine_bytes_from_moved_aside_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name: &str, bytes: usize| {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, vec![0; bytes]).unwrap();
+        };
+        write("engine/db", 100);
+        write("engine/blobs/1", 20);
+        write("engine.damaged.1/db", 3);
+        write("quarantine", 4);
+        write("quarantine.damaged.1", 5);
+        write("damaged", 6);
+        write("member", 1_000);
+        let stats = read_disk_stats(dir.path()).unwrap();
+        assert_eq!((stats.engine, stats.moved_aside), (120, 18));
+        assert!(0 < stats.free && stats.free <= stats.size, "{stats:?}");
+        assert_eq!(super::read_disk_stats(&dir.path().join("nowhere")), None);
+    }
+}

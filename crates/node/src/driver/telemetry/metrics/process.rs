@@ -1,0 +1,112 @@
+//! The process as Linux sees it, from `/proc`.
+
+use std::fs;
+use std::sync::OnceLock;
+
+use http_api::{Encoder, metric};
+
+use crate::driver::startup::connection_limits;
+
+/// When this process began, as it was first reckoned. The system gives the time of its own start by the wall clock as that is
+/// now: each time the clock is set the process would seem to have started again.
+static START_TIME: OnceLock<f64> = OnceLock::new();
+
+/// The process, as the system sees it.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct ProcessStats {
+    /// Processor time used, in seconds.
+    cpu_seconds: f64,
+    /// Memory that it has, in bytes.
+    resident_bytes: u64,
+    /// Memory that it has asked for, in bytes.
+    virtual_bytes: u64,
+    /// When it began, in seconds since 1970; the same at each look.
+    start_time_seconds: f64,
+    /// Files and connections that are open.
+    open_files: u64,
+    /// How many may be; none without a limit.
+    open_files_max: Option<u64>,
+}
+
+impl ProcessStats {
+    /// Writes its metrics.
+    pub fn encode(&self, encoder: &mut Encoder) {
+        encoder.write_value(&metric::CPU_SECONDS, self.cpu_seconds);
+        encoder.write_value(&metric::RESIDENT_MEMORY, self.resident_bytes);
+        encoder.write_value(&metric::VIRTUAL_MEMORY, self.virtual_bytes);
+        encoder.write_value(&metric::START_TIME, self.start_time_seconds);
+        encoder.write_value(&metric::OPEN_FDS, self.open_files);
+        encoder.write_optional(&metric::OPEN_FDS_MAX, self.open_files_max);
+    }
+}
+
+/// None where there is no `/proc`.
+pub fn read_stats() -> Option<ProcessStats> {
+    let stat = fs::read_to_string("/proc/self/stat").ok()?;
+    let system_stat = fs::read_to_string("/proc/stat").ok()?;
+    let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
+    let open_files = fs::read_dir("/proc/self/fd").ok()?.count() as u64;
+    let (ticks_per_second, page_size) = (rustix::param::clock_ticks_per_second(), rustix::param::page_size());
+    let mut process = parse_stats(&stat, &system_stat, ticks_per_second, page_size, &START_TIME)?;
+    process.open_files = open_files;
+    process.open_files_max = connection_limits::parse_open_files_limit(&limits).map(|files| files as u64);
+    Some(process)
+}
+
+/// The process by its own line and the system's lines, for ticks in a second and bytes in a page.
+fn parse_stats(
+    stat: &str,
+    system_stat: &str,
+    ticks_per_second: u64,
+    page_size: usize,
+    cached_start_time: &OnceLock<f64>,
+) -> Option<ProcessStats> {
+    // The program's name, in parentheses, may hold anything. What follows begins with the third field.
+    let (_, rest) = stat.rsplit_once(')')?;
+    let fields: Vec<&str> = rest.split_whitespace().collect();
+    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let boot_time: u64 =
+        system_stat.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()?;
+    let to_seconds = |count: u64| count as f64 / ticks_per_second.max(1) as f64;
+    let start_time = boot_time as f64 + to_seconds(field(22)?);
+    Some(ProcessStats {
+        cpu_seconds: to_seconds(field(14)?.saturating_add(field(15)?)),
+        start_time_seconds: *cached_start_time.get_or_init(|| start_time),
+        virtual_bytes: field(23)?,
+        resident_bytes: field(24)?.saturating_mul(page_size as u64),
+        ..ProcessStats::default()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_proc_stat_fields() {
+        let stat = "7 (a ) b) S 4 5 6 7 8 9 10 11 12 13 250 150 16 17 18 19 20 21 4200 8192 3 25\n";
+        let cached_start_time = OnceLock::new();
+        let parse = |stat, system_stat| parse_stats(stat, system_stat, 100, 4_096, &cached_start_time);
+        let process = parse(stat, "cpu 1 2\nbtime 1700000000\nprocesses 5\n").unwrap();
+        assert_eq!(process.cpu_seconds, 4.0);
+        assert_eq!(process.start_time_seconds, 1_700_000_042.0);
+        assert_eq!((process.virtual_bytes, process.resident_bytes), (8_192, 12_288));
+        assert_eq!(parse("7 (a", "btime 1"), None);
+        assert_eq!(parse(stat, ""), None);
+        let later = parse(stat, "btime 1700000007\n").unwrap();
+        assert_eq!(later.start_time_seconds, 1_700_000_042.0, "the clock was set, and nothing started");
+    }
+
+    #[test]
+    fn reads_plausible_stats_for_current_process() {
+        let process = read_stats().unwrap();
+        let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs_f64();
+        assert!(
+            process.start_time_seconds < now + 1.0 && process.start_time_seconds > now - 86_400.0,
+            "{process:?}"
+        );
+        assert!(process.resident_bytes > 0 && process.resident_bytes <= process.virtual_bytes, "{process:?}");
+        assert!(process.open_files > 2 && process.open_files_max != Some(0), "{process:?}");
+        assert_eq!(read_stats().unwrap().start_time_seconds, process.start_time_seconds);
+    }
+}

@@ -1,0 +1,59 @@
+//! The warning that this node completes no repair with a majority. It covers every cause, including those that no other check knows.
+
+use std::time::Duration;
+
+use gossip::core::{MemberStatus, Status};
+use gossip::liveness::LivenessState;
+
+use super::connectivity::join_truncated;
+use crate::driver::runtime::clock::wall_ms;
+use crate::driver::state::NodeState;
+
+/// The label in metrics where no session has failed.
+pub const NO_ERROR: &str = "none";
+
+/// A time without a completed repair with a majority that is longer than in a healthy cluster.
+pub struct RepairStall {
+    /// Its length so far.
+    pub age: Duration,
+    /// Its start, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// The label of the last error in metrics, or [`NO_ERROR`].
+    pub error_kind: String,
+    /// A sentence for operators, without a full stop.
+    pub description: String,
+}
+
+impl NodeState {
+    /// Returns the stall, if repair is stalled now.
+    pub fn repair_stall(&self) -> Option<RepairStall> {
+        let member = self.member()?;
+        let status = member.status.borrow();
+        let age = status.majority_repair.stalled_for(member.timeline.now().mono)?;
+        let error = status.majority_repair.last_error.as_ref();
+        Some(RepairStall {
+            age,
+            since_ms: wall_ms().saturating_sub(u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            error_kind: error.map_or_else(|| NO_ERROR.to_owned(), |error| error.kind.clone()),
+            description: describe_stall(&status),
+        })
+    }
+}
+
+fn describe_stall(status: &Status) -> String {
+    let names_where = |predicate: &dyn Fn(&MemberStatus) -> bool| {
+        let matching = status.members.iter().filter(|member| predicate(member));
+        let names: Vec<String> = matching.map(|member| member.name.clone()).collect();
+        (!names.is_empty()).then(|| join_truncated(&names))
+    };
+    let down =
+        names_where(&|member| member.state == LivenessState::Down).map(|names| format!(". Down: {names}"));
+    let running = names_where(&|member| member.session.is_some())
+        .map(|names| format!(". A session is running with {names}"));
+    let error = status.majority_repair.last_error.as_ref().map(|error| {
+        let peer = names_where(&|member| member.id == error.peer).unwrap_or_else(|| error.peer.to_string());
+        format!(". The last error, with {peer}: {}", error.message)
+    });
+    let details: String = [down, running, error].into_iter().flatten().collect();
+    format!("no repair with a majority of the members completes, so this node may lack their writes{details}")
+}

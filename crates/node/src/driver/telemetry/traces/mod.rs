@@ -1,0 +1,410 @@
+//! Traces for an OpenTelemetry collector: a span for each request of a client, for what this node does for a request that another
+//! member has, and for each repair. Without a collector there are none, and nothing is paid for them.
+//!
+//! Members need say little to each other for that: a question carries its client's span, and the id of a session is known to both
+//! sides and names its trace.
+
+mod exporter;
+mod response;
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::{NonZeroU64, NonZeroU128};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use api::{RepairOutcome, RepairSession};
+pub use exporter::{shutdown_exporter, start_exporter};
+use gossip::core::Status as Node;
+use gossip::quorum::{KeyOperation, KeyRequest};
+use gossip::session::SessionId;
+use gossip::wire::Frame;
+use http_api::TracedRequest;
+use model::{NodeId, SpanRef, TraceParent};
+use storage::{Flusher, Seq};
+use tokio::sync::mpsc::Sender;
+
+use crate::driver::state::ActiveMember;
+use crate::driver::telemetry::traces::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
+
+/// In what `trace_ratio` is kept.
+const MILLION: u64 = 1_000_000;
+
+/// Where spans go.
+#[derive(Debug)]
+pub struct Tracer {
+    /// Of a million requests that come without a trace, about so many begin one.
+    sample_ratio: u64,
+    queue: Sender<Span>,
+    counters: Arc<SpanCounters>,
+}
+
+#[derive(Debug, Default)]
+struct SpanCounters {
+    sent: AtomicU64,
+    lost: AtomicU64,
+}
+
+/// What was done, and for whom.
+#[derive(Debug)]
+pub struct Span {
+    pub name: Cow<'static, str>,
+    pub kind: SpanKind,
+    pub id: SpanRef,
+    /// The span for which it was done.
+    pub parent: Option<SpanRef>,
+    pub start_time: SystemTime,
+    pub duration: Duration,
+    pub attributes: Vec<Attribute>,
+    /// Why it came to nothing, if it did; the text may be empty.
+    pub error: Option<String>,
+}
+
+/// A new span of the same trace.
+pub fn new_child(parent: SpanRef) -> SpanRef {
+    SpanRef { span: rand::random(), ..parent }
+}
+
+impl Tracer {
+    /// The span of a request that came with this. Whoever began the trace has said whether it is recorded.
+    pub fn start_request_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
+        if let Some(parent) = parent {
+            return parent.sampled.then(|| new_child(parent.span));
+        }
+        let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
+        // One number decides and names it.
+        ((trace.get() as u64) % MILLION < self.sample_ratio).then_some(SpanRef { trace, span })
+    }
+
+    /// A request was answered, or its client has gone.
+    pub fn record_request(&self, request: TracedRequest) {
+        let TracedRequest { span, parent, method, route, duration, status } = request;
+        // A client may write any word there.
+        let (method, name_prefix) = match is_standard_method(method.as_str()) {
+            true => (method.as_str(), method.as_str()),
+            false => ("_OTHER", "HTTP"),
+        };
+        let name = if route.is_empty() { name_prefix.to_owned() } else { format!("{name_prefix} {route}") };
+        let mut attributes = vec![text_attribute("http.request.method", method.to_owned())];
+        if !route.is_empty() {
+            attributes.push(text_attribute("http.route", route));
+        }
+        let error_type = match status {
+            Some(status) => {
+                attributes.push(number_attribute("http.response.status_code", status.as_u16().into()));
+                status.is_server_error().then(|| status.as_str().to_owned())
+            }
+            None => Some("client_gone".to_owned()),
+        };
+        let has_error = error_type.is_some();
+        attributes.extend(error_type.map(|reason| text_attribute("error.type", reason)));
+        self.record(Span {
+            name: name.into(),
+            kind: SpanKind::Server,
+            id: span,
+            parent,
+            start_time: SystemTime::now() - duration,
+            duration,
+            attributes,
+            error: has_error.then(String::new),
+        });
+    }
+
+    /// Hands a span on. It is lost where too many wait.
+    pub fn record(&self, span: Span) {
+        if self.queue.try_send(span).is_err() {
+            self.count_lost();
+        }
+    }
+
+    /// A span is not told.
+    fn count_lost(&self) {
+        self.counters.lost.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// What became of them so far.
+    pub fn stats(&self) -> SpanStats {
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        SpanStats { sent: load(&self.counters.sent), lost: load(&self.counters.lost) }
+    }
+}
+
+/// Spans, since the process began.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SpanStats {
+    /// Taken by the collector.
+    pub sent: u64,
+    /// Not taken, or never sent for want of room.
+    pub lost: u64,
+}
+
+fn is_standard_method(method: &str) -> bool {
+    matches!(method, "GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH")
+}
+
+// What this node does for requests that other members have: a span for each question whose client is traced, until its answer may
+// leave.
+
+/// Questions that may wait for their answers at a time: as many as one member asks.
+const PENDING_MAX: usize = 4_096;
+/// Nobody waits longer for an answer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Traced questions that are not answered yet, by who asked and that member's number.
+#[derive(Debug, Default)]
+pub struct ReplicaSpans(BTreeMap<(NodeId, u64), ReplicaSpan>);
+
+/// A question whose client is traced.
+#[derive(Debug)]
+pub struct ReplicaSpan {
+    /// Who asked.
+    pub from: NodeId,
+    /// What this node does for it.
+    pub name: &'static str,
+    /// The client's span.
+    pub parent: SpanRef,
+    /// When it came.
+    pub received_at: Instant,
+}
+
+impl ReplicaSpans {
+    /// A frame has come, before anything is done about it. One that is asked again is the same question.
+    pub fn handle_request(&mut self, from: NodeId, frame: &Frame, tracer: &Tracer) {
+        let Frame::KeyRequest(request) = frame else { return };
+        let KeyRequest { request_id: number, operation: kind, trace: Some(parent), .. } = &**request else {
+            return;
+        };
+        let name = match kind {
+            KeyOperation::Write { .. } => "replica write",
+            KeyOperation::Read { .. } => "replica read",
+        };
+        if self.0.len() == PENDING_MAX {
+            // Some are never answered: what they brought was replaced already.
+            self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
+        }
+        if self.0.len() == PENDING_MAX {
+            return tracer.count_lost();
+        }
+        let (parent, received_at) = (*parent, Instant::now());
+        self.0.entry((from, *number)).or_insert(ReplicaSpan { from, name, parent, received_at });
+    }
+
+    /// The question that a frame answers which is about to go.
+    pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
+        let Frame::KeyResponse { request_id: number, .. } = frame else { return None };
+        self.0.remove(&(to, *number))
+    }
+}
+
+impl Tracer {
+    /// A question has its answer, which leaves once all up to `after` is durable: until then it takes.
+    pub fn record_when_durable(self: &Arc<Self>, replica_span: ReplicaSpan, flusher: &Flusher, after: Seq) {
+        let tracer = Arc::clone(self);
+        flusher.on_durable(after, Box::new(move |_| tracer.record(replica_span.into_span())));
+    }
+}
+
+impl ReplicaSpan {
+    fn into_span(self) -> Span {
+        let Self { from, name, parent, received_at } = self;
+        let duration = received_at.elapsed();
+        Span {
+            name: name.into(),
+            kind: SpanKind::Server,
+            id: new_child(parent),
+            parent: Some(parent),
+            start_time: SystemTime::now() - duration,
+            duration,
+            attributes: vec![text_attribute("mangrove.peer.id", from.to_string())],
+            error: None,
+        }
+    }
+}
+
+// Repairs as spans: one at each side, of one trace. The session's id, which both know, names the trace and the span of whoever
+// began it, so that nothing more needs to be sent.
+
+/// Makes a span of each repair of this member that ends from now on. A session that found equal roots at once is none: they come
+/// all the time.
+pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
+    let (tracer, mut status) = (Arc::clone(tracer), member.status.clone());
+    tokio::spawn(async move {
+        let mut reported = BTreeSet::new();
+        while status.changed().await.is_ok() {
+            let spans = new_repair_spans(&status.borrow_and_update(), &mut reported);
+            spans.into_iter().for_each(|span| tracer.record(span));
+        }
+    });
+}
+
+/// The repairs that have ended and were not `seen` so. Only the latest 64 are remembered by a node, and so they are here.
+fn new_repair_spans(status: &Node, reported: &mut BTreeSet<String>) -> Vec<Span> {
+    let finished = || status.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
+    let unreported = finished().filter(|(report, _)| !reported.contains(&report.id));
+    let spans = unreported.filter_map(|(report, outcome)| repair_span(report, outcome)).collect();
+    *reported = finished().map(|(report, _)| report.id.clone()).collect();
+    spans
+}
+
+fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
+    let id = SessionId::parse(&report.id)?;
+    let trace = NonZeroU128::new((u128::from(id.initiator.0) << 64) | u128::from(id.number))?;
+    let initiator_span = SpanRef { trace, span: NonZeroU64::new(id.number)? };
+    let (kind, id, parent) = match report.initiated {
+        true => (SpanKind::Client, initiator_span, None),
+        false => (SpanKind::Server, new_child(initiator_span), Some(initiator_span)),
+    };
+    let mut attributes = vec![
+        text_attribute("mangrove.peer", report.peer.clone()),
+        text_attribute("mangrove.repair.outcome", outcome.name()),
+        number_attribute("mangrove.repair.keys", report.found),
+        number_attribute("mangrove.repair.entries_sent", report.sent),
+        number_attribute("mangrove.repair.entries_received", report.received),
+        number_attribute("mangrove.repair.bytes_sent", report.bytes_sent),
+        number_attribute("mangrove.repair.bytes_received", report.bytes_received),
+        number_attribute("mangrove.repair.round_trips", u64::from(report.round_trips)),
+    ];
+    attributes
+        .extend(report.method.map(|method| text_attribute("mangrove.repair.method", method.to_string())));
+    let error = report.failure.as_ref().and_then(|reason| match outcome {
+        RepairOutcome::Aborted => Some(format!("ended by the peer: {reason}")),
+        RepairOutcome::Failed => Some(format!("failed: {reason}")),
+        _ => None,
+    });
+    Some(Span {
+        name: "repair".into(),
+        kind,
+        id,
+        parent,
+        start_time: SystemTime::UNIX_EPOCH + Duration::from_millis(report.started_ms),
+        duration: Duration::from_micros(report.elapsed_us),
+        attributes,
+        error,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use api::RepairPhase;
+    use gossip::clock::Now;
+    use gossip::quorum::KeyResponse;
+    use gossip::session::SessionReporter;
+    use model::{Hlc, Key, NodeId};
+    use tokio::sync::mpsc::{Receiver, channel};
+
+    use super::*;
+    use crate::driver::state::test_status;
+
+    pub fn test_tracer(sample_ratio: u64, capacity: usize) -> (Tracer, Receiver<Span>) {
+        let (queue, spans) = channel(capacity);
+        (Tracer { sample_ratio, queue, counters: Arc::default() }, spans)
+    }
+
+    #[test]
+    fn follows_parent_sampling_decision_or_sample_ratio() {
+        let (always, _spans) = test_tracer(MILLION, 1);
+        let (never, _spans) = test_tracer(0, 1);
+        let parent: TraceParent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".parse().unwrap();
+        let child = never.start_request_span(Some(parent)).unwrap();
+        assert_eq!(child.trace, parent.span.trace);
+        assert_ne!(child.span, parent.span.span);
+        assert_eq!(always.start_request_span(Some(TraceParent { sampled: false, ..parent })), None);
+        assert!(always.start_request_span(None).is_some() && never.start_request_span(None).is_none());
+        let (quarter, _spans) = test_tracer(MILLION / 4, 1);
+        let sampled = (0..4_000).filter(|_| quarter.start_request_span(None).is_some()).count();
+        assert!((800..1_200).contains(&sampled), "{sampled} of 4,000");
+    }
+
+    #[test]
+    fn counts_spans_lost_to_full_queue() {
+        let (tracer, mut spans) = test_tracer(MILLION, 1);
+        for _ in 0..3 {
+            tracer.record_request(TracedRequest {
+                span: tracer.start_request_span(None).unwrap(),
+                parent: None,
+                method: "BREW".parse().unwrap(),
+                route: "",
+                duration: Duration::from_millis(3),
+                status: None,
+            });
+        }
+        assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 2 });
+        let span = spans.try_recv().unwrap();
+        assert_eq!((&*span.name, span.parent), ("HTTP", None));
+        assert!(span.attributes.contains(&text_attribute("http.request.method", "_OTHER")));
+        assert!(span.error.is_some());
+    }
+
+    #[test]
+    fn records_one_span_per_answered_traced_request() {
+        let (tracer, _spans) = test_tracer(0, 9);
+        let mut replica_spans = ReplicaSpans::default();
+        let parent = SpanRef { trace: rand::random(), span: rand::random() };
+        let request = |number, trace| {
+            let key = Key::new(b"k".to_vec()).unwrap();
+            Frame::KeyRequest(Box::new(KeyRequest {
+                request_id: number,
+                key,
+                operation: KeyOperation::Read { known_digest: 0 },
+                trace,
+            }))
+        };
+        let response = |number| Frame::KeyResponse {
+            request_id: number,
+            watermark: Hlc::ZERO,
+            response: KeyResponse::Unavailable,
+        };
+        replica_spans.handle_request(NodeId(2), &request(7, Some(parent)), &tracer);
+        replica_spans.handle_request(NodeId(2), &request(8, None), &tracer);
+        let first_received_at = replica_spans.0[&(NodeId(2), 7)].received_at;
+        replica_spans.handle_request(NodeId(2), &request(7, Some(parent)), &tracer);
+        assert!(replica_spans.take_for_response(NodeId(3), &response(7)).is_none(), "another member's");
+        assert!(replica_spans.take_for_response(NodeId(2), &response(8)).is_none(), "not traced");
+        let replica_span = replica_spans.take_for_response(NodeId(2), &response(7)).unwrap();
+        assert_eq!(replica_span.received_at, first_received_at, "asked again it is the same question");
+        assert!(replica_spans.take_for_response(NodeId(2), &response(7)).is_none(), "one answer, one span");
+        let span = replica_span.into_span();
+        assert_eq!((span.parent, span.id.trace), (Some(parent), parent.trace));
+        assert_ne!(span.id.span, parent.span);
+
+        (0..=PENDING_MAX as u64).for_each(|number| {
+            replica_spans.handle_request(NodeId(2), &request(number, Some(parent)), &tracer)
+        });
+        assert_eq!(replica_spans.0.len(), PENDING_MAX);
+        assert_eq!(tracer.stats(), SpanStats { sent: 0, lost: 1 });
+    }
+
+    fn report(number: u64, initiated: bool, outcome: Option<RepairOutcome>) -> RepairSession {
+        let id = SessionId { initiator: NodeId(1), number };
+        let peer = if initiated { NodeId(2) } else { NodeId(1) };
+        let stats = SessionReporter::new(id, peer, Now { mono: Duration::ZERO, wall_ms: 1_000 });
+        RepairSession {
+            outcome,
+            ..stats.build_report(RepairPhase::Ended, None, 0, Duration::from_micros(2_500))
+        }
+    }
+
+    #[test]
+    fn reports_each_repair_once_with_shared_trace_id() {
+        let mut status = test_status();
+        let mut reported = BTreeSet::new();
+        status.repairs = vec![report(7, true, None)];
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "it still runs");
+        status.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
+        let initiator_span = new_repair_spans(&status, &mut reported).pop().unwrap();
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "told before");
+        assert_eq!((initiator_span.parent, initiator_span.duration), (None, Duration::from_micros(2_500)));
+
+        // As the other side has it.
+        let responder_report = report(7, false, Some(RepairOutcome::Failed));
+        status.repairs = vec![RepairSession { failure: Some("gone".into()), ..responder_report }];
+        reported.clear();
+        let responder_span = new_repair_spans(&status, &mut reported).remove(0);
+        assert_eq!(
+            (responder_span.parent, responder_span.id.trace),
+            (Some(initiator_span.id), initiator_span.id.trace)
+        );
+        assert_eq!(responder_span.error.as_deref(), Some("failed: gone"));
+    }
+}
