@@ -1,9 +1,8 @@
-//! Access tokens: what a client shows over HTTP. A node keeps no more of one than a hash of its secret.
+//! Access tokens, which authenticate HTTP clients. Nodes store only a hash of each token's secret.
 //!
-//! Whoever has the cluster secret needs none that was made: the operator's own follows from the secret.
-//!
-//! So no first login is needed, and that token is valid on any node, also on one that is alone, until the secret is replaced. It
-//! gives nobody more than before: with the secret one can join the cluster, and read and write everything.
+//! The operator token is derived from the cluster secret, so no initial login is needed. It is valid on every
+//! node, even a disconnected one, until the secret is replaced. It grants no additional privileges, because
+//! anyone with the secret can already join the cluster and read and write all data.
 
 use std::fmt;
 
@@ -13,34 +12,34 @@ use blake3::Hash;
 
 use crate::secret::Secret;
 
-/// What a token begins with, so that people and scanners know one where it lies about.
+/// The prefix of an encoded token, which lets users and secret scanners recognize a leaked one.
 const PREFIX: &str = "mangrove-token-";
 
-/// The name of the operator's own token.
+/// The name of the token derived from the cluster secret.
 pub const OPERATOR_NAME: &str = "operator";
 
-/// A token. Only [`AccessToken::encode`] shows it.
+/// A named access token. Only [`AccessToken::encode`] reveals its secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken {
-    /// Its name: letters, digits, `.`, `_` and `-`, the first one not `.`.
+    /// The token's name. It consists of letters, digits, `.`, `_` and `-`, and does not start with `.`.
     pub name: String,
     secret: [u8; 32],
 }
 
-/// Whether there is a token in a text, or the beginning of one.
+/// Returns whether `text` contains the prefix of an encoded access token.
 #[must_use]
 pub fn contains_access_token(text: &str) -> bool {
     text.contains(PREFIX)
 }
 
 impl AccessToken {
-    /// A new one, from the operating system's randomness.
+    /// Generates a token from the operating system's randomness.
     #[must_use]
     pub fn random(name: &str) -> Self {
         Self { name: name.to_owned(), secret: rand::random() }
     }
 
-    /// The one that allows everything to whoever has this cluster secret.
+    /// Derives the operator token, which grants full access, from a cluster secret.
     #[must_use]
     pub fn operator(secret: &Secret) -> Self {
         Self {
@@ -49,13 +48,13 @@ impl AccessToken {
         }
     }
 
-    /// The token in one word, as clients show it.
+    /// Encodes the token as the string that clients send.
     #[must_use]
     pub fn encode(&self) -> String {
         format!("{PREFIX}{}.{}", self.name, URL_SAFE_NO_PAD.encode(self.secret))
     }
 
-    /// Reads it; none where it is none.
+    /// Parses an encoded token. Returns `None` if the text is malformed.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, secret) = text.strip_prefix(PREFIX)?.rsplit_once('.')?;
@@ -63,7 +62,7 @@ impl AccessToken {
         Some(Self { name: name.to_owned(), secret })
     }
 
-    /// What is kept of it. Compared in constant time.
+    /// Returns the hash that nodes store for this token. `Hash` values are compared in constant time.
     #[must_use]
     pub fn hash(&self) -> Hash {
         blake3::derive_key("mangrove 2026 hash of an access token v1", &self.secret).into()

@@ -1,4 +1,4 @@
-//! Binding the one port that carries frames (TCP) and heartbeats (UDP).
+//! Binds the gossip port, which carries both frames (TCP) and heartbeats (UDP).
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,28 +6,29 @@ use std::net::SocketAddr;
 use thiserror::Error;
 use tokio::net::{TcpListener, UdpSocket};
 
-/// How often another port is tried when any port would do and UDP finds the chosen one taken.
+/// The number of ports to try when port 0 is requested. The port that the OS assigns for TCP may be in use
+/// for UDP.
 const ANY_PORT_ATTEMPTS: u32 = 32;
 
-/// Why the gossip port cannot be used. Nothing is bound when this is returned.
+/// An error in binding the gossip port. Neither socket stays bound.
 #[derive(Debug, Error)]
 pub enum BindError {
-    /// Another process has the port.
-    #[error("the gossip address {address} ({protocol}) is in use: another process listens there")]
+    /// Another process is using the port.
+    #[error("the gossip address {address} ({protocol}) is in use by another process")]
     InUse {
-        /// The address asked for.
+        /// The requested address.
         address: SocketAddr,
         /// `TCP` or `UDP`.
         protocol: &'static str,
     },
-    /// Anything else: the address is none of this machine's, the port is not for this user.
+    /// Any other error, such as a non-local address or a privileged port.
     #[error("the gossip address {address} ({protocol}) cannot be used: {source}")]
     Io {
-        /// The address asked for.
+        /// The requested address.
         address: SocketAddr,
         /// `TCP` or `UDP`.
         protocol: &'static str,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
 }
@@ -41,7 +42,7 @@ impl BindError {
     }
 }
 
-/// Both sockets, on one port number.
+/// A TCP listener and a UDP socket bound to the same port.
 #[derive(Debug)]
 pub(super) struct Sockets {
     pub tcp: TcpListener,

@@ -1,4 +1,4 @@
-//! When a certificate is good, and for whom.
+//! Inspects the validity period and host names of X.509 certificates.
 
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -6,9 +6,10 @@ use tokio_rustls::rustls::server::ParsedCertificate;
 use yasna::tags::TAG_UTCTIME;
 use yasna::{ASN1Result, BERReader, Tag};
 
-/// The first and the last second at which a certificate is good, since 1970; none where it cannot be read to its end.
+/// Returns a certificate's `notBefore` and `notAfter` times in Unix seconds, or `None` if the certificate is
+/// malformed.
 fn validity(certificate: &CertificateDer<'_>) -> Option<(i64, i64)> {
-    // RFC 5280, section 4.1: the certificate, and within it what is signed.
+    // The outer sequence is `Certificate` and the inner one is `TBSCertificate` (RFC 5280, section 4.1).
     let parsed = yasna::parse_der(certificate, |reader| {
         reader.read_sequence(|reader| {
             let validity = reader.next().read_sequence(|reader| {
@@ -39,23 +40,23 @@ fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<i64> {
     })
 }
 
-/// The last moment at which a certificate is good, in seconds since 1970; none where it cannot be read.
+/// Returns a certificate's expiry time in Unix seconds, or `None` if the certificate is malformed.
 pub fn expires_at(certificate: &CertificateDer<'_>) -> Option<u64> {
     validity(certificate).and_then(|(_, not_after)| u64::try_from(not_after).ok())
 }
 
-/// Whether it can be read to its end.
+/// Returns whether the whole certificate can be parsed.
 pub fn is_well_formed(certificate: &CertificateDer<'_>) -> bool {
     validity(certificate).is_some()
 }
 
-/// The host in `host:port`, as a certificate names it; none without a port.
+/// Returns the host part of `host:port` without IPv6 brackets, or `None` if the address has no port.
 pub fn host_from_address(address: &str) -> Option<&str> {
     let (host, _) = address.rsplit_once(':')?;
     Some(host.trim_matches(['[', ']']))
 }
 
-/// Whether it names this host, or this IP address.
+/// Returns whether the certificate is valid for `host`, which is a DNS name or an IP address.
 pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let (Ok(parsed), Ok(name)) = (ParsedCertificate::try_from(certificate), ServerName::try_from(host))
     else {
@@ -64,7 +65,8 @@ pub fn is_valid_for_host(certificate: &CertificateDer<'_>, host: &str) -> bool {
     verify_server_name(&parsed, &name).is_ok()
 }
 
-/// Why a certificate is refused at this moment by whoever looks at its time; none where it is good, or cannot be read.
+/// Returns a description if the certificate has expired or is not valid yet. Returns `None` if it is
+/// currently valid or is malformed.
 pub fn validity_error(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     let (not_before, not_after) = validity(certificate)?;
     let now = i64::try_from(UnixTime::now().as_secs()).ok()?;
@@ -77,7 +79,8 @@ pub fn validity_error(certificate: &CertificateDer<'_>) -> Option<&'static str> 
     }
 }
 
-/// The moment next to `now` at which all of these are good, if there is one; both in seconds since 1970.
+/// Returns the time closest to `now` at which all certificates in `chain` are valid, provided that their
+/// validity periods overlap. Times are in Unix seconds.
 pub fn nearest_valid_time(chain: &[CertificateDer<'_>], now: u64) -> u64 {
     let validity_period = |certificate: &CertificateDer<'_>| {
         let (not_before, not_after) = validity(certificate)?;
@@ -121,7 +124,7 @@ mod tests {
         assert_eq!(
             nearest(&[certificate(2100, 2999), certificate(2200, 2999)]),
             7_258_118_400,
-            "the later one of both"
+            "the later start time applies"
         );
         assert!(
             is_valid_for_host(&expired, "a.example")

@@ -1,22 +1,29 @@
-//! Heartbeats under seal: without the cluster secret nobody reads one, makes one, or has one count twice or late.
+//! Authenticated encryption for heartbeats. Without the cluster secret, an attacker cannot read, forge or
+//! replay a heartbeat, or get one accepted after a long delay.
 //!
-//! Each process draws a random *run* at its start; the key of its heartbeats comes from the secret's and from that, so that no
-//! two ever share a nonce. Replays are kept out without trusting anybody's clock: each process has a clock that begins anywhere
-//! and only measures time, and every packet carries two readings. `mine` is the sender's clock: it only rises, so what
-//! does not lie above the last one taken of that run was there before. `yours` is the receiver's own clock, as the sender
-//! reckons it from the last packet that it had from there: a packet counts for [`FRESHNESS_WINDOW`] around that reading, and never for
-//! another run of the receiver, whose clock begins elsewhere. Who does not know the other's clock yet asks by an empty packet
-//! and keeps what it had to say; who gets a packet for another time answers with an empty one that fits. Both take
-//! one round trip, once a start.
+//! Each process picks a random *boot ID* at startup. Its ChaCha20-Poly1305 key is derived from the cluster's
+//! heartbeat key and that ID, so two processes never use the same key and nonce.
 //!
-//! Where a packet comes from proves nothing, since anybody can write any address on it. So the ids of both nodes stand under the
-//! seal: clocks are known by the sender's, and who gets what was made for another node says nothing to it.
+//! Replay protection does not rely on wall clocks. Each process has a monotonic clock that starts at a random
+//! value, and every packet carries two clock values:
 //!
-//! Two simpler ways would not do. If packets were fresh by the machines' dates, a member whose date is wrong would be down for
-//! everybody. If they were only counted, the last number of every run there ever was would have to be kept.
+//! - `sender_clock` is the sender's clock. It strictly increases, so the receiver rejects any value that does
+//!   not exceed the highest one it has seen for that boot ID.
+//! - `receiver_clock` is the sender's estimate of the receiver's clock, extrapolated from the last packet it
+//!   received from that node. A packet is fresh only if the estimate is within [`FRESHNESS_WINDOW`] of the
+//!   actual clock. A restarted receiver has a new random clock, so all earlier packets are stale for it.
 //!
-//! A machine whose date is wrong by years is thus a member like any other, and nothing is kept of runs for longer than two
-//! minutes after their last packet.
+//! A sender that does not know the receiver's clock queues the payload and sends an empty packet as a *clock
+//! request*. A node that receives a clock request or a stale packet replies with an empty packet that carries
+//! its clock. Either exchange costs one round trip per restart.
+//!
+//! Source addresses can be spoofed, so the authenticated header contains the IDs of both nodes. Clock
+//! estimates are keyed by the sender's node ID, and a packet addressed to another node gets no reply.
+//!
+//! We rejected two simpler designs. With wall-clock timestamps, a member with a wrong date would appear down
+//! to all others. With sequence numbers alone, a node would have to store the last number of every boot ID
+//! forever. Here, a member's date may be wrong by years, and the state for a boot ID can be discarded two
+//! minutes after its last packet.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,7 +37,8 @@ use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundK
 use super::counters::BadInputKind;
 use super::keys::HeartbeatKey;
 
-/// What a sealed packet begins with. No heartbeat in the clear does: its first byte is a small version number.
+/// The prefix of every encrypted packet. A plaintext heartbeat cannot match it, because its first byte is a
+/// small version number.
 pub(super) const MAGIC: [u8; 4] = *b"MGS2";
 
 const BOOT_ID_BYTES: usize = 16;
@@ -38,34 +46,37 @@ const NODE_ID_BYTES: usize = 8;
 const CLOCK_BYTES: usize = 8;
 const HEADER_BYTES: usize = MAGIC.len() + 4 + BOOT_ID_BYTES + 2 * NODE_ID_BYTES + 2 * CLOCK_BYTES;
 
-/// How much longer a packet is than what it says.
+/// The bytes that encryption adds to a payload: the header and the authentication tag.
 pub(super) const OVERHEAD_BYTES: usize = HEADER_BYTES + 16;
 
-/// How far `yours` may lie from the receiver's clock: far more than a packet is ever on its way, or than two clocks drift apart
-/// in a week without a word.
+/// The maximum difference between a packet's `receiver_clock` and the receiver's actual clock. It is far more
+/// than any network delay, and more than two clocks drift apart in a week without traffic.
 const FRESHNESS_WINDOW: Duration = Duration::from_secs(30);
-/// After this long no packet of a run that was heard last then can be fresh any more.
+/// How long a boot ID's replay state must be kept after its last packet. By then, all of its earlier packets
+/// are stale.
 const REPLAY_STATE_TTL: Duration = Duration::from_secs(120);
-/// Runs that are remembered, several for each member there may be. Only who has the secret makes one.
+/// The maximum number of boot IDs with replay state, which allows several per member of the largest cluster.
+/// Only a holder of the secret can add one.
 const BOOT_IDS_MAX: usize = 4_096;
-/// Nodes whose clocks are known.
+/// The maximum number of peers whose clocks are tracked.
 const PEERS_MAX: usize = 2_048;
-/// What waits for the answer of a node whose clock is not known.
+/// The maximum number of payloads queued per peer while its clock is unknown.
 const PENDING_MAX: usize = 4;
-/// It is of no use to anybody later.
+/// The age at which a queued payload is too old to be useful and is dropped.
 const PENDING_TTL: Duration = Duration::from_secs(1);
 
 type BootId = [u8; BOOT_ID_BYTES];
 
-/// All that sealing and opening need to know. It does no IO, and is told the time.
+/// Encrypts (seals) and decrypts (opens) heartbeats. It performs no I/O, and callers pass in the current
+/// time.
 pub(super) struct DatagramCipher {
     node: NodeId,
     keys: Vec<HeartbeatKey>,
     boot_id: BootId,
     started_at: Instant,
-    /// This process's clock at its start, in microseconds like all of them.
+    /// The value of this process's clock at `started_at`. All clocks count microseconds.
     initial_clock: u64,
-    /// The last `mine` that was given away.
+    /// The `sender_clock` of the last sealed packet.
     last_sent_clock: u64,
     replay_state: BTreeMap<BootId, ReplayState>,
     peers: BTreeMap<NodeId, CipherPeer>,
@@ -83,27 +94,28 @@ struct ReplayState {
 }
 
 pub(crate) struct CipherPeer {
-    /// Where this node sends to it: one of these is its own.
+    /// The addresses to which this node sends the peer's packets. The peer may listen on only one of them.
     addresses: Vec<SocketAddr>,
-    /// Its clock, and when it was so.
+    /// The last value received of the peer's clock, and the local time at which it arrived.
     clock: Option<(u64, Instant)>,
     pending: Vec<(Instant, Bytes)>,
     last_used: Instant,
 }
 
-/// What an authentic packet leads to.
+/// The result of opening an authentic packet.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct OpenedPacket {
-    /// What it says, if it counts.
+    /// The payload to deliver, or `None` if the packet was empty or stale.
     pub payload: Option<Bytes>,
-    /// What is to be sent, and where.
+    /// The packets to send in response, with their destinations.
     pub replies: Vec<(SocketAddr, Vec<u8>)>,
-    /// It was made for another time, for another run of this node, or for another node.
+    /// Whether the packet was too old, or was meant for an earlier process of this node or for another node.
     pub stale: bool,
 }
 
 impl DatagramCipher {
-    /// For this node. `run` and `began` are random, and new at each start.
+    /// Creates the cipher for the local node. `boot_id` and `initial_clock` must be fresh random values at
+    /// each start.
     pub(super) fn new(
         node: NodeId,
         keys: Vec<HeartbeatKey>,
@@ -111,7 +123,7 @@ impl DatagramCipher {
         initial_clock: u64,
         now: Instant,
     ) -> DatagramCipher {
-        // Far from zero, which stands for a clock that is not known, and from the end.
+        // Keep the clock far from overflow and from zero, which means "unknown" in `receiver_clock`.
         let initial_clock = (initial_clock >> 2) | (1 << 62);
         let (replay_state, peers) = (BTreeMap::new(), BTreeMap::new());
         DatagramCipher {
@@ -126,13 +138,16 @@ impl DatagramCipher {
         }
     }
 
-    /// Seals by the first of these from now on, and opens by all.
+    /// Replaces the keys. The first key is used for encryption, and all are accepted for decryption.
     pub(super) fn set_keys(&mut self, keys: Vec<HeartbeatKey>) {
         self.keys = keys;
     }
 
-    /// What to send to this node, and where, so that `says` arrives: itself, or a question while it waits. A packet for each of
-    /// the places, of which one or another may be the node's. Nothing without keys.
+    /// Encrypts `payload` for the node `to` and returns one packet for each of that node's candidate
+    /// addresses.
+    ///
+    /// If the node's clock is unknown, queues the payload and returns clock requests instead. Returns no
+    /// packets if the cipher has no keys.
     pub(super) fn seal(
         &mut self,
         to: NodeId,
@@ -160,10 +175,10 @@ impl DatagramCipher {
             .collect()
     }
 
-    /// Takes a packet.
+    /// Authenticates and decrypts a packet, and checks that it is fresh.
     ///
     /// # Errors
-    /// It counts as never sent.
+    /// Returns the kind of bad input if the packet must be discarded.
     pub(super) fn open(
         &mut self,
         packet: &[u8],
@@ -185,16 +200,17 @@ impl DatagramCipher {
             .open_in_place(nonce(sender_clock), Aad::from(header), &mut ciphertext)
             .map_err(|_| BadInputKind::DecryptionFailed)?;
         if boot_id == self.boot_id {
-            // Somebody has sent back what this node had sent.
+            // One of this process's own packets was reflected back to it.
             return Err(BadInputKind::Replayed);
         }
         if to != self.node {
-            // Sent to an address that has changed hands, or passed on by somebody.
+            // The packet was forwarded, or was sent to an address that used to belong to another node.
             return Ok(OpenedPacket { stale: true, ..OpenedPacket::default() });
         }
         self.check_replay(boot_id, sender_clock, now)?;
         if self.clock(now).abs_diff(receiver_clock) > micros(FRESHNESS_WINDOW) {
-            // Also to where this node would send by itself: somebody quicker may have sent on a copy from elsewhere.
+            // Reply to the peer's known addresses as well as to the source. An attacker may have delivered a
+            // copy from another address first, in which case the original is rejected as a replay.
             let known_addresses =
                 self.peers.get(&from).map(|peer| peer.addresses.clone()).unwrap_or_default();
             let addresses = std::iter::once(source)
@@ -222,7 +238,8 @@ impl DatagramCipher {
         Ok(OpenedPacket { payload, replies, stale: false })
     }
 
-    /// Each `mine` of a run counts once, and none that lies under one that has counted: a packet that was overtaken is lost.
+    /// Accepts `sender_clock` only if it exceeds every value seen for `boot_id`. A packet that arrives out of
+    /// order is therefore dropped.
     fn check_replay(&mut self, boot_id: BootId, sender_clock: u64, now: Instant) -> Result<(), BadInputKind> {
         if let Some(state) = self.replay_state.get_mut(&boot_id) {
             if sender_clock <= state.highest_clock {
@@ -274,7 +291,8 @@ impl DatagramCipher {
         self.initial_clock.saturating_add(micros(now.saturating_duration_since(self.started_at)))
     }
 
-    /// What is known of a node. The one that was used longest ago makes room for a new one.
+    /// Returns the state for a peer, creating it if needed. Evicts the least recently used peer if the table
+    /// is full.
     fn get_or_insert_peer(&mut self, node: NodeId, now: Instant) -> &mut CipherPeer {
         if self.peers.len() >= PEERS_MAX && !self.peers.contains_key(&node) {
             let oldest = self.peers.iter().min_by_key(|(_, peer)| peer.last_used);
@@ -289,7 +307,7 @@ impl DatagramCipher {
     }
 }
 
-/// What stands in the clear, and cannot be altered either.
+/// The packet header, which is authenticated but not encrypted.
 struct Header {
     key_id: [u8; 4],
     boot_id: BootId,
@@ -343,7 +361,8 @@ fn derive_boot_key(key: &HeartbeatKey, boot_id: &BootId) -> Option<LessSafeKey> 
     UnboundKey::new(&CHACHA20_POLY1305, derived.as_bytes()).ok().map(LessSafeKey::new)
 }
 
-/// Never the same twice under the key of one run, since `mine` only rises.
+/// Builds a nonce from `sender_clock`. The nonce is unique per key, because each boot ID has its own key and
+/// its `sender_clock` strictly increases.
 fn nonce(sender_clock: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
     for (target, byte) in bytes.iter_mut().rev().zip(sender_clock.to_le_bytes()) {
@@ -384,7 +403,7 @@ mod tests {
         }
     }
 
-    /// A node by its number, which is its id, and also the port that it is reached at.
+    /// A node whose number serves as both its ID and its port.
     struct TestNode {
         cipher: DatagramCipher,
         id: NodeId,
@@ -398,7 +417,7 @@ mod tests {
         TestNode { cipher, id, address: SocketAddr::from(([127, 0, 0, 1], number)) }
     }
 
-    /// Brings a packet there, and all that follows from it; gives back what was said to either.
+    /// Delivers a packet and, recursively, all replies to it. Returns the payloads that either node received.
     fn deliver(packet: Vec<u8>, from: &mut TestNode, to: &mut TestNode, now: Instant) -> Vec<Bytes> {
         let opened = to.cipher.open(&packet, from.address, now).unwrap();
         let mut payloads: Vec<Bytes> = opened.payload.into_iter().collect();
@@ -421,7 +440,8 @@ mod tests {
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         assert_eq!(send("first", &mut a, &mut b, now), ["first"]);
         assert_eq!(send("second", &mut b, &mut a, now), ["second"]);
-        // Both know now: one packet each, also after days without a word.
+        // Both nodes now know each other's clock, so a payload takes one packet, even after days without
+        // traffic.
         for days in [0, 1, 3] {
             let later = now + Duration::from_secs(days * 86_400);
             let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), later).unwrap();
@@ -431,7 +451,10 @@ mod tests {
         }
         let restarted_at = now + Duration::from_secs(4 * 86_400);
         let mut b = node(2, 3, restarted_at);
-        assert!(send("lost", &mut a, &mut b, restarted_at).is_empty(), "it was for b's earlier run");
+        assert!(
+            send("lost", &mut a, &mut b, restarted_at).is_empty(),
+            "the packet was sealed for b before its restart"
+        );
         assert_eq!(send("heard", &mut a, &mut b, restarted_at), ["heard"]);
     }
 
@@ -444,7 +467,7 @@ mod tests {
         let goodbye = Bytes::from_static(b"goodbye");
         let captured = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
         let delayed = a.cipher.seal_one(b.id, b.address, &goodbye, now).unwrap();
-        // To another member than it was made for.
+        // A packet meant for b is not delivered by c.
         assert!(c.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
         assert_eq!(b.cipher.open(&captured, a.address, now).unwrap().payload, Some(goodbye.clone()));
         assert_eq!(b.cipher.open(&captured, a.address, now), Err(BadInputKind::Replayed));
@@ -454,16 +477,16 @@ mod tests {
             Err(BadInputKind::Replayed),
             "sent back to its sender"
         );
-        // One that never came counts for half a minute.
+        // A delayed packet is stale once the freshness window has passed.
         let later = now + FRESHNESS_WINDOW + 10 * MS;
         let opened = b.cipher.open(&delayed, a.address, later).unwrap();
         assert!(opened.payload.is_none() && opened.stale);
         assert_eq!(
             b.cipher.open(&delayed, a.address, later),
             Err(BadInputKind::Replayed),
-            "it is answered once"
+            "a stale packet gets only one reply"
         );
-        // Nor does it count after the receiver has started again and remembers nothing.
+        // A replay is also rejected after a restart has cleared the receiver's replay state.
         let mut b = node(2, 9, now);
         assert!(b.cipher.open(&captured, a.address, now).unwrap().payload.is_none());
     }
@@ -474,8 +497,9 @@ mod tests {
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
         let old_packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         let mut a = node(1, 5, now);
-        assert_eq!(send("anew", &mut a, &mut b, now), ["anew"]);
-        // A question of the former run: the answer goes to where it seems to come from, and ends there.
+        assert_eq!(send("restarted", &mut a, &mut b, now), ["restarted"]);
+        // Replay a clock request from before the restart. The reply goes to the source address and triggers
+        // no further packets.
         assert!(deliver(old_packet.clone(), &mut a, &mut b, now).is_empty());
         assert_eq!(b.cipher.open(&old_packet, a.address, now), Err(BadInputKind::Replayed));
         assert_eq!(send("still", &mut b, &mut a, now), ["still"]);
@@ -488,11 +512,11 @@ mod tests {
         let (mut a, mut b, mut c) = (node(1, 1, now), node(2, 2, now), node(3, 3, now));
         send("hello", &mut a, &mut b, now);
         send("hello", &mut a, &mut c, now);
-        let payload = Bytes::from_static(b"word");
+        let payload = Bytes::from_static(b"payload");
         let packet_for_c = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
         let opened = b.cipher.open(&packet_for_c, a.address, now).unwrap();
-        assert_eq!(opened, OpenedPacket { stale: true, ..OpenedPacket::default() }, "it is no question to b");
-        // What b says to a, as if it came from c, tells a nothing of c.
+        assert_eq!(opened, OpenedPacket { stale: true, ..OpenedPacket::default() }, "b must not reply");
+        // A packet from b with c's source address must not change a's estimate of c's clock.
         let packet_from_b = b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
         assert_eq!(a.cipher.open(&packet_from_b, c.address, now).unwrap().payload, Some(payload.clone()));
         let next = a.cipher.seal_one(c.id, c.address, &payload, now).unwrap();
@@ -503,14 +527,14 @@ mod tests {
     fn replies_reach_sender_even_if_copy_arrives_first() {
         let now = Instant::now();
         let (mut a, mut b) = (node(1, 1, now), node(2, 2, now));
-        let (payload, other_address) = (Bytes::from_static(b"word"), node(9, 9, now).address);
+        let (payload, other_address) = (Bytes::from_static(b"payload"), node(9, 9, now).address);
         b.cipher.seal_one(a.id, a.address, &payload, now).unwrap();
         let clock_request = a.cipher.seal_one(b.id, b.address, &payload, now).unwrap();
         let replies = b.cipher.open(&clock_request, other_address, now).unwrap().replies;
         assert_eq!(b.cipher.open(&clock_request, a.address, now), Err(BadInputKind::Replayed));
         let [(first, _), (second, reply)] = replies.as_slice() else { panic!("{replies:?}") };
         assert_eq!((*first, *second), (other_address, a.address));
-        // The same with the answer: what waited goes where it was to go.
+        // A copy of the reply also arrives from the wrong address. The queued payload must still go to b.
         let replies = a.cipher.open(reply, other_address, now).unwrap().replies;
         let [(address, flushed)] = replies.as_slice() else { panic!("{replies:?}") };
         assert_eq!(*address, b.address);
@@ -525,11 +549,11 @@ mod tests {
         non_member.cipher.set_keys(vec![key(7)]);
         let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
-        // It knows which secret is used, and not the secret.
+        // The attacker knows the secret's ID, but not the secret.
         non_member.cipher.set_keys(vec![HeartbeatKey { id: key(1).id, key: [7; 32] }]);
         let packet = non_member.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"x"), now).unwrap();
         assert_eq!(b.cipher.open(&packet, non_member.address, now), Err(BadInputKind::DecryptionFailed));
-        let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"said"), now).unwrap();
+        let packet = a.cipher.seal_one(b.id, b.address, &Bytes::from_static(b"text"), now).unwrap();
         for offset in 0..packet.len() {
             let mut altered = packet.clone();
             altered[offset] ^= 1;
@@ -538,8 +562,8 @@ mod tests {
             assert_eq!(b.cipher.open(&altered, a.address, now), Err(expected), "byte {offset}");
             assert!(b.cipher.open(&packet[..offset], a.address, now).is_err());
         }
-        assert!(!packet.windows(4).any(|bytes| bytes == b"said"));
-        assert_eq!(b.cipher.open(&packet, a.address, now).unwrap().payload, Some("said".into()));
+        assert!(!packet.windows(4).any(|bytes| bytes == b"text"));
+        assert_eq!(b.cipher.open(&packet, a.address, now).unwrap().payload, Some("text".into()));
     }
 
     #[test]

@@ -1,26 +1,27 @@
-//! What the transport counts.
+//! The transport's counters. The names of the `bad_*` counters, without that prefix, are exported as metric
+//! labels.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Running totals since the start; see [`Snapshot`] for what each means.
+        /// Running totals since the transport started. [`CounterSnapshot`] documents each counter.
         #[derive(Debug, Default)]
         pub struct Counters { $(pub(super) $name: AtomicU64,)* }
 
-        /// The totals as of one moment (each is read on its own).
+        /// A copy of all counters. Each counter is read separately, so the copy is not atomic.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct CounterSnapshot { $($(#[$doc])* pub $name: u64,)* }
 
         impl Counters {
-            /// Reads all totals.
+            /// Returns the current values of all counters.
             pub fn snapshot(&self) -> CounterSnapshot {
                 CounterSnapshot { $($name: self.$name.load(Ordering::Relaxed),)* }
             }
         }
 
         impl CounterSnapshot {
-            /// Every total with its name, for metrics.
+            /// Returns the name and value of each counter, for metrics.
             pub fn named(&self) -> Vec<(&'static str, u64)> {
                 vec![$((stringify!($name), self.$name),)*]
             }
@@ -29,11 +30,11 @@ macro_rules! counters {
 }
 
 counters! {
-    /// Connections taken from peers.
+    /// Connections accepted from peers.
     accepted,
-    /// Connections made to peers.
+    /// Connections dialed to peers.
     dialed,
-    /// Attempts to connect to a peer that failed.
+    /// Failed attempts to dial a peer.
     dial_failures,
     /// Frames received.
     frames_in,
@@ -43,97 +44,97 @@ counters! {
     frames_out,
     /// Bytes of frames written.
     bytes_out,
-    /// Frames not taken because a peer's queue was full.
+    /// Frames rejected because a peer's send queue was full.
     queue_full,
-    /// Queued frames dropped with their connection or because their peer could not be reached.
+    /// Queued frames dropped because their connection closed or their peer was unreachable.
     frames_dropped,
-    /// Requests to join received.
+    /// Join requests received.
     joins,
     /// Datagrams received.
     datagrams_in,
     /// Datagrams sent.
     datagrams_out,
-    /// Datagrams not sent: queue full, name not resolved, or refused by the system.
+    /// Datagrams not sent, for example because the queue was full, DNS failed or the OS returned an error.
     datagrams_dropped,
     /// Failures to accept a connection, such as too many open files.
     accept_errors,
-    /// Connections closed for a frame longer than allowed, or bytes that are no frame at all.
+    /// Connections closed because a length prefix exceeded the frame limit, which is typical of other
+    /// protocols' traffic.
     bad_too_long,
-    /// Connections that ended in the middle of a frame.
+    /// Connections that closed in the middle of a frame.
     bad_cut,
-    /// Connections closed because their first frame was not Mangrove's or not readable.
+    /// Connections closed because their first frame was not a valid handshake.
     bad_first_frame,
-    /// Connections refused because no wire version is common.
+    /// Connections refused for lack of a common wire version.
     bad_version,
-    /// Connections refused because they belong to another cluster.
+    /// Connections refused because the caller belongs to another cluster.
     bad_cluster,
-    /// Connections refused because another node was meant.
+    /// Connections refused because the caller wanted to reach another node.
     bad_target,
-    /// Connections closed because their first frame took too long.
+    /// Connections closed because the handshake timed out.
     bad_hello_timeout,
-    /// Connections closed because nothing was heard for too long.
+    /// Connections closed by the idle timeout.
     bad_silent,
-    /// Connections refused because there were too many.
+    /// Connections refused because of a connection limit.
     bad_too_many,
-    /// Connections closed because the driver could not read a frame.
+    /// Connections closed because the driver could not decode a frame.
     bad_frame,
-    /// Datagrams that are empty or longer than allowed.
+    /// Empty or oversized datagrams received.
     bad_datagram,
-    /// Connections and datagrams refused because they came in the clear, and this node has a cluster secret; and peers that
-    /// answered in the clear.
+    /// Plaintext connections, responses and datagrams rejected because this node has a cluster secret.
     bad_plain,
-    /// Connections and datagrams refused because they came encrypted, and this node has no cluster secret.
+    /// Encrypted connections and datagrams rejected because this node has no cluster secret.
     bad_encrypted,
-    /// Connections refused, by either side, because a certificate had expired, was made from another secret or by another
-    /// authority, or named another node.
+    /// Connections refused by either side because a certificate had expired, came from another secret or CA,
+    /// or named another node.
     bad_certificate,
-    /// Connections closed because what arrived was not TLS 1.3 as it must be.
+    /// Connections closed because of a TLS protocol error.
     bad_tls,
-    /// Datagrams sealed by another secret, or altered.
+    /// Datagrams that could not be decrypted because they used another secret or were altered.
     bad_seal,
-    /// Datagrams that had been taken before.
+    /// Datagrams rejected as replays.
     bad_replayed,
-    /// Sealed datagrams that were not made for this moment of this node: replayed late or to another node, or sent by a peer
-    /// that had not heard of this node's start or of another one's move yet.
+    /// Authentic datagrams that were stale or addressed to another node. They were either replayed, or sent
+    /// by a peer that had not yet learned of a restart or an address change.
     datagrams_late,
 }
 
-/// What can be wrong with what arrives from outside.
+/// The categories of invalid input from the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BadInputKind {
-    /// A frame longer than allowed, or bytes that are no frame at all.
+    /// A length prefix exceeds the frame limit, which is typical of other protocols' traffic.
     TooLong,
-    /// The connection ended in the middle of a frame.
+    /// The connection closed in the middle of a frame.
     Truncated,
-    /// The first frame was not Mangrove's or not readable.
+    /// The first frame is not a valid handshake.
     InvalidFirstFrame,
-    /// No wire version is common.
+    /// The nodes have no wire version in common.
     NoCommonVersion,
-    /// Another cluster.
+    /// The caller belongs to another cluster.
     WrongCluster,
-    /// Another node was meant.
+    /// The caller wanted to reach another node.
     WrongNode,
-    /// The first frame took too long.
+    /// The handshake timed out.
     HandshakeTimeout,
-    /// Nothing was heard for too long.
+    /// Nothing was received within the idle timeout.
     IdleTimeout,
-    /// Too many connections.
+    /// The limit on connections or on heartbeat senders was reached.
     TooMany,
-    /// A frame that the driver could not read.
+    /// The driver could not decode a frame.
     InvalidFrame,
-    /// A datagram that is empty or too long.
+    /// A datagram is empty or too long.
     InvalidDatagram,
-    /// In the clear, where this node has a cluster secret.
+    /// The input is plaintext, but this node has a cluster secret.
     Unencrypted,
-    /// Encrypted, where this node has no cluster secret.
+    /// The input is encrypted, but this node has no cluster secret.
     UnexpectedlyEncrypted,
-    /// A certificate that is not accepted.
+    /// One side rejected the other's certificate.
     CertificateRejected,
-    /// No TLS 1.3 as it must be.
+    /// A TLS protocol error occurred.
     TlsProtocol,
-    /// A datagram sealed by another secret, or altered.
+    /// A datagram was encrypted with another secret, or was altered.
     DecryptionFailed,
-    /// A datagram that was taken before.
+    /// A datagram was replayed.
     Replayed,
 }
 
@@ -161,12 +162,10 @@ impl Counters {
     }
 }
 
-/// Adds one.
 pub(super) fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Adds a number of bytes or frames.
 pub(super) fn increment_by(counter: &AtomicU64, count: usize) {
     counter.fetch_add(count as u64, Ordering::Relaxed);
 }

@@ -1,4 +1,4 @@
-//! Heartbeats: datagrams out and in. Any of them may be lost.
+//! Sends and receives heartbeats as UDP datagrams, on a best-effort basis.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -17,29 +17,29 @@ use super::dial::resolve;
 use super::shared::{Shared, lock};
 use crate::delay::DelayLine;
 
-/// Something to say, and to whom.
+/// An outgoing payload and the ID of its recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Datagram {
     pub to: NodeId,
     pub bytes: Bytes,
 }
 
-/// A datagram and the `host:port` it is for.
+/// A datagram paired with its destination `host:port`.
 pub(super) type AddressedDatagram = (String, Datagram);
 
-/// What a name resolved to; nothing when it failed.
+/// A `host:port` and its resolved addresses. The list is empty if the lookup failed.
 type Resolution = (String, Vec<SocketAddr>);
 
-/// Names being resolved and not yet taken note of; each is one message.
+/// The capacity of the channel that carries finished DNS lookups to the send task.
 const RESOLUTIONS_QUEUED_MAX: usize = 32;
 
-/// Pause after a failure to receive, so that a lasting one does not become a busy loop.
+/// The pause after a receive error, so that a persistent error does not cause a busy loop.
 const RECEIVE_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Hands received datagrams to the driver, until all stops.
+/// Forwards received datagrams to the driver until the transport stops.
 pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
     let bytes_max = shared.limits.datagram_bytes_max;
-    // One byte more than allowed tells a datagram that is too long from one that just fits.
+    // The extra byte distinguishes an oversized datagram from one of exactly the maximum length.
     let mut buffer = vec![0; bytes_max.saturating_add(1)];
     loop {
         let received = tokio::select! {
@@ -79,7 +79,8 @@ pub(super) async fn receive(socket: Arc<UdpSockets>, shared: Arc<Shared>) {
     }
 }
 
-/// What a datagram says, if it counts. Where this node has keys it must be sealed, and may have to be answered.
+/// Returns the payload of a received datagram, or `None` if there is nothing to deliver. If this node has
+/// keys, decrypts the datagram and sends any replies that the cipher requires.
 async fn open_datagram(
     socket: &UdpSockets,
     shared: &Shared,
@@ -88,7 +89,7 @@ async fn open_datagram(
 ) -> Option<Bytes> {
     let Some(cipher) = &shared.cipher else {
         if bytes.starts_with(&MAGIC) {
-            let reason = "a sealed heartbeat, and this node has no cluster secret: give it the sender's with --secret-file";
+            let reason = "an encrypted heartbeat, but this node has no cluster secret: pass it the sender's secret with --secret-file";
             shared.report_bad_input(from, BadInputKind::UnexpectedlyEncrypted, reason);
             return None;
         }
@@ -101,31 +102,32 @@ async fn open_datagram(
                 increment(&shared.counters.datagrams_late);
             }
             for (target, reply) in replies {
-                // Lost, it will be asked for again.
+                // A send error can be ignored, because the peer's next heartbeat repeats the exchange.
                 let _ = socket.send(&reply, target).await;
             }
             payload
         }
         Err(kind) => {
             shared.report_bad_input(from, kind, match kind {
-                BadInputKind::Unencrypted => "a heartbeat in the clear: give its sender this node's cluster secret with --secret-file",
+                BadInputKind::Unencrypted => "an unencrypted heartbeat: pass this node's cluster secret to the sender with --secret-file",
                 BadInputKind::DecryptionFailed => "a heartbeat sealed by another secret, or altered: compare --secret-file on both nodes",
                 BadInputKind::Replayed => "a heartbeat that was sent before",
-                _ => "more senders of heartbeats than a cluster has",
+                _ => "too many distinct heartbeat senders",
             });
             None
         }
     }
 }
 
-/// Sends what is queued, until all stops; what is queued by then still leaves.
+/// Sends queued datagrams until the transport stops. Datagrams that are already queued at that point are
+/// still sent.
 pub(super) async fn send(
     socket: Arc<UdpSockets>,
     shared: Arc<Shared>,
     mut queue: mpsc::Receiver<AddressedDatagram>,
 ) {
     let (resolutions, mut resolution_receiver) = mpsc::channel(RESOLUTIONS_QUEUED_MAX);
-    // Those on their way are at most as many as may wait to be sent.
+    // The delay line holds at most as many datagrams as the send queue.
     let (mut delay_line, delayed_max) =
         (DelayLine::new(shared.limits.send_delay), shared.limits.datagrams_out_max);
     let sender = DatagramSender { socket, shared: Arc::clone(&shared), resolutions };
@@ -140,7 +142,7 @@ pub(super) async fn send(
             }
             Some(addressed) = queue.recv(), if delay_line.len() < delayed_max.max(1) => {
                 delay_line.push(Instant::now(), addressed);
-                // Without a delay it leaves at once.
+                // With a zero delay, the datagram is due immediately.
                 if let Some((address, datagram)) = delay_line.pop(Instant::now()) {
                     sender.dispatch(address, datagram).await;
                 }
@@ -170,12 +172,12 @@ impl DatagramSender {
         }
     }
 
-    /// Resolves in a task of its own, so that nothing waits for it.
+    /// Resolves the address in a separate task, so that the lookup does not delay other datagrams.
     fn resolve(&self, address: String) {
         let (shared, resolutions) = (Arc::clone(&self.shared), self.resolutions.clone());
         self.shared.spawn(async move {
             let addresses = resolve(&address, shared.limits.resolve_timeout).await.unwrap_or_default();
-            // The sender is gone only when all has stopped.
+            // This fails only if the transport has stopped.
             let _ = resolutions.send((address, addresses)).await;
         });
     }
@@ -192,7 +194,8 @@ impl DatagramSender {
         }
     }
 
-    /// Sends it to each of these places, which are one node's. It is lost if it can go to none.
+    /// Sends a datagram to every address in `targets`, which are all candidates for the same node. The
+    /// datagram counts as dropped if no send succeeds.
     async fn send_to_targets(
         &self,
         address: &str,
@@ -220,10 +223,8 @@ impl DatagramSender {
     }
 }
 
-// The sockets of heartbeats: they reach every address that connections reach, whatever the gossip port is bound to.
-
-/// An address as people write it. A socket for both families shows one of IPv4 as one of IPv6, and would else have two names for
-/// one machine.
+/// Converts an IPv4-mapped IPv6 address to IPv4. A dual-stack socket reports IPv4 peers in the mapped form,
+/// so one host could otherwise appear under two addresses.
 pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
     match address {
         SocketAddr::V6(v6) if v6.ip().to_ipv4_mapped().is_some() => {
@@ -233,12 +234,13 @@ pub(super) fn canonical_address(address: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Sends to addresses of either family, and receives on the gossip port.
+/// The heartbeat sockets. They receive on the gossip port, and can send to any IPv4 or IPv6 address that a
+/// TCP connection could reach, regardless of the address to which the gossip port is bound.
 #[derive(Debug)]
 pub(super) struct UdpSockets {
     primary: UdpSocket,
-    /// Bound to nothing, as those that make connections are: for addresses to which the other one cannot send. Made once there
-    /// is such an address.
+    /// A socket bound to the wildcard address, for destinations that `primary` cannot reach. It is created on
+    /// first use.
     fallback: OnceCell<UdpSocket>,
 }
 
@@ -247,13 +249,13 @@ impl UdpSockets {
         UdpSockets { primary, fallback: OnceCell::new() }
     }
 
-    /// A datagram for the gossip port, and where it comes from.
+    /// Receives a datagram on the gossip port and returns its length and source address.
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (length, from) = self.primary.recv_from(buffer).await?;
         Ok((length, canonical_address(from)))
     }
 
-    /// Sends a datagram, by the gossip port where that can be.
+    /// Sends a datagram from the gossip port, or from the fallback socket if that fails.
     pub(super) async fn send(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         let Err(error) = send_via(&self.primary, bytes, to).await else { return Ok(()) };
         let fallback = self.fallback.get_or_try_init(bind_fallback).await;
@@ -272,7 +274,7 @@ async fn send_via(socket: &UdpSocket, bytes: &[u8], to: SocketAddr) -> io::Resul
     socket.send_to(bytes, to).await.map(drop)
 }
 
-/// For both families, where this machine has both.
+/// Binds a dual-stack socket, or an IPv4 socket if IPv6 is unavailable.
 async fn bind_fallback() -> io::Result<UdpSocket> {
     match UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).await {
         Ok(socket) => Ok(socket),
@@ -284,7 +286,7 @@ async fn bind_fallback() -> io::Result<UdpSocket> {
 mod tests {
     use super::*;
 
-    /// Bound there, if this machine has such addresses.
+    /// Returns `None` if this machine cannot bind the address, for example because it lacks IPv6.
     async fn try_bind(address: &str) -> Option<UdpSockets> {
         UdpSocket::bind(address).await.ok().map(UdpSockets::new)
     }

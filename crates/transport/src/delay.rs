@@ -1,6 +1,7 @@
-//! A line that everything leaves in order, each thing a fixed time after it came: a longer round trip, for tests and
-//! benchmarks. Any number of things may be on the line at once, so it adds no limit on bandwidth; its users bound how
-//! many they put on it.
+//! A FIFO queue that releases each item after a fixed delay, to simulate network latency in tests and
+//! benchmarks.
+//!
+//! The queue is unbounded, so it does not limit bandwidth. Callers must limit how many items they push.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,7 +19,6 @@ impl<T> DelayLine<T> {
         DelayLine { delay, queue: VecDeque::new() }
     }
 
-    /// How many things are on the line.
     pub(super) fn len(&self) -> usize {
         self.queue.len()
     }
@@ -27,13 +27,13 @@ impl<T> DelayLine<T> {
         self.queue.push_back((now + self.delay, item));
     }
 
-    /// What has been on the line for long enough, first in first out.
+    /// Removes and returns the oldest item if its delay has elapsed.
     pub(super) fn pop(&mut self, now: Instant) -> Option<T> {
         self.queue.front().filter(|(due, _)| *due <= now)?;
         self.queue.pop_front().map(|(_, item)| item)
     }
 
-    /// Waits until [`DelayLine::pop`] has something; for ever where nothing is on the line.
+    /// Waits until [`DelayLine::pop`] would return an item. Never completes if the queue is empty.
     pub(super) async fn wait_until_due(&self) {
         match self.queue.front() {
             Some((due, _)) => sleep_until(*due).await,
@@ -52,7 +52,7 @@ mod tests {
     fn delays_all_items_equally() {
         let start = Instant::now();
         let mut line = DelayLine::new(50 * MS);
-        // A thousand in one millisecond: none waits for those before it.
+        // Push 1,000 items within one millisecond. Their delays must overlap rather than add up.
         for n in 0..1_000_u32 {
             line.push(start + MS * n / 1_000, n);
         }

@@ -1,4 +1,6 @@
-//! Making a connection: the name, each of its addresses, who answers, the first exchange. A request to join is no more than that.
+//! Opens outbound connections: resolves the host name, tries each address, and performs the TLS and Mangrove
+//! handshakes. Join requests are also sent here, because a join request is just a handshake on a short-lived
+//! connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -22,10 +24,9 @@ use crate::shared::Shared;
 use crate::stream::{ReadTimeout, codec, write_frames};
 use crate::tls::{self, PeerAuth, PeerStream, Reader, TlsError, Writer};
 
-/// No name is taken to have more addresses than this.
+/// The maximum number of addresses tried per host name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Why no connection was made.
 #[derive(Debug, Error)]
 pub(super) enum DialError {
     #[error("{address} cannot be resolved: {source}")]
@@ -34,17 +35,17 @@ pub(super) enum DialError {
     Io { remote: SocketAddr, source: io::Error },
     #[error("{remote} {refusal}")]
     Refused { remote: SocketAddr, refusal: Refusal },
-    #[error("{remote} is not who it should be: {}", tls_error.message)]
+    #[error("{remote} is not trusted: {}", tls_error.message)]
     Untrusted { remote: SocketAddr, tls_error: TlsError },
-    #[error("{remote} answered what it must not: {reason}")]
+    #[error("{remote} sent an invalid response: {reason}")]
     BadResponse { remote: SocketAddr, reason: String },
-    #[error("a drill holds this node apart")]
+    #[error("this node is isolated by a drill")]
     Isolated,
 }
 
 pub(super) type FrameReader = FramedRead<ReadTimeout<Reader>, LengthDelimitedCodec>;
 
-/// A connection on which frames may be sent.
+/// An outbound connection that has completed the handshake.
 #[derive(Debug)]
 pub(super) struct OutboundConnection {
     pub reader: FrameReader,
@@ -54,19 +55,18 @@ pub(super) struct OutboundConnection {
     pub wire_version: u16,
 }
 
-/// To whom a connection goes, and what is asked there.
 pub(super) struct HandshakeParams<'a> {
     pub limits: &'a Limits,
     pub keys: Option<&'a ClusterKeys>,
-    /// What the other side's certificate must name.
+    /// The name that the remote node's certificate must contain.
     pub server_name: Option<ServerName<'static>>,
     pub first_frame: Bytes,
     pub response_bytes_max: usize,
-    /// For all that follows the connecting.
+    /// The timeout for the TLS and Mangrove handshakes together. It excludes the TCP connect.
     pub time_limit: Duration,
 }
 
-/// All addresses that `host:port` stands for at this moment.
+/// Resolves `host:port` to at least one and at most `ADDRESSES_MAX` socket addresses.
 pub(super) async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<SocketAddr>, DialError> {
     let resolve_error = |source| DialError::Resolve { address: address.to_owned(), source };
     let lookup = timeout(time_limit, tokio::net::lookup_host(address)).await;
@@ -79,7 +79,7 @@ pub(super) async fn resolve(address: &str, time_limit: Duration) -> Result<Vec<S
     Ok(addresses)
 }
 
-/// Connects to a peer, trying every address of its name.
+/// Connects to a peer, trying each resolved address in turn.
 pub(super) async fn dial(
     shared: &Shared,
     identity: &Identity,
@@ -104,7 +104,7 @@ pub(super) async fn dial(
     }))
 }
 
-/// Of several failures a refusal says most, by either side, then the first.
+/// Updates `best_error` so that it holds the first refusal or TLS error, or else the first error of any kind.
 pub(super) fn keep_most_informative(best_error: &mut Option<DialError>, error: DialError) {
     let is_refusal =
         |error: &DialError| matches!(error, DialError::Refused { .. } | DialError::Untrusted { .. });
@@ -152,11 +152,12 @@ async fn dial_address(
             Ok(OutboundConnection { reader, writer, auth, welcome, wire_version })
         }
         HandshakeResponse::Refused(refusal) => Err(DialError::Refused { remote, refusal }),
-        HandshakeResponse::Joined(_) => Err(bad_response("the answer to another question".to_owned())),
+        HandshakeResponse::Joined(_) => Err(bad_response("unexpected response type".to_owned())),
     }
 }
 
-/// Connects to one address, has it prove itself, sends the first frame and reads its answer.
+/// Connects to one address, performs the TLS handshake if keys are set, sends the first frame and reads the
+/// response.
 pub(super) async fn connect_and_handshake(
     params: HandshakeParams<'_>,
     remote: SocketAddr,
@@ -185,62 +186,60 @@ pub(super) async fn connect_and_handshake(
     Ok((reader, writer, auth, response))
 }
 
-// Asking to join: one question and one answer on a connection of its own.
-
-/// Why nobody answered a request to join. Asking again is always safe.
+/// The reason why a join request failed. Retrying is always safe.
 #[derive(Debug, Error)]
 pub enum JoinError {
-    /// The name cannot be resolved now.
+    /// The host name could not be resolved.
     #[error("{address} cannot be resolved: {source}")]
     Resolve {
-        /// The address as given.
+        /// The requested `host:port`.
         address: String,
-        /// What the resolver said.
+        /// The resolver's error.
         source: io::Error,
     },
-    /// Nobody answers at any of the name's addresses.
+    /// None of the host's addresses responded.
     #[error("{address} does not answer: {source}")]
     Unreachable {
-        /// The address as given.
+        /// The requested `host:port`.
         address: String,
-        /// What happened at the first of its addresses.
+        /// The error for the first resolved address.
         source: io::Error,
     },
-    /// Somebody answers, but does not take the question.
+    /// The remote node refused the request.
     #[error("{address} {refusal}")]
     Refused {
-        /// The address as given.
+        /// The requested `host:port`.
         address: String,
-        /// What it said.
+        /// The remote node's refusal.
         refusal: Refusal,
     },
-    /// Somebody answers, and one of the two does not prove that it belongs to the other's cluster.
+    /// The TLS handshake failed because one of the two nodes could not authenticate the other.
     #[error("{address} is not trusted: {reason}")]
     Untrusted {
-        /// The address as given.
+        /// The requested `host:port`.
         address: String,
-        /// What is wrong.
+        /// A description of the TLS error.
         reason: String,
     },
-    /// What answers is not Mangrove.
+    /// The remote server did not respond with the Mangrove protocol.
     #[error("{address} answers, but not as a Mangrove node: {reason}")]
     BadResponse {
-        /// The address as given.
+        /// The requested `host:port`.
         address: String,
-        /// What is wrong.
+        /// A description of the protocol error.
         reason: String,
     },
-    /// The request has more bytes than the other side takes. Nothing was sent.
-    #[error("a request to join may have {max} bytes, this one has {length}")]
+    /// The request exceeds the size limit and was not sent.
+    #[error("the join request has {length} bytes, but the limit is {max}")]
     TooLong {
-        /// Bytes of the request.
+        /// The length of the request in bytes.
         length: usize,
-        /// Bytes it may have.
+        /// The limit in bytes.
         max: usize,
     },
 }
 
-/// Asks at `host:port`, resolved now, at each of its addresses until one answers.
+/// Resolves `host:port` and sends the join request to each address in turn until one returns a join response.
 pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Result<Bytes, JoinError> {
     let (limits, keys) = (&shared.limits, shared.keys());
     let (length, max) = (request.len(), limits.join_request_bytes_max);
@@ -265,7 +264,7 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
                 keep_most_informative(&mut best_error, DialError::Refused { remote, refusal })
             }
             Ok(HandshakeResponse::Welcome { .. }) => {
-                let reason = "the answer to another question".to_owned();
+                let reason = "unexpected response type".to_owned();
                 keep_most_informative(&mut best_error, DialError::BadResponse { remote, reason });
             }
             Err(error) => {
@@ -278,7 +277,8 @@ pub(super) async fn join(shared: &Shared, address: &str, request: &[u8]) -> Resu
 }
 
 impl JoinError {
-    /// Whether a Mangrove node has answered, and none of the two can say whose.
+    /// Returns whether a Mangrove node was reached, but refused the request or failed authentication. Such a
+    /// node may still be a member of the cluster.
     pub fn is_rejection(&self) -> bool {
         matches!(self, JoinError::Refused { .. } | JoinError::Untrusted { .. })
     }
@@ -287,9 +287,9 @@ impl JoinError {
         JoinError::Unreachable { address: address.to_owned(), source: io::ErrorKind::NotFound.into() }
     }
 
-    /// This node is held apart from all others.
+    /// Returns the error for a join attempt while this node is isolated.
     pub(super) fn isolated(address: &str) -> JoinError {
-        let source = io::Error::other("a drill holds this node apart");
+        let source = io::Error::other("this node is isolated by a drill");
         JoinError::Unreachable { address: address.to_owned(), source }
     }
 

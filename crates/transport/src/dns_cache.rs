@@ -1,5 +1,8 @@
-//! The addresses behind names, for datagrams: kept for a while, resolved again in the background. Of several addresses of a name
-//! the peer may listen on one alone, and only what comes from there shows which.
+//! A DNS cache for datagram destinations. Expired entries stay in use while they are resolved again in the
+//! background.
+//!
+//! A host name may have several addresses although the peer listens on only one. Datagrams therefore go to
+//! all of them until an incoming datagram shows which address is the right one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,19 +12,20 @@ use tokio::time::Instant;
 
 use super::datagrams::Datagram;
 
-/// A name that could not be resolved is not tried again sooner.
+/// The minimum time between two lookups of one host name, which limits retries after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Datagrams kept for a name while it is resolved for the first time.
+/// The maximum number of datagrams queued per host name while it has no known address.
 const PENDING_MAX: usize = 4;
-/// Names being resolved at one time.
+/// The maximum number of concurrent lookups.
 const RESOLVING_MAX: usize = 16;
-/// So many addresses of a name are used.
+/// The maximum number of addresses cached per host name.
 const ADDRESSES_MAX: usize = 8;
-/// After so many datagrams without one from there an address counts no more as the one that answers. More than are sent to a
-/// member that answers before it has done so.
+/// The number of unanswered datagrams after which the preferred address is abandoned. A live member responds
+/// before this many are sent.
 const UNANSWERED_MAX: u32 = 16;
 
-/// What is known of names. It does no IO: it says what to resolve and takes what was found.
+/// The cached addresses by `host:port`. The cache performs no I/O: the caller runs the lookups and reports
+/// their results.
 #[derive(Debug)]
 pub(super) struct DnsCache {
     hosts: BTreeMap<String, CachedHost>,
@@ -33,7 +37,7 @@ pub(super) struct DnsCache {
 #[derive(Debug)]
 struct CachedHost {
     addresses: Vec<SocketAddr>,
-    /// From which of them a datagram came last, and how many were sent there since.
+    /// The address from which a datagram last arrived, and the number of datagrams sent to it since then.
     preferred: Option<(SocketAddr, u32)>,
     resolved_at: Option<Instant>,
     last_lookup: Option<Instant>,
@@ -42,14 +46,14 @@ struct CachedHost {
     last_used: Instant,
 }
 
-/// What to do with a datagram.
+/// The actions that the caller must take for one outgoing datagram.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SendPlan {
-    /// Send it there now: to each of these.
+    /// The addresses to which the datagram must be sent now.
     pub targets: Vec<SocketAddr>,
-    /// Resolve the name, and say what was found.
+    /// Whether to start a lookup and pass its result to `handle_resolved`.
     pub should_resolve: bool,
-    /// It is neither sent nor kept.
+    /// Whether the datagram could be neither sent nor queued.
     pub dropped: bool,
 }
 
@@ -58,7 +62,8 @@ impl DnsCache {
         DnsCache { hosts: BTreeMap::new(), capacity: capacity.max(1), ttl, lookups_in_flight: 0 }
     }
 
-    /// Where a datagram for `address` goes. One for a name not resolved yet is held, if it can be.
+    /// Decides how to send a datagram to `address`. If the first lookup is still in progress, queues the
+    /// datagram if there is capacity.
     pub(super) fn plan(&mut self, address: &str, datagram: &Datagram, now: Instant) -> SendPlan {
         if let Ok(target) = address.parse() {
             return SendPlan { targets: vec![target], should_resolve: false, dropped: false };
@@ -88,8 +93,9 @@ impl DnsCache {
         SendPlan { targets: host.next_targets(), should_resolve, dropped }
     }
 
-    /// Takes what a name resolved to (nothing: it failed); hands back the datagrams that waited and
-    /// where they go. A name that fails keeps the addresses it had.
+    /// Stores the result of a lookup, and returns the target addresses and the datagrams that were waiting
+    /// for them. An empty `resolved` means that the lookup failed, in which case the previous addresses are
+    /// kept.
     pub(super) fn handle_resolved(
         &mut self,
         address: &str,
@@ -108,7 +114,8 @@ impl DnsCache {
         (if pending.is_empty() { Vec::new() } else { host.next_targets() }, pending)
     }
 
-    /// A datagram came from there: of a name with several addresses this one answers.
+    /// Makes `from`, the source of a received datagram, the preferred address of every host that has it among
+    /// several addresses.
     pub(super) fn record_source(&mut self, from: SocketAddr) {
         let multi_address_hosts = self.hosts.values_mut().filter(|host| host.addresses.len() > 1);
         for host in multi_address_hosts.filter(|host| host.addresses.contains(&from)) {
@@ -116,14 +123,15 @@ impl DnsCache {
         }
     }
 
-    /// Sending to this name failed: resolve it again when it is next used.
+    /// Marks an entry as expired after a send error, so that its next use triggers a lookup.
     pub(super) fn invalidate(&mut self, address: &str) {
         if let Some(host) = self.hosts.get_mut(address) {
             host.resolved_at = None;
         }
     }
 
-    /// Forgets the name that was used longest ago, if there are as many as may be.
+    /// Evicts the least recently used host without a running lookup if the cache is full. Returns whether a
+    /// new host fits.
     fn ensure_capacity(&mut self) -> bool {
         if self.hosts.len() < self.capacity {
             return true;
@@ -148,7 +156,8 @@ impl CachedHost {
         }
     }
 
-    /// Where the next datagram goes: to the address that answers, or to all while none does.
+    /// Returns the targets for the next datagram: the preferred address while it responds, and otherwise all
+    /// addresses.
     fn next_targets(&mut self) -> Vec<SocketAddr> {
         match &mut self.preferred {
             Some((preferred, unanswered)) if *unanswered < UNANSWERED_MAX => {
@@ -187,7 +196,7 @@ mod tests {
         assert_eq!(
             second,
             SendPlan { targets: vec![], should_resolve: false, dropped: false },
-            "one question at a time"
+            "only one lookup runs at a time"
         );
         let resolved = addresses(&["[::1]:1"]);
         let (targets, pending) = cache.handle_resolved("a:1", &resolved, at(2));
@@ -204,14 +213,17 @@ mod tests {
         assert_eq!(
             after_failure,
             SendPlan { targets: resolved, should_resolve: false, dropped: false },
-            "a failure keeps what was known"
+            "a failed lookup keeps the previous addresses"
         );
         assert!(cache.plan("a:1", &datagram, at(6_100)).should_resolve);
         let moved = addresses(&["10.0.0.9:1"]);
         cache.handle_resolved("a:1", &moved, at(6_200));
         assert_eq!(cache.plan("a:1", &datagram, at(6_300)).targets, moved);
         cache.invalidate("a:1");
-        assert!(cache.plan("a:1", &datagram, at(7_300)).should_resolve, "an error makes it old");
+        assert!(
+            cache.plan("a:1", &datagram, at(7_300)).should_resolve,
+            "an invalidated entry is resolved again"
+        );
     }
 
     #[test]
@@ -222,17 +234,21 @@ mod tests {
         let all = addresses(&["[::1]:1", "10.0.0.1:1", "10.0.0.2:1"]);
         assert_eq!(cache.handle_resolved("a:1", &all, at(1)).0, all);
         cache.record_source(addresses(&["10.0.0.3:1"])[0]);
-        assert_eq!(cache.plan("a:1", &datagram, at(2)).targets, all, "that is somebody else");
+        assert_eq!(cache.plan("a:1", &datagram, at(2)).targets, all, "an unrelated source is ignored");
         for responder in [all[1], all[2]] {
             cache.record_source(responder);
             for _ in 0..UNANSWERED_MAX {
                 assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, [responder]);
             }
-            assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, all, "it answers no more");
+            assert_eq!(cache.plan("a:1", &datagram, at(3)).targets, all, "the preferred address is silent");
         }
         cache.record_source(all[2]);
         cache.handle_resolved("a:1", &all[..2], at(4));
-        assert_eq!(cache.plan("a:1", &datagram, at(5)).targets, all[..2], "that address is gone");
+        assert_eq!(
+            cache.plan("a:1", &datagram, at(5)).targets,
+            all[..2],
+            "the preferred address was removed"
+        );
     }
 
     #[test]

@@ -1,11 +1,16 @@
-//! Two processes that run as one node, as from a copied data directory: each member has one of them, and refuses the other.
+//! Detects duplicate nodes: two processes with the same node ID, typically started from copies of one data
+//! directory.
 //!
-//! An incarnation takes the place of the one before once that does not answer any more. Else both would write as one member, of
-//! which the others believe that it holds what it wrote. Of two that began at one moment each may have been taken by some of the
-//! members: the one that the first of these has goes on, and the other one ends.
+//! A member accepts a new incarnation of a peer only if the incarnation that it is connected to no longer
+//! responds. Otherwise two processes would write as one member, and the cluster would wrongly assume that
+//! each of them stores all of that member's writes.
 //!
-//! Both may be refused at one moment, each for the other. So a process that is refused falls silent first, and ends only if a member
-//! then still has an answer from the other one. That cannot be so for both.
+//! If two duplicates start at the same time, some members may accept one and some the other. The process
+//! accepted by the member with the lowest node ID continues, and the other process exits.
+//!
+//! Both processes may be refused at the same time. To ensure that they do not both exit, a refused process
+//! first isolates itself and then checks again. It exits only if the other process still responds to the
+//! member, which an isolated process cannot do.
 
 use std::time::Duration;
 
@@ -20,21 +25,23 @@ use super::shared::{Shared, lock};
 use super::{Refusal, Transport};
 use crate::handshake::{Identity, RefusalCode};
 
-/// Who lives answers sooner. Shorter than the caller waits for its welcome.
+/// How long to wait for the previous incarnation to respond. It must be shorter than the caller's handshake
+/// timeout.
 const LIVENESS_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Members are asked for no longer than this ...
+/// The overall timeout of `check_for_duplicate`.
 const DUPLICATE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// ... and once one has welcomed this node for so long.
+/// How long `check_for_duplicate` waits for the remaining members after one has accepted this node.
 const AFTER_WELCOME_TIMEOUT: Duration = Duration::from_millis(300);
-/// So many are asked.
+/// The maximum number of members that `check_for_duplicate` contacts.
 const MEMBERS_CHECKED_MAX: usize = 8;
-/// A process that was refused is silent for so long at most while it asks again.
+/// The maximum time for which a refused process isolates itself while it checks again.
 const RECHECK_ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// One that gives way has ended before that.
+/// The isolation period for a process that must exit. The process exits long before the period ends.
 const EXIT_ISOLATION_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Shared {
-    /// Where another incarnation of the caller answers with which this node is connected, if one does.
+    /// Returns the address of a different incarnation of the caller, if this node is connected to one and it
+    /// responds to a probe.
     pub(super) async fn find_live_duplicate(&self, identity: &Identity, caller: &Hello) -> Option<String> {
         let connected =
             self.inbound_links.incarnation(caller.from).or_else(|| self.peer(caller.from)?.incarnation());
@@ -48,9 +55,9 @@ impl Shared {
 }
 
 impl Transport {
-    /// Asks members, each given with its address, whether they would take this node in the incarnation that it is about to begin.
-    /// Gives the refusal of the first one that has another process in its place. Waits for those that do not answer, for two
-    /// seconds at most.
+    /// Checks whether the members, given as node ID and address, would accept this node under `identity`.
+    /// Returns the first refusal that reports a duplicate node. Waits at most two seconds for members that do
+    /// not respond.
     pub async fn check_for_duplicate(
         &self,
         identity: &Identity,
@@ -74,14 +81,18 @@ impl Transport {
         None
     }
 
-    /// Whether it counts that this member has another process in this one's place: unless one before it, by its id, has this one.
+    /// Returns whether this process must act on a duplicate-node refusal from `refused_by`. The refusal is
+    /// ignored if a member with a lower node ID has accepted this process.
     pub fn should_yield_to_duplicate(&self, refused_by: NodeId) -> bool {
         let peers = lock(&self.shared.peers);
         !peers.range(..refused_by).any(|(_, peer)| peer.incarnation().is_some())
     }
 
-    /// Falls silent, and asks a member again that had another process in this one's place. If it refuses again, this process stays
-    /// silent and must end: what it says would be taken for the other one's word. If not, it goes on.
+    /// Isolates this process and repeats the duplicate check with the member that refused it.
+    ///
+    /// If the member refuses again, returns the refusal. The process then stays isolated and must exit,
+    /// because peers would attribute its messages to the other process. Otherwise ends the isolation and
+    /// returns `None`.
     pub async fn yield_to_duplicate(&self, refused_by: NodeId) -> Option<Refusal> {
         let local = self.shared.local_incarnation()?;
         let address = lock(&self.shared.peer(refused_by)?.state).address.clone();

@@ -1,4 +1,5 @@
-//! What the transport tells the driver, and the bounded way there.
+//! The transport's events, and the bounded inbox that delivers them to the driver (the code that runs the
+//! protocol).
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,131 +13,134 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use super::limits::Limits;
 use crate::handshake::{Contact, Refusal};
 
-/// After so many datagrams in a row, an event waiting in the other queue comes first.
+/// The number of consecutive datagrams after which the inbox returns one other event, so that datagrams
+/// cannot starve frames.
 const CONSECUTIVE_DATAGRAMS_MAX: u32 = 32;
 
-/// One thing that happened.
+/// An event that the transport reports to the driver.
 #[derive(Debug)]
 pub enum TransportEvent {
-    /// A peer connected to this node; its frames follow. A later connection of the same peer takes
-    /// the place of an earlier one, whose [`TransportEvent::Disconnected`] comes first.
+    /// A peer has connected to this node, and its frames follow. If the connection replaces an earlier one
+    /// from the same peer, the earlier connection's [`TransportEvent::Disconnected`] is delivered first.
     Accepted {
-        /// Who connected, by its own word.
+        /// The node ID from the peer's hello.
         peer: NodeId,
-        /// The incarnation it is in.
+        /// The peer's incarnation.
         incarnation: WriterId,
-        /// Its name.
+        /// The peer's node name.
         name: String,
-        /// Where it says it is reached.
+        /// The addresses that the peer advertises.
         contact: Contact,
-        /// The wire version agreed on.
+        /// The negotiated wire version.
         wire_version: u16,
-        /// Where the connection comes from.
+        /// The source address of the connection.
         remote: SocketAddr,
     },
-    /// This node connected to a peer; frames queued for it are now being written.
+    /// This node has connected to a peer and starts to write the queued frames.
     Dialed {
-        /// Who was reached.
+        /// The peer that was dialed.
         peer: NodeId,
-        /// The incarnation it is in.
+        /// The peer's incarnation.
         incarnation: WriterId,
-        /// The wire version agreed on.
+        /// The negotiated wire version.
         wire_version: u16,
     },
-    /// A frame. While its bytes (or parts of them) are held, they count against the bytes that may
-    /// wait for the driver: copy what is to be kept for long.
+    /// A frame has arrived. It counts against `Limits::inbox_bytes_max` until `bytes` and all slices of it
+    /// are dropped, so copy any data that is retained for long.
     Frame {
-        /// Who sent it.
+        /// The sender.
         peer: NodeId,
-        /// The incarnation it was sent in.
+        /// The sender's incarnation.
         incarnation: WriterId,
-        /// The frame, never empty.
+        /// The frame's contents, which are never empty.
         bytes: Bytes,
     },
     /// Part of a frame has arrived over a slow link. It is reported about twice a second while bytes arrive.
     PartialFrame {
         /// The sender.
         peer: NodeId,
-        /// The bytes that have arrived since the last report or frame.
+        /// The number of bytes received since the last report or frame.
         bytes: u64,
     },
-    /// A connection ended, or frames for a peer that could not be reached were dropped. None of
-    /// the frames queued before this will be sent again. A connection that ends before the driver
-    /// took note of its beginning is told of by this alone.
+    /// A connection has closed, or the frames queued for an unreachable peer were dropped. Frames queued
+    /// before this event are never resent.
+    ///
+    /// If a connection closes before its `Accepted` or `Dialed` event fits into the inbox, the driver
+    /// receives only this event.
     Disconnected {
-        /// The other side.
+        /// The remote node.
         peer: NodeId,
-        /// The incarnation it was in; `None` when it was never reached.
+        /// The peer's incarnation, or `None` if no connection was established.
         incarnation: Option<WriterId>,
-        /// Which of the two connections with this peer.
+        /// Whether the inbound or the outbound connection has closed.
         direction: Direction,
-        /// Why.
+        /// The reason for closing.
         reason: DisconnectReason,
     },
-    /// A peer refused this node's connection. It is dialed again, slowly.
+    /// A peer has refused this node's connection. The peer is redialed with the maximum backoff.
     Refused {
-        /// Who was dialed.
+        /// The peer that was dialed.
         peer: NodeId,
-        /// What it said.
+        /// The peer's refusal.
         refusal: Refusal,
     },
-    /// A node asks to join. Dropping the reply refuses it.
+    /// A node requests to join the cluster. Dropping `reply` refuses the request.
     JoinRequest {
-        /// The request as sent.
+        /// The encoded request.
         request: Bytes,
-        /// Where it comes from.
+        /// The source address of the connection.
         remote: SocketAddr,
-        /// Takes the answer, within 10 s.
+        /// The handle for the response, which must be sent within 10 s.
         reply: JoinReply,
     },
-    /// A datagram, never empty.
+    /// A datagram has arrived.
     Datagram {
-        /// Its bytes, at most 1,472.
+        /// The payload, 1 to 1,472 bytes long.
         bytes: Bytes,
-        /// Where it comes from, by its own word.
+        /// The source address, which is not authenticated.
         from: SocketAddr,
     },
 }
 
-/// Which of the two connections between this node and a peer.
+/// The direction of a frame connection, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// The peer's connection, on which its frames arrive.
+    /// The peer dialed the connection, and this node receives frames on it.
     Inbound,
-    /// This node's connection, on which its own frames leave.
+    /// This node dialed the connection and sends frames on it.
     Outbound,
 }
 
-/// Why a connection ended.
+/// The reason why a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DisconnectReason {
-    /// The other side closed it.
+    /// The peer closed the connection.
     ClosedByPeer,
-    /// The network or the other side broke it.
+    /// An I/O error occurred.
     ConnectionError,
-    /// Nothing was heard for too long.
+    /// Nothing was received within the timeout.
     IdleTimeout,
-    /// Nothing could be written for too long.
+    /// A write blocked for longer than the timeout.
     WriteTimeout,
-    /// The other side sent what it must not.
+    /// The peer violated the protocol.
     BadInput,
-    /// A later connection of the same peer took its place.
+    /// A newer connection from the same peer replaced this one.
     Replaced,
-    /// The peer has begun another incarnation.
+    /// The peer has started a new incarnation.
     PeerIncarnationChanged,
-    /// This node has begun another incarnation or changed its cluster.
+    /// This node has started a new incarnation or changed its cluster.
     LocalIncarnationChanged,
-    /// The driver asked for it.
+    /// The driver closed the connection.
     ClosedLocally,
-    /// No connection could be made, and what waited for it has waited too long.
+    /// The peer could not be reached before its queued frames timed out.
     Unreachable,
-    /// A write that a frame tells of will never be durable.
+    /// A frame depends on a local write that will never be durable.
     NotDurable,
-    /// The certificate by which the peer proved itself is accepted no more.
+    /// The peer's certificate is no longer accepted.
     CertificateRejected,
-    /// A drill holds this node apart.
+    /// This node is isolated by a partition drill.
     Isolated,
-    /// This node is stopping.
+    /// This node is shutting down.
     ShuttingDown,
 }
 
@@ -154,23 +158,23 @@ impl fmt::Display for DisconnectReason {
         f.write_str(match self {
             DisconnectReason::ClosedByPeer => "closed by the other side",
             DisconnectReason::ConnectionError => "connection broken",
-            DisconnectReason::IdleTimeout => "nothing heard for too long",
-            DisconnectReason::WriteTimeout => "nothing could be written for too long",
+            DisconnectReason::IdleTimeout => "idle timeout",
+            DisconnectReason::WriteTimeout => "write timeout",
             DisconnectReason::BadInput => "bad input",
             DisconnectReason::Replaced => "replaced by a later connection",
-            DisconnectReason::PeerIncarnationChanged => "the peer began another life",
-            DisconnectReason::LocalIncarnationChanged => "this node began another life",
+            DisconnectReason::PeerIncarnationChanged => "the peer started a new incarnation",
+            DisconnectReason::LocalIncarnationChanged => "this node started a new incarnation",
             DisconnectReason::ClosedLocally => "closed by this node",
             DisconnectReason::Unreachable => "cannot be reached",
             DisconnectReason::NotDurable => "a write cannot be made durable",
-            DisconnectReason::CertificateRejected => "its certificate is accepted no more",
-            DisconnectReason::Isolated => "a drill holds this node apart",
+            DisconnectReason::CertificateRejected => "the peer's certificate is no longer accepted",
+            DisconnectReason::Isolated => "this node is isolated by a drill",
             DisconnectReason::ShuttingDown => "this node is stopping",
         })
     }
 }
 
-/// Takes the answer to a node that asks to join.
+/// The handle with which the driver responds to a join request.
 #[derive(Debug)]
 pub struct JoinReply {
     sender: oneshot::Sender<Bytes>,
@@ -182,19 +186,21 @@ impl JoinReply {
         (JoinReply { sender }, receiver)
     }
 
-    /// Whether nobody waits for the answer any more: the asker has gone, or its time (10 s) is over.
+    /// Returns whether a response would be useless, because the requester has disconnected or the join
+    /// timeout (10 s) has expired.
     pub fn is_abandoned(&self) -> bool {
         self.sender.is_closed()
     }
 
-    /// Sends the answer, at most as long as a frame. An asker that has gone meanwhile gets none.
+    /// Sends the response, which must not exceed the maximum frame length. Does nothing if the request was
+    /// abandoned.
     pub fn send(self, response: Bytes) {
-        // The asker may be gone; it will ask again.
+        // A requester that has disconnected will retry.
         let _ = self.sender.send(response);
     }
 }
 
-/// The driver's end: bounded queues of what happened. While it is not emptied, peers wait.
+/// The driver's bounded queue of transport events. A full inbox applies backpressure to peers.
 #[derive(Debug)]
 pub struct Inbox {
     events: mpsc::Receiver<TransportEvent>,
@@ -203,14 +209,14 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// An inbox that nothing arrives in: what is left where another one was taken from.
+    /// Returns an empty, closed inbox, for use as a placeholder when the real inbox is moved.
     pub fn closed() -> Inbox {
         let ((_, events), (_, datagrams)) = (mpsc::channel(1), mpsc::channel(1));
         Inbox { events, datagrams, consecutive_datagrams: 0 }
     }
 
-    /// The next thing that happened; `None` once the transport is gone. Datagrams overtake the
-    /// rest, so that heartbeats do not wait behind data. Safe to cancel.
+    /// Returns the next event, or `None` once the transport has been dropped. Datagrams have priority, so
+    /// that data does not delay heartbeats. This method is cancel-safe.
     pub async fn recv(&mut self) -> Option<TransportEvent> {
         if self.consecutive_datagrams >= CONSECUTIVE_DATAGRAMS_MAX {
             self.consecutive_datagrams = 0;
@@ -233,11 +239,11 @@ impl Inbox {
     }
 }
 
-/// The driver has gone away; there is nobody to tell anything.
+/// The error returned when the driver no longer receives events.
 #[derive(Debug)]
 pub(super) struct InboxClosed;
 
-/// The transport's end.
+/// The sending half of the `Inbox`.
 #[derive(Debug)]
 pub(super) struct EventSender {
     events: mpsc::Sender<TransportEvent>,
@@ -256,12 +262,12 @@ impl EventSender {
         (EventSender { events, datagrams, byte_budget, bytes_max }, inbox)
     }
 
-    /// Waits for room, then tells the driver.
+    /// Sends an event to the driver, waiting for inbox capacity.
     pub(super) async fn send(&self, event: TransportEvent) -> Result<(), InboxClosed> {
         self.events.send(event).await.map_err(|_| InboxClosed)
     }
 
-    /// Waits for room in events and in bytes, then hands the frame over.
+    /// Sends a frame to the driver, waiting until both the byte budget and the inbox have capacity.
     pub(super) async fn send_frame(
         &self,
         peer: NodeId,
@@ -279,7 +285,8 @@ impl EventSender {
     }
 }
 
-/// Bytes that count as waiting for the driver until the last reference to them is dropped.
+/// A frame's bytes together with their share of the inbox's byte budget, which is released when the last
+/// reference is dropped.
 struct BudgetedBytes {
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,

@@ -1,4 +1,5 @@
-//! Nothing leaves a node before it is durable there: the gate a frame passes before it is written.
+//! Holds back outgoing frames until the local writes that they depend on are durable, so that a peer never
+//! learns of a write that this node could lose in a crash.
 
 use std::fmt;
 use std::future::Future;
@@ -9,16 +10,16 @@ use storage::Seq;
 
 type DurableFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// Waits until a write of the store, and all before it, are durable.
+/// Waits until the store has made all writes up to a given sequence number durable.
 #[derive(Clone)]
 pub struct DurabilityGate {
     wait_fn: Arc<dyn Fn(Seq) -> DurableFuture + Send + Sync>,
 }
 
 impl DurabilityGate {
-    /// A gate from a function whose future ends when all writes up to and with the given one are
-    /// durable, or with the reason why they never will be. A frame behind such a failure is never
-    /// written: its connection ends.
+    /// Creates a gate from `wait_fn`. Its future must complete when all writes up to and including the given
+    /// sequence number are durable, or fail if they never will be. After a failure, the waiting frame is
+    /// dropped and its connection is closed.
     pub fn new<F, R, E>(wait_fn: F) -> DurabilityGate
     where
         F: Fn(Seq) -> R + Send + Sync + 'static,
@@ -32,7 +33,7 @@ impl DurabilityGate {
         DurabilityGate { wait_fn: Arc::new(wait_fn) }
     }
 
-    /// A gate that lets everything through at once, for nodes that store nothing.
+    /// Returns a gate that never waits, for nodes without a store.
     pub fn always_open() -> DurabilityGate {
         DurabilityGate::new(|_| std::future::ready(Ok::<(), String>(())))
     }
@@ -44,6 +45,6 @@ impl DurabilityGate {
 
 impl fmt::Debug for DurabilityGate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DurableGate")
+        f.write_str("DurabilityGate")
     }
 }

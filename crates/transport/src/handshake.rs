@@ -1,11 +1,12 @@
-//! The first exchange on a connection: who calls, and whether the other side takes it.
+//! The handshake messages, with which a caller identifies itself and the other node accepts or refuses the
+//! connection.
 //!
-//! Each of these frames begins with nine bytes that no wire version may change: a magic word, the
-//! kind, and two version numbers. What follows is bincode; a later version may append to it, and
-//! this one ignores what it does not know.
+//! Each handshake frame starts with a nine-byte header that no wire version may change: a magic number, the
+//! message kind and two version numbers. The body is bincode. Decoders ignore trailing bytes, so a later
+//! version may append fields.
 //!
-//! The caller's incarnation is told here, once a connection, and not in each frame: so all frames of a connection are of one
-//! incarnation, and no kind of frame can lack the check.
+//! The caller's incarnation is sent once, in the handshake, rather than in each frame. All frames of a
+//! connection therefore belong to one incarnation, and no frame type can omit the incarnation check.
 
 use std::fmt;
 
@@ -15,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// Bytes before the body of a first frame or its answer.
+/// The length of the header of a handshake frame.
 pub(super) const HEADER_BYTES: usize = 9;
 const MAGIC: [u8; 4] = *b"MGRV";
 const BODY_BYTES_MAX: usize = 2 << 10;
@@ -27,16 +28,16 @@ const KIND_WELCOME: u8 = 16;
 const KIND_REFUSED: u8 = 17;
 const KIND_JOINED: u8 = 18;
 
-/// What a connection is for.
+/// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionPurpose {
-    /// Frames, which are taken in order and not answered on it.
+    /// One-way protocol frames, delivered in order.
     Frames,
-    /// Questions, each of which is answered on it.
+    /// RPC requests and their responses.
     Rpc,
 }
 
-/// Says who calls, and whom it means.
+/// The caller's handshake message, which identifies the caller and the node that it wants to reach.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub cluster: ClusterId,
@@ -47,14 +48,14 @@ pub(super) struct Hello {
     pub contact: Contact,
 }
 
-/// Says who was reached.
+/// The response that accepts a `Hello` and identifies the accepting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Welcome {
     pub from: NodeId,
     pub incarnation: WriterId,
 }
 
-/// The first frame of an accepted connection, with the versions that the caller speaks.
+/// The first frame of an inbound connection, with the range of wire versions that the caller supports.
 #[derive(Debug)]
 pub(super) struct FirstFrame {
     pub wire_version_min: u16,
@@ -62,16 +63,17 @@ pub(super) struct FirstFrame {
     pub request: HandshakeRequest,
 }
 
-/// What a caller wants.
+/// The request in a connection's first frame.
 #[derive(Debug)]
 pub(super) enum HandshakeRequest {
-    /// To send frames, or questions; the body is read once a common version is known.
+    /// A request to open a frame or RPC connection. The body is decoded only after a wire version has been
+    /// negotiated.
     Hello(ConnectionPurpose, Bytes),
-    /// To join the cluster.
+    /// A request to join the cluster.
     Join(Bytes),
 }
 
-/// What the first frame is answered with.
+/// The response to a connection's first frame.
 #[derive(Debug)]
 pub(super) enum HandshakeResponse {
     Welcome { wire_version: u16, welcome: Welcome },
@@ -79,14 +81,14 @@ pub(super) enum HandshakeResponse {
     Joined(Bytes),
 }
 
-/// Why a first frame or its answer cannot be read.
+/// An error in encoding or decoding a handshake frame.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum HandshakeFormatError {
-    #[error("does not begin as Mangrove's frames do")]
+    #[error("does not start with a Mangrove header")]
     BadMagic,
-    #[error("is of unknown kind {0}")]
+    #[error("has unknown kind {0}")]
     UnknownKind(u8),
-    #[error("has {0} bytes, more than a first frame may have")]
+    #[error("is too long ({0} bytes)")]
     TooLong(usize),
     #[error("cannot be decoded: {0}")]
     InvalidBody(String),
@@ -201,52 +203,52 @@ fn decode_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HandshakeFormatErr
     }
 }
 
-// Who this node is, as it tells every peer it connects to.
-
-/// Longest name and longest address, in bytes.
+/// The maximum length in bytes of a node name or address.
 pub const TEXT_BYTES_MAX: usize = 255;
 
-/// Where a node is reached, as the node itself says. The transport carries it and compares nothing.
+/// The addresses that a node advertises. The transport only carries them and never compares two contacts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// `host:port` for frames and heartbeats.
+    /// The `host:port` for frames and heartbeats.
     pub gossip: String,
-    /// `host:port` of its HTTP API.
+    /// The `host:port` of the HTTP API.
     pub http: String,
-    /// Which of two contacts of one node is the later one: the greater stamp.
+    /// The version of this contact. Of two contacts for one node, the one with the greater stamp is newer.
     pub stamp: u64,
 }
 
-/// Who this node is. Nothing is dialed and no peer is welcomed before it is set.
+/// The identity that this node presents in handshakes. The transport neither dials nor accepts peers until it
+/// is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster; peers of another one are refused.
+    /// This node's cluster. Peers from other clusters are refused.
     pub cluster: ClusterId,
-    /// This node's id.
+    /// This node's ID.
     pub node: NodeId,
-    /// This node's present incarnation.
+    /// This node's current incarnation.
     pub incarnation: WriterId,
-    /// Its name for people, 1 to 255 bytes without control characters.
+    /// The human-readable node name: 1 to 255 bytes without control characters.
     pub name: String,
-    /// Where it is reached.
+    /// The addresses that this node advertises.
     pub contact: Contact,
 }
 
-/// Why an identity cannot be told to peers. Nothing has changed when this is returned.
+/// The error for an identity that peers would reject.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum IdentityError {
-    /// A text is empty where it must not be, longer than 255 bytes or has control characters.
+    /// The name is empty, or the name or an address is longer than 255 bytes or contains control characters.
     #[error("the {field} must have at most {TEXT_BYTES_MAX} bytes and no control characters: {text:?}")]
     InvalidText {
-        /// Which text.
+        /// The name of the invalid field.
         field: &'static str,
-        /// The text itself.
+        /// The invalid value.
         text: String,
     },
 }
 
 impl Identity {
-    /// Whether peers would take the two for one and the same connection partner.
+    /// Returns whether both identities have the same cluster, node ID and incarnation, so that connections
+    /// opened under one remain valid under the other.
     pub(super) fn is_same_incarnation(&self, other: &Identity) -> bool {
         (self.cluster, self.node, self.incarnation) == (other.cluster, other.node, other.incarnation)
     }
@@ -256,7 +258,8 @@ impl Identity {
     }
 }
 
-/// The same bounds for what is told to peers and for what they tell.
+/// Validates a node name and its addresses. The same rules apply to the local identity and to a peer's
+/// `Hello`.
 fn validate_texts(name: &str, contact: &Contact) -> Result<(), IdentityError> {
     let texts = [("name", name), ("gossip address", &contact.gossip), ("HTTP address", &contact.http)];
     for (field, text) in texts {
@@ -269,37 +272,35 @@ fn validate_texts(name: &str, contact: &Contact) -> Result<(), IdentityError> {
     Ok(())
 }
 
-// Why a node does not take a connection, as told to the caller.
-
 const REASON_CHARS_MAX: usize = 300;
 
-/// A refusal: what a program acts on, and a sentence for people.
+/// A node's response when it refuses a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// What a program acts on.
+    /// The machine-readable reason.
     pub code: RefusalCode,
-    /// A sentence for people, at most 300 characters, no control characters.
+    /// The human-readable reason: at most 300 characters, without control characters.
     pub reason: String,
 }
 
-/// The kinds of refusal.
+/// The machine-readable reason for a `Refusal`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RefusalCode {
-    /// The other node belongs to another cluster.
+    /// The two nodes belong to different clusters.
     WrongCluster,
-    /// The two programs speak no common wire version.
+    /// The two nodes have no wire version in common.
     NoCommonVersion,
-    /// Another node answers at this address.
+    /// The node at this address is not the one that the caller wants to reach.
     WrongNode,
-    /// The other side has as many connections as it takes.
+    /// The refusing node has reached a connection limit.
     TooManyConnections,
-    /// The other node has not joined a cluster yet, or is stopping.
+    /// The refusing node has not joined a cluster yet, or is shutting down.
     NotReady,
-    /// The caller reached itself.
+    /// The caller has connected to itself.
     SelfConnection,
-    /// The other node has a cluster secret, and the caller does not prove that it has the same.
+    /// The caller failed authentication, or only one of the two nodes has a cluster secret.
     Unauthenticated,
-    /// The caller is a copy of a node that runs: the other side has that one.
+    /// The refusing node is connected to another live process with the caller's node ID.
     DuplicateNode,
     /// A code that this version does not know.
     Other(u8),

@@ -1,4 +1,7 @@
-//! One accepted connection, from its first frame to its end.
+//! Accepts inbound connections, performs their handshakes and forwards their frames to the driver.
+//!
+//! The number of connections is limited in total, and per IP address during the handshake. Each peer has at
+//! most one inbound frame connection, called its *link*.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -40,7 +43,7 @@ struct InboundConnection {
     auth: PeerAuth,
 }
 
-/// Serves the connection until it ends.
+/// Serves an inbound connection until it closes, or until it is handed over to the RPC runtime.
 pub(super) async fn serve(
     shared: Arc<Shared>,
     stream: TcpStream,
@@ -69,7 +72,7 @@ pub(super) async fn serve(
     }
 }
 
-/// A peer that was welcomed and will ask questions.
+/// A peer that has completed the handshake of an RPC connection.
 struct RpcCaller {
     peer: NodeId,
     local: Arc<LocalIncarnation>,
@@ -77,22 +80,22 @@ struct RpcCaller {
     permit: ConnectionPermit,
 }
 
-/// Has the caller prove itself, where this node asks for that.
+/// Performs the TLS handshake if this node has keys. Reports a failure as bad input and returns `None`.
 async fn accept_tls(shared: &Shared, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
     let keys = shared.keys();
     match timeout(shared.limits.handshake_timeout, accept(keys.as_deref(), stream)).await {
         Ok(Ok(authenticated)) => return Some(authenticated),
         Ok(Err(error)) => match TlsError::from_io_error(&error) {
             Some(TlsError { kind, message: reason }) => {
-                shared.report_bad_input(remote, kind, format_args!("a caller is refused: {reason}"))
+                shared.report_bad_input(remote, kind, format_args!("refused a caller: {reason}"))
             }
             None => shared.report_bad_input(
                 remote,
                 BadInputKind::Truncated,
-                format_args!("no TLS handshake: {error}"),
+                format_args!("TLS handshake failed: {error}"),
             ),
         },
-        Err(_) => shared.report_bad_input(remote, BadInputKind::HandshakeTimeout, "no TLS handshake in time"),
+        Err(_) => shared.report_bad_input(remote, BadInputKind::HandshakeTimeout, "TLS handshake timed out"),
     }
     None
 }
@@ -107,7 +110,7 @@ impl InboundConnection {
         };
         let FirstFrame { wire_version_min, wire_version_max, request } = first_frame?;
         if matches!(self.auth, PeerAuth::Missing) {
-            let reason = "this node has a cluster secret, and the caller speaks without: give it the same with --secret-file";
+            let reason = "this node has a cluster secret, and the caller speaks without one: pass the caller the same secret with --secret-file";
             self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::Unencrypted), reason).await;
             return None;
         }
@@ -137,10 +140,10 @@ impl InboundConnection {
         let limits = &self.shared.limits;
         let frame = match timeout(limits.handshake_timeout, self.reader.next()).await {
             Ok(Some(Ok(frame))) => frame,
-            // Somebody looked whether the port is open.
+            // The caller closed without sending anything, as a port probe does.
             Ok(None) => return None,
             Ok(Some(Err(_))) if self.is_tls() => {
-                let reason = "the caller has a cluster secret, and this node has none: give it the same with --secret-file";
+                let reason = "the caller has a cluster secret, but this node has none: pass this node the same secret with --secret-file";
                 self.refuse(RefusalCode::Unauthenticated, Some(BadInputKind::UnexpectedlyEncrypted), reason)
                     .await;
                 return None;
@@ -152,7 +155,10 @@ impl InboundConnection {
                 return None;
             }
             Err(_) => {
-                self.report_bad_input(BadInputKind::HandshakeTimeout, "no first frame in time");
+                self.report_bad_input(
+                    BadInputKind::HandshakeTimeout,
+                    "timed out waiting for the first frame",
+                );
                 return None;
             }
         };
@@ -165,13 +171,13 @@ impl InboundConnection {
         }
     }
 
-    /// Whether what could not be read as a frame is TLS, which this node does not speak.
+    /// Returns whether the buffered bytes start a TLS handshake although this node has no keys.
     fn is_tls(&self) -> bool {
         matches!(self.auth, PeerAuth::NotRequired)
             && self.reader.read_buffer().first() == Some(&TLS_FIRST_BYTE)
     }
 
-    /// One question, one answer, and the end.
+    /// Forwards a join request to the driver, sends the driver's response and closes the connection.
     async fn handle_join_request(&mut self, request: Bytes) {
         increment(&self.shared.counters.joins);
         let (reply, receiver) = JoinReply::new();
@@ -210,7 +216,7 @@ impl InboundConnection {
             .local_incarnation()
             .filter(|_| purpose == ConnectionPurpose::Frames || rpc_handler.is_some());
         let Some(local) = local else {
-            let reason = "this node is not ready yet: it starts, stops or joins";
+            let reason = "this node is not ready yet: it is starting, stopping or joining";
             self.refuse(RefusalCode::NotReady, None, reason).await;
             return None;
         };
@@ -224,7 +230,7 @@ impl InboundConnection {
             return None;
         }
         if let Some(address) = self.shared.find_live_duplicate(&local.identity, &hello).await {
-            let reason = format!("{} runs already, at {address}, and is a member there", hello.name);
+            let reason = format!("{} runs already, at {address}, and that process is the member", hello.name);
             self.refuse(RefusalCode::DuplicateNode, None, reason).await;
             return None;
         }
@@ -238,11 +244,13 @@ impl InboundConnection {
         welcomed.then_some(RpcCaller { peer: hello.from, local, rpc_handler, permit })
     }
 
-    /// On the answerer's runtime: what it reads for an answer never keeps a frame or a heartbeat waiting.
+    /// Serves the connection on the RPC handler's runtime, so that the handler's disk reads never delay
+    /// frames or heartbeats.
     fn spawn_rpc_server(self, caller: RpcCaller) {
         let InboundConnection { shared, reader, writer, auth, .. } = self;
         let RpcCaller { peer, local, rpc_handler, permit } = caller;
-        // Who asks before it is welcomed is told no more than by the end of the connection.
+        // If the caller sent a request before it received the welcome, close the connection without a
+        // response.
         let has_early_data = !reader.read_buffer().is_empty();
         let Some(stream) =
             DetachedStream::new(reader.into_inner().into_inner(), writer).filter(|_| !has_early_data)
@@ -260,11 +268,11 @@ impl InboundConnection {
                 () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
             };
             drop(permit);
-            tracing::debug!(%peer, "a peer's questions ended: {reason}");
+            tracing::debug!(%peer, "inbound RPC connection closed: {reason}");
         });
     }
 
-    /// Takes the peer's frames until the connection ends.
+    /// Registers the connection as the peer's link and receives frames until it closes.
     async fn serve_frames(&mut self, local: &LocalIncarnation, hello: Hello, wire_version: u16) {
         let shared = Arc::clone(&self.shared);
         let closer = Closer::new(&local.cancellation);
@@ -278,14 +286,15 @@ impl InboundConnection {
             previous.wait_finished().await;
         }
         if link.closer.is_closed() {
-            // Yet another connection of this peer has taken its place meanwhile.
+            // An even newer connection from this peer has replaced this one during the wait.
             return;
         }
-        // Without a driver nobody needs to be told, and all is about to stop.
+        // An error means that the driver has exited, so the transport is about to stop as well.
         let _ = self.run_link(&link, local, hello, wire_version).await;
     }
 
-    /// Welcomes the peer, receives, and tells the driver of the end.
+    /// Sends the welcome, receives frames until the connection closes, and then sends `Disconnected` to the
+    /// driver.
     async fn run_link(
         &mut self,
         link: &InboundLink,
@@ -314,7 +323,7 @@ impl InboundConnection {
             .await
     }
 
-    /// Tells the driver of the connection, then of its frames, until it ends.
+    /// Sends `accepted_event` and then each received frame to the driver, until the connection closes.
     async fn receive(&mut self, link: &InboundLink, accepted_event: TransportEvent) -> DisconnectReason {
         let InboundConnection { shared, remote, reader, writer, auth } = self;
         reader.decoder_mut().set_max_frame_length(shared.limits.frame_bytes_max);
@@ -348,7 +357,8 @@ impl InboundConnection {
         self.send_response(HandshakeResponse::Refused(refusal)).await;
     }
 
-    /// Whether the answer could be written.
+    /// Sends a handshake response and returns whether the write succeeded. Any response other than a welcome
+    /// also shuts down the stream.
     async fn send_response(&mut self, response: HandshakeResponse) -> bool {
         let limits = &self.shared.limits;
         let is_final = !matches!(response, HandshakeResponse::Welcome { .. });
@@ -359,15 +369,15 @@ impl InboundConnection {
         let write_timeout = limits.response_write_timeout();
         let written = write_frames(&mut self.writer, &[bytes], &mut BytesMut::new(), write_timeout).await;
         if is_final {
-            // TLS has a last word of its own, for which whoever reads nothing leaves no room. Failing here means that the other
-            // side has gone, which is what is wanted.
+            // A TLS shutdown writes a `close_notify` alert, which blocks if the peer is not reading, so it
+            // needs a timeout. An error means that the connection is already closed.
             let _ = timeout(write_timeout, self.writer.shutdown()).await;
         }
         written.is_ok()
     }
 }
 
-/// Why the caller is not taken, if it is not.
+/// Returns the refusal code, bad-input kind and reason if the hello must be refused.
 fn validate_hello(
     local: &LocalIncarnation,
     hello: &Hello,
@@ -375,13 +385,13 @@ fn validate_hello(
     let identity = &local.identity;
     if hello.cluster != identity.cluster {
         let reason = format!(
-            "node {:?} is of cluster {}, this one of {}",
+            "node {:?} belongs to cluster {}, but this node belongs to cluster {}",
             hello.name, hello.cluster, identity.cluster
         );
         return Some((RefusalCode::WrongCluster, Some(BadInputKind::WrongCluster), reason));
     }
     if hello.from == identity.node {
-        return Some((RefusalCode::SelfConnection, None, "this is the node itself".to_owned()));
+        return Some((RefusalCode::SelfConnection, None, "the node has connected to itself".to_owned()));
     }
     if hello.to.is_some_and(|to| to != identity.node) {
         let reason = format!("this is node {} ({:?})", identity.node, identity.name);
@@ -390,7 +400,7 @@ fn validate_hello(
     None
 }
 
-/// Waits until the other side has gone, whatever it says until then.
+/// Discards incoming frames until the connection closes or fails.
 async fn wait_for_close(reader: &mut FramedRead<ReadTimeout<Reader>, LengthDelimitedCodec>) {
     while let Some(Ok(_)) = reader.next().await {}
 }
@@ -432,7 +442,7 @@ async fn read_frames(
     }
 }
 
-/// Says now and then that this side is alive.
+/// Sends a keepalive at every `keepalive_interval` until a write fails.
 async fn send_keepalives(writer: &mut Writer, shared: &Shared) -> DisconnectReason {
     loop {
         sleep(shared.limits.keepalive_interval).await;
@@ -442,12 +452,10 @@ async fn send_keepalives(writer: &mut Writer, shared: &Shared) -> DisconnectReas
     }
 }
 
-// Accepting connections, within limits on how many.
-
-/// Pause after a failure to accept, so that a lack of file handles does not become a busy loop.
+/// The pause after an accept error, so that running out of file descriptors does not cause a busy loop.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Accepts until the transport is stopping.
+/// Accepts connections until shutdown begins.
 pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     let limiter = ConnectionLimiter::new(&shared);
     loop {
@@ -476,11 +484,11 @@ pub(super) async fn run(listener: TcpListener, shared: Arc<Shared>) {
     }
 }
 
-/// Says at once, without waiting for anything, that there is no room.
+/// Refuses a connection that exceeds a connection limit, without blocking the accept loop.
 fn refuse_over_limit(shared: &Shared, stream: TcpStream, remote: SocketAddr) {
     shared.report_bad_input(remote, BadInputKind::TooMany, "too many connections");
     if shared.keys().is_some() {
-        // Whoever speaks TLS could not read it; that the connection is closed says the same.
+        // A TLS client could not read a plaintext refusal, so just close the connection.
         return;
     }
     let refusal = Refusal::new(RefusalCode::TooManyConnections, "too many connections, try again later");
@@ -494,12 +502,12 @@ fn refuse_over_limit(shared: &Shared, stream: TcpStream, remote: SocketAddr) {
     framed.put_u32(u32::try_from(encoded.len()).unwrap_or(0));
     framed.put_slice(&encoded);
     if let Ok(mut stream) = stream.into_std() {
-        // A caller that does not get this sees its connection closed, which says the same.
+        // The write is best effort. If it fails, the caller still sees the connection close.
         let _ = stream.write(&framed);
     }
 }
 
-/// How many connections there are: in all, and of each address before it said who it is.
+/// Limits the total number of inbound connections, and the number of unfinished handshakes per IP address.
 #[derive(Debug)]
 struct ConnectionLimiter {
     permits: Arc<Semaphore>,
@@ -507,7 +515,7 @@ struct ConnectionLimiter {
     handshakes_per_address_max: usize,
 }
 
-/// A place among the accepted connections, free again when dropped.
+/// A permit for one inbound connection, released on drop.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     _permit: OwnedSemaphorePermit,
@@ -543,7 +551,7 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionPermit {
-    /// The other side has said who it is, and is no longer limited by its address.
+    /// Releases the per-address handshake slot once the peer has identified itself.
     fn finish_handshake(&mut self) {
         self.handshake_slot = None;
     }
@@ -561,31 +569,31 @@ impl Drop for HandshakeSlot {
     }
 }
 
-// The accepted connections, at most one for each peer.
-
-/// Which connection is each peer's present one.
+/// The current inbound frame connection of each peer.
 #[derive(Debug, Default)]
 pub(super) struct InboundLinks {
     by_peer: Mutex<BTreeMap<NodeId, Arc<InboundLink>>>,
 }
 
-/// One accepted connection.
+/// An inbound frame connection.
 #[derive(Debug)]
 pub(super) struct InboundLink {
     pub peer: NodeId,
     pub incarnation: WriterId,
     pub remote: SocketAddr,
-    /// Where the peer says that it is reached.
+    /// The gossip address that the peer advertised in its hello.
     pub address: String,
     pub closer: Closer,
-    /// Cancelled once the driver has been told of this connection's end.
+    /// Cancelled after this connection's `Disconnected` event has been sent to the driver.
     finished: CancellationToken,
 }
 
 impl InboundLinks {
-    /// Makes a connection its peer's present one. Hands back the one before, which has been told to
-    /// end: wait for [`InboundLink::done`] before the driver hears of the new one, so that frames of two
-    /// connections never mix.
+    /// Registers a connection as its peer's current link and closes the previous link, if any. Returns the
+    /// new link and the previous one.
+    ///
+    /// The caller must await [`InboundLink::wait_finished`] on the previous link before it reports the new
+    /// one to the driver, so that frames from the two connections never interleave.
     pub(super) fn register(
         &self,
         hello: &Hello,
@@ -608,17 +616,17 @@ impl InboundLinks {
         (link, previous)
     }
 
-    /// Forgets a connection when the guard is dropped, whatever ended it.
+    /// Returns a guard that unregisters `link` when dropped.
     pub(super) fn unregister_on_drop<'a>(&'a self, link: &'a Arc<InboundLink>) -> LinkGuard<'a> {
         LinkGuard { links: self, link }
     }
 
-    /// Where the peer's connection comes from.
+    /// Returns the source address of the peer's link.
     pub(super) fn remote(&self, peer: NodeId) -> Option<SocketAddr> {
         lock(&self.by_peer).get(&peer).map(|link| link.remote)
     }
 
-    /// The incarnation that the peer's connection is of, and where that one is reached.
+    /// Returns the incarnation and advertised address of the peer's link.
     pub(super) fn incarnation(&self, peer: NodeId) -> Option<(WriterId, String)> {
         lock(&self.by_peer).get(&peer).map(|link| (link.incarnation, link.address.clone()))
     }
@@ -633,7 +641,7 @@ impl InboundLinks {
         lock(&self.by_peer).values().for_each(|link| link.closer.close(reason));
     }
 
-    /// Ends the peer's connection if it gives way to this one.
+    /// Closes the peer's link if `newer` supersedes it.
     pub(super) fn close_if_superseded(&self, peer: NodeId, newer: Connection) {
         if let Some(link) = lock(&self.by_peer).get(&peer) {
             link.close_if_superseded(newer);
@@ -641,7 +649,7 @@ impl InboundLinks {
     }
 }
 
-/// Forgets an accepted connection when dropped, and lets the one that takes its place begin.
+/// Unregisters a link when dropped, and lets the link that replaces it start delivering frames.
 #[derive(Debug)]
 pub(crate) struct LinkGuard<'a> {
     links: &'a InboundLinks,
@@ -669,7 +677,7 @@ impl InboundLink {
         }
     }
 
-    /// Waits until the driver has been told of this connection's end.
+    /// Waits until this connection's `Disconnected` event has been sent to the driver.
     pub(super) async fn wait_finished(&self) {
         self.finished.cancelled().await;
     }

@@ -1,11 +1,12 @@
-//! A node that holds itself apart from all others for a bounded time, to practise a partition.
+//! Cuts this node off from all others for a limited time. Partition drills and the duplicate-node check use
+//! this.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Until when nothing is sent or taken in.
+/// The deadline until which the node neither sends nor receives, if any.
 #[derive(Debug)]
 pub(super) struct Isolation(watch::Sender<Option<Instant>>);
 
@@ -16,24 +17,22 @@ impl Default for Isolation {
 }
 
 impl Isolation {
-    /// From now on for this long, whatever was asked before; none ends it.
+    /// Isolates the node for `duration` from now, replacing any previous deadline. `None` ends the isolation.
     pub(super) fn set(&self, duration: Option<Duration>) {
         self.0.send_replace(duration.and_then(|duration| Instant::now().checked_add(duration)));
     }
 
-    /// Whether it holds now.
     pub(super) fn is_active(&self) -> bool {
         is_active(*self.0.borrow())
     }
 
-    /// Waits until it holds.
     pub(super) async fn wait_until_active(&self) {
         let mut receiver = self.0.subscribe();
-        // The sender lives in `self`.
+        // This cannot fail, because `self` owns the sender.
         let _ = receiver.wait_for(|until| is_active(*until)).await;
     }
 
-    /// Does something unless it holds, or begins meanwhile: then none.
+    /// Runs `future` to completion. Cancels it and returns `None` if the node is or becomes isolated.
     pub(super) async fn run_unless_active<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -1,4 +1,5 @@
-//! What proves this node to its peers, and them to it: a certificate for connections, keys for heartbeats.
+//! The credentials with which members authenticate each other: TLS certificates for connections and symmetric
+//! keys for heartbeats.
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,14 +30,15 @@ use crate::certificate;
 use crate::secret::{Secret, SecretId, Secrets};
 use crate::tls::TlsError;
 
-/// An Ed25519 key in PKCS#8 is these bytes and then its seed.
+/// The PKCS#8 encoding of an Ed25519 key consists of this prefix followed by the 32-byte seed.
 const PKCS8_ED25519_PREFIX: [u8; 16] =
     [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
 
-/// In every certificate that is made from a secret.
+/// A DNS name included in every certificate derived from a secret. A caller verifies this name if it does not
+/// know the remote node's ID.
 const ANY_MEMBER_NAME: &str = "member.mangrove.internal";
 
-/// Why no keys can be made.
+/// An error in building `ClusterKeys`.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
 pub struct KeysError(String);
@@ -47,14 +49,14 @@ impl KeysError {
     }
 }
 
-/// The operator's own certificates, each as the text of a PEM file.
+/// Certificates provided by the operator, as the contents of PEM files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificates {
-    /// This node's certificate, and those between it and the authority.
+    /// This node's certificate, followed by any intermediate certificates.
     pub chain: Vec<u8>,
-    /// Its private key.
+    /// The private key of this node's certificate.
     pub key: Vec<u8>,
-    /// The authorities by which others prove themselves.
+    /// The CA certificates against which peers are verified.
     pub authorities: Vec<u8>,
 }
 
@@ -64,55 +66,61 @@ impl fmt::Debug for Certificates {
     }
 }
 
-/// The key by which heartbeats are sealed, and which secret it goes back to.
+/// A heartbeat encryption key and the ID of the secret from which it was derived.
 #[derive(Clone)]
 pub(super) struct HeartbeatKey {
     pub id: SecretId,
     pub key: [u8; 32],
 }
 
-/// All of it, as of one reading of the settings.
+/// An immutable set of a node's credentials, built from its current secrets and certificates.
 #[derive(Clone)]
 pub struct ClusterKeys {
-    /// Whose they are.
+    /// The ID of the local node.
     pub(super) node: NodeId,
     pub(super) connector: TlsConnector,
     pub(super) acceptor: TlsAcceptor,
-    /// The first one seals, all open.
+    /// The first key is used for encryption, and all are accepted for decryption.
     pub(super) heartbeat_keys: Vec<HeartbeatKey>,
-    /// Hashes of the tokens by which whoever has a secret may do everything over HTTP.
+    /// The hashes of the operator access tokens, one per accepted secret. These tokens grant full HTTP
+    /// access.
     operator_token_hashes: Vec<Hash>,
     client_verifier: Arc<dyn ClientCertVerifier>,
     server_verifier: Arc<WebPkiServerVerifier>,
-    /// Whether certificates name nodes by their ids; else by the hosts that they run on.
-    names_node_ids: bool,
-    /// When the own certificate ends.
+    /// Whether certificates identify nodes by node ID rather than by host name.
+    identifies_by_node_id: bool,
+    /// The expiry time of this node's certificate, in Unix seconds.
     expires_at: Option<u64>,
-    /// Why others refuse it at this moment.
+    /// Set if the certificate chain was expired or not yet valid when the keys were built.
     validity_error: Option<&'static str>,
 }
 
 impl fmt::Debug for ClusterKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keys(hidden)")
+        f.write_str("ClusterKeys(hidden)")
     }
 }
 
 impl ClusterKeys {
-    /// Keys for a node that has nothing but secrets: each secret is an authority, and the node makes itself a certificate
-    /// by the one that is used. It names the node by its id, so that the usual check of a server's name finds out whether the
-    /// node that answers is the one that was meant. It never expires: a member would then depend on its clock. What ends it
-    /// is that the secret is accepted no more.
+    /// Derives a node's keys from the cluster secrets alone.
+    ///
+    /// Each secret defines a certificate authority (CA), and the node issues its own certificate from the
+    /// primary secret's CA. The certificate contains the node ID as a DNS name, so standard server name
+    /// verification confirms that a caller has reached the intended node. The certificate never expires,
+    /// because expiry would make members depend on their clocks. It is revoked by removing its secret from
+    /// the accepted secrets.
     ///
     /// # Errors
-    /// The system gives no randomness.
+    /// Returns an error if the system's random number generator fails.
     pub fn from_secrets(secrets: &Secrets, node: NodeId) -> Result<Self, KeysError> {
         let certificate_error =
-            |error: rcgen::Error| KeysError(format!("no certificate could be made: {error}"));
+            |error: rcgen::Error| KeysError(format!("cannot generate a certificate: {error}"));
         let mut roots = RootCertStore::empty();
         for secret in secrets.accepted() {
             let authority = derive_authority(secret).map_err(certificate_error)?;
-            roots.add(authority.der().clone()).map_err(KeysError::with_context("no authority"))?;
+            roots
+                .add(authority.der().clone())
+                .map_err(KeysError::with_context("invalid certificate authority"))?;
         }
         let authority = derive_authority(secrets.primary()).map_err(certificate_error)?;
         let key = KeyPair::generate_for(&PKCS_ED25519).map_err(certificate_error)?;
@@ -126,13 +134,16 @@ impl ClusterKeys {
         Self::new(node, secrets, vec![certificate.der().clone()], key, roots, true)
     }
 
-    /// Keys for a node with certificates of its operator's: others prove themselves by those authorities alone, and the
-    /// secrets are for heartbeats. Certificates name hosts here, since nobody knows a node's id before its first start: a node
-    /// that is called must name in its own the host it is called by, that in `address`, the `host:port` under which others
-    /// reach this one. Whether its time has come is told by [`ClusterKeys::validity_error`].
+    /// Builds a node's keys from certificates provided by the operator. Peers are verified only against the
+    /// operator's CAs, and the secrets are not used for TLS.
+    ///
+    /// These certificates identify hosts, because a node's ID is unknown before its first start. This node's
+    /// certificate must be valid for the host in `address`, the `host:port` at which peers dial it. An
+    /// expired or not yet valid certificate is not an error here; [`ClusterKeys::validity_error`] reports it.
     ///
     /// # Errors
-    /// What is wrong with which of them: no PEM, a key that does not fit, or a certificate that others would refuse at any time.
+    /// Returns an error if a file is not valid PEM, the key does not match the certificate, or peers would
+    /// reject the certificate regardless of the current time.
     pub fn from_certificates(
         secrets: &Secrets,
         files: &Certificates,
@@ -142,7 +153,7 @@ impl ClusterKeys {
         let parse_certificates = |pem: &[u8], setting: &str| {
             let parsed: Result<Vec<CertificateDer<'static>>, _> =
                 CertificateDer::pem_slice_iter(pem).collect();
-            let parsed = parsed.map_err(|error| KeysError(format!("{setting} is no PEM: {error}")))?;
+            let parsed = parsed.map_err(|error| KeysError(format!("{setting} is not valid PEM: {error}")))?;
             if parsed.is_empty() {
                 Err(KeysError(format!("{setting} has no certificate")))
             } else {
@@ -157,7 +168,8 @@ impl ClusterKeys {
             roots.add(authority).map_err(KeysError::with_context("tls_ca cannot be used"))?;
         }
         let keys = Self::new(node, secrets, chain.clone(), key, roots, false)?;
-        // As others will, both when this node calls them and when they call it.
+        // Verify the chain as peers will, both as a client and as a server, at a time within its validity
+        // period.
         let time = UnixTime::since_unix_epoch(Duration::from_secs(certificate::nearest_valid_time(
             &chain,
             UnixTime::now().as_secs(),
@@ -178,11 +190,11 @@ impl ClusterKeys {
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
         roots: RootCertStore,
-        names_node_ids: bool,
+        identifies_by_node_id: bool,
     ) -> Result<Self, KeysError> {
         let (roots, provider) = (Arc::new(roots), Arc::new(crypto_provider()));
-        // Those that are made from a secret do not end.
-        let expires_at = chain.first().filter(|_| !names_node_ids).and_then(certificate::expires_at);
+        // Certificates derived from a secret never expire.
+        let expires_at = chain.first().filter(|_| !identifies_by_node_id).and_then(certificate::expires_at);
         let validity_error = chain.iter().find_map(certificate::validity_error);
         let authority_error =
             |error: &dyn fmt::Display| KeysError(format!("the authorities cannot be used: {error}"));
@@ -201,7 +213,8 @@ impl ClusterKeys {
             .with_client_cert_verifier(Arc::clone(&client_verifier))
             .with_single_cert(chain.clone(), key.clone_key())
             .map_err(key_error())?;
-        // Each connection proves both sides again, by what is accepted then.
+        // Disable session resumption, so that every connection verifies both certificates against the current
+        // keys.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -211,7 +224,7 @@ impl ClusterKeys {
             .with_client_auth_cert(chain, key)
             .map_err(key_error())?;
         client.resumption = Resumption::disabled();
-        // It would tell whoever listens which node is meant.
+        // SNI would reveal the target node's ID to an eavesdropper.
         client.enable_sni = false;
         let heartbeat_key = |secret: &Secret| HeartbeatKey {
             id: secret.id(),
@@ -228,34 +241,37 @@ impl ClusterKeys {
                 .collect(),
             client_verifier,
             server_verifier,
-            names_node_ids,
+            identifies_by_node_id,
             expires_at,
             validity_error,
         })
     }
 
-    /// Hashes of the operators' access tokens, of each secret that is accepted.
+    /// Returns the hashes of the operator access tokens, one per accepted secret.
     #[must_use]
     pub fn operator_token_hashes(&self) -> &[Hash] {
         &self.operator_token_hashes
     }
 
-    /// When this node's certificate ends, in seconds since 1970; none where it does not.
+    /// Returns the expiry time of this node's certificate in Unix seconds, or `None` if it never expires.
     #[must_use]
     pub fn expires_at(&self) -> Option<u64> {
         self.expires_at
     }
 
-    /// Why others refuse this node's certificate, if that is for its time alone: as of when these were made.
+    /// Returns a description if the certificate chain was expired or not yet valid when these keys were
+    /// built.
     #[must_use]
     pub fn validity_error(&self) -> Option<&'static str> {
         self.validity_error
     }
 
-    /// What the certificate of a node that is called must name: the node, any member where it is not known who answers, or
-    /// the host in `address` (`host:port`).
+    /// Returns the name that a dialed node's certificate must contain.
+    ///
+    /// For certificates derived from a secret, this is the DNS name for `peer`, or `ANY_MEMBER_NAME` if the
+    /// peer is unknown. For operator certificates, it is the host in `address` (`host:port`).
     pub(super) fn server_name(&self, peer: Option<NodeId>, address: &str) -> Option<ServerName<'static>> {
-        let name = match (self.names_node_ids, peer) {
+        let name = match (self.identifies_by_node_id, peer) {
             (true, Some(peer)) => node_dns_name(peer),
             (true, None) => ANY_MEMBER_NAME.to_owned(),
             (false, _) => certificate::host_from_address(address)?.to_owned(),
@@ -263,7 +279,7 @@ impl ClusterKeys {
         ServerName::try_from(name).ok()
     }
 
-    /// Whether these certificates are accepted now.
+    /// Returns whether these keys currently accept a peer's certificate chain.
     pub(super) fn accepts(&self, chain: &[CertificateDer<'static>]) -> bool {
         self.verify_client(chain, UnixTime::now()).is_ok()
     }
@@ -273,7 +289,7 @@ impl ClusterKeys {
         self.client_verifier.verify_client_cert(leaf, intermediates, time).map(drop)
     }
 
-    /// The same for a node that was called by this name.
+    /// Verifies `chain` as the certificate chain of a server with the given name.
     fn verify_server(
         &self,
         chain: &[CertificateDer<'static>],
@@ -285,16 +301,16 @@ impl ClusterKeys {
         self.server_verifier.verify_server_cert(leaf, intermediates, name, &[], time).map(drop)
     }
 
-    /// Whether who showed these certificates may call itself this node. The operator's own certificates name no nodes:
-    /// there every member is believed.
+    /// Returns whether the holder of `chain` may claim the node ID `node`. Operator certificates contain no
+    /// node IDs, so their holders may claim any ID.
     pub(super) fn authenticates_as(&self, chain: &[CertificateDer<'static>], node: NodeId) -> bool {
-        !self.names_node_ids
+        !self.identifies_by_node_id
             || self.verify_server(chain, self.server_name(Some(node), "").as_ref(), UnixTime::now()).is_ok()
     }
 }
 
-/// How all is encrypted here. The other provider, aws-lc, needs cmake to build.
-#[expect(deprecated, reason = "it is because ring has no key exchange that withstands quantum computers")]
+/// Returns the rustls crypto provider. We use ring because the alternative, aws-lc, needs CMake to build.
+#[expect(deprecated, reason = "deprecated only because ring has no post-quantum key exchange")]
 pub fn crypto_provider() -> CryptoProvider {
     ring::default_provider()
 }
@@ -303,7 +319,7 @@ fn node_dns_name(node: NodeId) -> String {
     format!("{node}.mangrove.internal")
 }
 
-/// The same key and name at every node that has the secret.
+/// Derives a CA from a secret. Every node with that secret derives the same key and subject name.
 fn derive_authority(secret: &Secret) -> Result<CertifiedIssuer<'static, KeyPair>, rcgen::Error> {
     let seed = secret.derive_key("mangrove 2026 certificate authority v1");
     let pkcs8 = [PKCS8_ED25519_PREFIX.as_slice(), &seed].concat();
@@ -318,14 +334,14 @@ fn certificate_params(subject: String, alt_names: Vec<String>) -> Result<Certifi
     let mut params = CertificateParams::new(alt_names)?;
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject);
-    // A machine whose clock is wrong is a member like any other.
+    // Certificates are valid at all times, so that a node with a wrong clock can still connect.
     (params.not_before, params.not_after) = (date_time_ymd(1970, 1, 1), date_time_ymd(9999, 12, 31));
     Ok(params)
 }
 
 #[cfg(test)]
 mod frozen {
-    //! The cluster secret and all that follows from it, held to what was promised: see `tests/frozen`.
+    //! Golden-file tests for the secret's encoding and the values derived from it. See `tests/frozen`.
 
     use super::*;
     use crate::golden::GoldenFile;
@@ -346,12 +362,14 @@ mod frozen {
         golden.check_encoding("the key of the authority that signs certificates of members", key);
         assert!(
             authority.der().windows(name.len()).any(|window| window == name),
-            "the authority has another name"
+            "the CA's subject name has changed"
         );
         golden.check_encoding("the name in the certificate of a member", node_dns_name(NodeId(1)).as_bytes());
         golden.check_encoding("the name in the certificate of any member", ANY_MEMBER_NAME.as_bytes());
         let access_token = AccessToken::operator(secret);
-        let parse = |text: &[u8]| AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("no token");
+        let parse = |text: &[u8]| {
+            AccessToken::parse(std::str::from_utf8(text).unwrap()).ok_or("invalid access token")
+        };
         golden.check_round_trip(
             "the operator's access token",
             &access_token,

@@ -1,33 +1,39 @@
-//! Moves bytes between members. It knows peers, connections and limits; what a frame says is the
-//! driver's business, and so is who belongs.
+//! Carries frames (TCP) and heartbeats (UDP) between cluster members.
 //!
-//! Each node dials one connection to each peer that it has frames for, and receives on the
-//! connections that peers dial: a frame leaves on the own connection and its answer arrives on the
-//! other's. So nobody has to settle which of two connections stays that were dialed at once, and the order of frames does not
-//! depend on it. A frame is sent at most once. When a connection ends, what was queued for it is dropped
-//! and the driver is told ([`TransportEvent::Disconnected`]); frames queued later go to the next one.
+//! The transport manages peers, connections and limits. It does not interpret frames or decide membership.
+//! Both are left to the *driver*, the code in the `node` crate that runs the protocol and consumes the
+//! transport's events.
 //!
-//! Short questions go by connections of their own, on which they are answered ([`Transport::send_rpc`]).
-//! With [`ClusterKeys`] connections are TLS 1.3, on which both sides prove that they belong, and datagrams are sealed; without, all
-//! is in the clear.
+//! Frame connections are one-way. A node dials one connection to each peer that it has frames for, and
+//! receives on the connections that peers dial. Two nodes that dial each other concurrently therefore need no
+//! tie-break, and no tie-break can reorder frames. A frame is sent at most once. When a connection closes,
+//! its queued frames are dropped and the driver receives [`TransportEvent::Disconnected`]. Frames queued
+//! after that use the next connection.
 //!
-//! Every queue is bounded. Towards a peer [`Transport::try_send`] says so when one is full; from a
-//! peer nothing more is read until the driver has taken what there is, so that the peer's own queue
-//! fills in turn. Both sides of a connection say every few seconds that they are alive.
+//! Small RPCs use separate connections that carry both requests and responses ([`Transport::send_rpc`]). With
+//! [`ClusterKeys`], connections use mutual TLS 1.3 and datagrams are encrypted. Without keys, all traffic is
+//! plaintext.
 //!
-//! | file | what it holds |
+//! Every queue is bounded. [`Transport::try_send`] fails when a peer's send queue is full. When the driver's
+//! inbox is full, the transport stops reading, which applies backpressure to the sender. Both ends of a frame
+//! connection send a keepalive every few seconds.
+//!
+//! | Module | Purpose |
 //! |---|---|
-//! | `peer`, `dial`, `writer` | the connection out, and asking to join; its queue is [`gossip::policy::outgoing`] |
-//! | `accepted` | connections that come in, at most one for each peer |
-//! | `secured` | the streams under frames: TCP, or TLS, and why somebody is refused there |
-//! | `hello`, `twins` | the first exchange, and two processes that run as one node |
-//! | `incoming`, `isolation` | what the driver is told, and holding the node apart |
-//! | `questions` | short questions |
-//! | `datagrams`, `cipher`, `names` | heartbeats, how they are encrypted, and where they go |
-//! | `keys`, `secret`, `certificate`, `access_token` | what proves members and clients |
-//! | `stream`, `shared` | reading and writing within time, and what the tasks share |
-//! | `gate` | nothing leaves before it is durable |
-//! | `limits`, `counters`, `log_throttle` | every bound, what is counted, and what is logged once a minute |
+//! | `peer`, `dial`, `writer` | Outbound connections and join requests. The send queue is in [`gossip::policy::outgoing`]. |
+//! | `bind`, `inbound` | The gossip port and inbound connections |
+//! | `tls` | Plain TCP or TLS streams, and descriptions of TLS errors |
+//! | `handshake` | The first exchange on a connection |
+//! | `duplicate_node` | Detection of two processes with the same node ID |
+//! | `events` | The events for the driver, and its inbox |
+//! | `isolation`, `delay` | Simulated partitions and latency |
+//! | `rpc` | Small requests and their responses |
+//! | `datagrams`, `cipher`, `dns_cache` | Sending, encrypting and addressing heartbeats |
+//! | `keys`, `secret`, `certificate`, `access_token` | Credentials of members and clients |
+//! | `stream` | Framed reads and writes with timeouts |
+//! | `shared` | State shared by the transport's tasks |
+//! | `gate` | Holds a frame back until the writes it depends on are durable |
+//! | `limits`, `counters`, `log_throttle` | Limits and timeouts, counters, and log rate limiting |
 
 pub mod access_token;
 mod bind;
@@ -83,11 +89,11 @@ pub use crate::gate::DurabilityGate;
 pub use crate::handshake::{Contact, Identity, IdentityError, Refusal, RefusalCode, TEXT_BYTES_MAX};
 pub use crate::rpc::RpcHandler;
 
-/// How long tasks may take to end once everything has been told to stop.
+/// How long shutdown waits for the tasks to exit after cancelling them.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The transport of one node: a handle that may be cloned and used from any thread. Nothing it does
-/// blocks, and what it does in the background ends with [`Transport::shutdown`].
+/// A cloneable, thread-safe handle to a node's transport. No method blocks the calling thread. The background
+/// tasks run until [`Transport::shutdown`] is called.
 #[derive(Clone, Debug)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -97,12 +103,14 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Binds TCP and UDP to one port (port 0: any that is free for both) and begins to listen. Must
-    /// be called inside a tokio runtime. Peers are refused until [`Transport::set_identity`];
-    /// requests to join and datagrams arrive at once. With keys only those who prove themselves are heard.
+    /// Binds TCP and UDP to the same port and starts listening. Port 0 selects a port that is free for both
+    /// protocols. Must be called inside a Tokio runtime.
+    ///
+    /// Peer connections are refused until [`Transport::set_identity`] is called, but join requests and
+    /// datagrams are delivered immediately. If `keys` is set, only authenticated traffic is accepted.
     ///
     /// # Errors
-    /// [`BindError`] names the address; nothing is bound then.
+    /// Returns [`BindError`] if either socket cannot be bound. Neither socket stays bound in that case.
     pub async fn start(
         address: SocketAddr,
         limits: Limits,
@@ -121,17 +129,19 @@ impl Transport {
         Ok((Transport { shared, datagrams, address: sockets.address, tasks_done }, inbox))
     }
 
-    /// The address listened on, with the port that was chosen if any would do.
+    /// Returns the listening address, including the assigned port if port 0 was requested.
     pub fn local_address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Says who this node is; dialing begins and peers are welcomed. With another cluster, node id
-    /// or incarnation than before, all connections end and all queued frames are dropped; with another
-    /// name or contact only, connections stay and later ones tell the new ones.
+    /// Sets this node's identity, which enables dialing and accepting peers.
+    ///
+    /// If the cluster, node ID or incarnation changes, all connections are closed and all queued frames are
+    /// dropped. If only the name or contact changes, existing connections stay open and later handshakes
+    /// carry the new values.
     ///
     /// # Errors
-    /// [`IdentityError`] when peers would not accept the texts; nothing has changed then.
+    /// Returns [`IdentityError`], and changes nothing, if peers would reject the name or an address.
     pub fn set_identity(&self, identity: Identity) -> Result<(), IdentityError> {
         identity.validate()?;
         let previous = self.shared.local_incarnation();
@@ -155,20 +165,24 @@ impl Transport {
         Ok(())
     }
 
-    /// Proves this node by other keys from now on, and others, too. Connections stay, but for those whose other side proved
-    /// itself by what is accepted no more: they end, and are made again. Without effect on a transport that began without keys.
+    /// Replaces the keys that authenticate this node and verify its peers.
+    ///
+    /// A connection is closed and redialed only if the new keys reject the peer's certificate. Has no effect
+    /// on a transport that was started without keys.
     pub fn set_keys(&self, keys: ClusterKeys) {
         self.shared.set_keys(keys);
     }
 
-    /// What proves members to each other now; none where nothing does.
+    /// Returns the current cluster keys, or `None` if the transport is unauthenticated.
     #[must_use]
     pub fn keys(&self) -> Option<Arc<ClusterKeys>> {
         self.shared.keys()
     }
 
-    /// Says where a peer is reached, as `host:port`; the name is resolved again for each connection.
-    /// A connection that stands is kept; one being tried is tried at the new address at once.
+    /// Sets a peer's address, as `host:port`. The host name is resolved again for each connection.
+    ///
+    /// An established connection is kept. A peer that is waiting to be redialed is dialed at the new address
+    /// immediately.
     pub fn set_contact(&self, peer: NodeId, address: &str) {
         if self.shared.closing.is_cancelled() {
             return;
@@ -184,8 +198,8 @@ impl Transport {
         self.shared.spawn(peer::run(new_peer, Arc::clone(&self.shared)));
     }
 
-    /// Says whether a connection to the peer is made, and made again, even while there is nothing to
-    /// send. One that stands is kept either way. Without effect on a peer whose contact is not set.
+    /// Sets whether to dial and redial the peer even when no frames are queued. An established connection is
+    /// kept either way. Has no effect if the peer's address is not set.
     #[cfg(test)]
     pub fn set_keep_connected(&self, peer: NodeId, keep_connected: bool) {
         if let Some(peer) = self.shared.peer(peer) {
@@ -193,10 +207,10 @@ impl Transport {
         }
     }
 
-    /// Queues a frame for a peer, in order behind those queued before. Never waits.
+    /// Appends a frame to a peer's send queue without waiting.
     ///
     /// # Errors
-    /// [`SendError`]; the frame is not queued then and nothing else has changed.
+    /// Returns [`SendError`] if the frame was not queued. The queue is unchanged in that case.
     pub fn try_send(&self, peer: NodeId, frame: OutFrame) -> Result<(), SendError> {
         if self.shared.closing.is_cancelled() {
             return Err(SendError::ShuttingDown);
@@ -209,33 +223,37 @@ impl Transport {
         result
     }
 
-    /// Says what answers peers' questions, from now on; once for each transport.
+    /// Sets the handler for peers' RPCs. Only the first call has an effect.
     pub fn set_rpc_handler(&self, handler: RpcHandler) {
         let _ = self.shared.rpc_handler.set(handler);
     }
 
-    /// Asks a peer something short, 1 byte to 2 KiB, by a connection that lives on the runtime of whoever had it made. Within some
-    /// milliseconds the receiver hears the answer, or that there is none yet, or it ends. None where the peer cannot be asked now,
-    /// as before there is a connection, which this has made. Never waits. Must be called inside a runtime.
+    /// Sends an RPC request of 1 byte to 2 KiB to a peer without waiting. Must be called inside a Tokio
+    /// runtime.
+    ///
+    /// Within some milliseconds, the returned receiver yields the response, yields `RpcReply::Pending`, or is
+    /// closed. Returns `None` if the request cannot be sent now. If that is because no RPC connection exists,
+    /// the call also starts to dial one on the caller's runtime.
     pub fn send_rpc(&self, peer: NodeId, request: Bytes) -> Option<oneshot::Receiver<RpcReply>> {
-        // A longer round trip is made for frames alone.
+        // `send_delay` does not apply to RPCs, so they are disabled while it is set.
         let allowed = self.shared.limits.send_delay.is_zero() && !self.shared.closing.is_cancelled();
         let peer = self.shared.peer(peer).filter(|_| allowed && !self.is_isolated())?;
         rpc::send(&peer, &self.shared, request)
     }
 
-    /// Why this node cannot connect to a peer, in words; none where it can, or has not tried.
+    /// Returns the error of the last attempt to dial a peer, or `None` if that attempt succeeded or none was
+    /// made.
     pub fn last_dial_error(&self, peer: NodeId) -> Option<String> {
         self.shared.peer(peer)?.last_dial_error()
     }
 
-    /// Whether this node's own connection to a peer stands.
+    /// Returns whether the outbound frame connection to a peer is established.
     pub fn is_connected(&self, peer: NodeId) -> bool {
         self.shared.peer(peer).is_some_and(|peer| peer.incarnation().is_some())
     }
 
-    /// Ends all connections with a peer and drops what is queued for it. The driver is told of
-    /// each connection that ends. The contact stays: what is sent from now on makes a new connection.
+    /// Closes the connections with a peer and drops its queued frames. The driver receives an event for each
+    /// closed frame connection. The peer's address is kept, so the next frame opens a new connection.
     pub fn close(&self, peer: NodeId) {
         self.shared.inbound_links.close(peer, DisconnectReason::ClosedLocally);
         if let Some(peer) = self.shared.peer(peer) {
@@ -243,7 +261,7 @@ impl Transport {
         }
     }
 
-    /// The same, and forgets where the peer is reached: it is dialed no more.
+    /// Like `close`, but also removes the peer's address, so that the peer is no longer dialed.
     pub fn remove_peer(&self, peer: NodeId) {
         self.shared.inbound_links.close(peer, DisconnectReason::ClosedLocally);
         let removed = lock(&self.shared.peers).remove(&peer);
@@ -252,8 +270,8 @@ impl Transport {
         }
     }
 
-    /// Counts a frame that the driver cannot read, says so once a minute, and ends the peer's
-    /// connections as [`Transport::close`] does.
+    /// Counts a frame that the driver cannot decode, logs it at most once a minute, and calls
+    /// [`Transport::close`] for the peer.
     pub fn report_bad_frame(&self, peer: NodeId, reason: &str) {
         match self.shared.inbound_links.remote(peer) {
             Some(remote) => self.shared.report_bad_input(
@@ -266,10 +284,11 @@ impl Transport {
         self.close(peer);
     }
 
-    /// Holds this node apart from all others for this long, to practise a partition: connections end and none is made
-    /// or taken, datagrams are dropped in both directions, and nobody is asked or let to join. Ends by itself, or at once
-    /// with none; a later call takes the place of an earlier one. What is queued for peers waits, or is dropped as for
-    /// peers that cannot be reached.
+    /// Isolates this node from all others for `duration`, to simulate a partition in a drill. `None` ends the
+    /// isolation immediately, and each call overrides the previous one.
+    ///
+    /// Isolation closes all connections, prevents new ones, and drops datagrams and join requests in both
+    /// directions. Frames queued during isolation wait or time out, as they do for an unreachable peer.
     pub fn isolate(&self, duration: Option<Duration>) {
         self.shared.isolation.set(duration);
         if duration.is_none() {
@@ -281,13 +300,14 @@ impl Transport {
         }
     }
 
-    /// Whether [`Transport::isolate`] holds this node apart now.
+    /// Returns whether this node is currently isolated by [`Transport::isolate`].
     pub fn is_isolated(&self) -> bool {
         self.shared.isolation.is_active()
     }
 
-    /// Queues a datagram for the peer at `host:port`. Never waits; a datagram may be lost, here too: when the
-    /// queue is full, the name does not resolve or the bytes are too many, it is dropped and counted.
+    /// Queues a datagram for the peer at `host:port` without waiting. Delivery is best effort: the datagram
+    /// is dropped and counted if the queue is full, the host name does not resolve or the payload is too
+    /// long.
     pub fn send_datagram(&self, to: NodeId, address: &str, bytes: Bytes) {
         let overhead = if self.shared.cipher.is_some() { cipher::OVERHEAD_BYTES } else { 0 };
         let fits = !bytes.is_empty() && bytes.len() + overhead <= self.shared.limits.datagram_bytes_max;
@@ -297,25 +317,27 @@ impl Transport {
         }
     }
 
-    /// Asks a node at `host:port` to let this one join: resolves the name now, tries each of its
-    /// addresses, and gives back the first answer. Takes at most some 12 s for each address.
+    /// Sends a join request to the node at `host:port` and returns its response. Resolves the host name and
+    /// tries each address in turn, for at most about 12 s per address.
     ///
     /// # Errors
-    /// [`JoinError`] says what happened at the address that got furthest. Nothing has changed.
+    /// Returns the most informative [`JoinError`] among the addresses tried. The call is safe to retry.
     pub async fn join(&self, address: &str, request: Bytes) -> Result<Bytes, JoinError> {
         let result =
             self.shared.isolation.run_unless_active(dial::join(&self.shared, address, &request)).await;
         result.unwrap_or_else(|| Err(JoinError::isolated(address)))
     }
 
-    /// What has been counted since the start.
+    /// Returns the totals counted since the transport started.
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
 
-    /// Stops: accepts nothing more, ends the peers' connections, sends what is queued for at most
-    /// `deadline`, then ends everything. Safe to call twice; nothing can be sent afterwards. The
-    /// inbox need not be emptied meanwhile.
+    /// Shuts the transport down. Stops accepting, closes inbound connections, sends queued frames for at most
+    /// `flush_timeout`, and then cancels all tasks.
+    ///
+    /// Nothing can be sent afterwards. The method is safe to call twice, and the driver need not drain the
+    /// inbox while it runs.
     pub async fn shutdown(&self, flush_timeout: Duration) {
         self.shared.closing.cancel();
         let flushed = async {
@@ -330,7 +352,7 @@ impl Transport {
         self.shared.stop_spawning();
         self.shared.stop.cancel();
         let mut tasks_done = self.tasks_done.lock().await;
-        // Nothing is ever sent on this channel: it ends when the last task does.
+        // Nothing is ever sent on this channel. It closes when the last task drops its sender.
         let _ = timeout(STOP_TIMEOUT, tasks_done.recv()).await;
     }
 }

@@ -1,71 +1,72 @@
-//! Every bound and every time limit of the transport, in one place.
+//! The transport's configurable limits and timeouts.
 
 use std::time::Duration;
 
 use gossip::policy::outgoing;
 
-/// From this wire version on a program knows memberships that have forgotten who was removed. Frames are as before.
+/// The first wire version whose nodes understand memberships from which removed members have been
+/// garbage-collected. The frame format is the same as in the previous version.
 pub const WIRE_VERSION_MEMBER_GC: u16 = 2;
 
-/// Bounds on sizes, counts and times. The defaults are for real use; tests shorten them.
+/// Limits on sizes, counts and durations. The defaults are for production; tests lower them.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Longest frame in bytes, both ways. Longer ones end the connection they arrive on.
+    /// The maximum frame length in bytes, in both directions. Receiving a longer frame closes the connection.
     pub frame_bytes_max: usize,
-    /// Longest first exchange (hello, welcome, refusal) in bytes.
+    /// The maximum length in bytes of a handshake message (hello, welcome or refusal).
     pub hello_bytes_max: usize,
-    /// Longest request to join in bytes; the answer may be as long as a frame.
+    /// The maximum length of a join request in bytes. The response is limited by `frame_bytes_max`.
     pub join_request_bytes_max: usize,
-    /// How long the first frame of a connection and its answer may take.
+    /// The timeout for a connection's first frame and the response to it.
     pub handshake_timeout: Duration,
-    /// How long a whole exchange about joining may take.
+    /// The timeout for a join request and its response.
     pub join_timeout: Duration,
-    /// How long one attempt to connect to one address may take.
+    /// The timeout for one attempt to connect to one address.
     pub connect_timeout: Duration,
-    /// How long resolving a name may take.
+    /// The timeout for resolving a host name.
     pub resolve_timeout: Duration,
-    /// Most frames waiting for one peer, those being written included.
+    /// The maximum number of frames queued for one peer, including frames being written.
     pub queue_frames_max: usize,
-    /// Most bytes waiting for one peer; a single frame always fits into an empty queue.
+    /// The maximum number of bytes queued for one peer. An empty queue always accepts one frame.
     pub queue_bytes_max: usize,
-    /// How long frames may wait for a peer that cannot be reached before they are dropped.
+    /// How long frames stay queued for an unreachable peer before they are dropped.
     pub queue_timeout: Duration,
-    /// How long a write of frames may block. The kernel wakes a writer only once a third of the socket's buffer has drained, which
-    /// takes minutes on a thin link. `idle_timeout` detects a dead peer long before.
+    /// How long a write of frames may block. The kernel wakes a writer only after a third of the socket
+    /// buffer has drained, which takes minutes on a slow link. `idle_timeout` detects a dead peer much
+    /// sooner.
     pub write_timeout: Duration,
-    /// How often each side of a connection says that it is alive. Heartbeats find out dead members and close their
-    /// connections long before: this is for connections that are lost between members that answer.
+    /// The interval at which each end of a connection sends a keepalive. Heartbeats detect dead members much
+    /// sooner, so keepalives only serve to detect a broken connection between two live members.
     pub keepalive_interval: Duration,
-    /// Without a byte from the other side for so long, a connection is taken for dead.
-    /// Must be a few times `keepalive_interval`.
+    /// A connection is closed if no byte arrives for this long. Must be several times `keepalive_interval`.
     pub idle_timeout: Duration,
-    /// First pause after a failed attempt to connect.
+    /// The backoff after the first failed attempt to connect.
     pub backoff_min: Duration,
-    /// Longest pause between attempts to connect.
+    /// The maximum backoff between attempts to connect.
     pub backoff_max: Duration,
-    /// Most accepted connections at a time.
+    /// The maximum number of concurrent inbound connections.
     pub inbound_connections_max: usize,
-    /// Most accepted connections of one remote address that have not yet said who they are.
+    /// The maximum number of inbound connections per IP address that have not completed the handshake.
     pub handshakes_per_address_max: usize,
-    /// Most events waiting for the driver.
+    /// The maximum number of events in the driver's inbox.
     pub inbox_events_max: usize,
-    /// Most bytes of received frames that the driver has not let go of.
+    /// The maximum total size in bytes of received frames that the driver has not yet dropped.
     pub inbox_bytes_max: usize,
-    /// Most received datagrams waiting for the driver.
+    /// The maximum number of datagrams in the driver's inbox.
     pub inbox_datagrams_max: usize,
-    /// Longest datagram in bytes, both ways.
+    /// The maximum datagram length in bytes, in both directions.
     pub datagram_bytes_max: usize,
-    /// Most datagrams waiting to be sent.
+    /// The maximum number of datagrams waiting to be sent.
     pub datagrams_out_max: usize,
-    /// Most names whose addresses are kept for datagrams.
+    /// The maximum number of host names in the DNS cache for datagrams.
     pub dns_cache_entries_max: usize,
-    /// Age from which a name is resolved again when it is next used.
+    /// The age after which a cached host name is resolved again on its next use.
     pub dns_ttl: Duration,
-    /// Each frame and datagram is held back this long before it is written; for tests and benchmarks.
+    /// Artificial latency added to each outgoing frame and datagram, for tests and benchmarks.
     pub send_delay: Duration,
-    /// Lowest wire version spoken.
+    /// The lowest supported wire version.
     pub wire_version_min: u16,
-    /// Highest wire version spoken; at least `wire_version_min`.
+    /// The highest supported wire version. Must be at least `wire_version_min`.
     pub wire_version_max: u16,
 }
 
@@ -104,18 +105,18 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The highest version that both sides speak.
+    /// Returns the highest wire version that both nodes support.
     pub(super) fn negotiate_wire_version(&self, remote_min: u16, remote_max: u16) -> Option<u16> {
         let version = self.wire_version_max.min(remote_max);
         (version >= self.wire_version_min && version >= remote_min).then_some(version)
     }
 
-    /// How long the write of a short answer may block.
+    /// Returns the write timeout for handshake and RPC responses.
     pub(super) fn response_write_timeout(&self) -> Duration {
         self.write_timeout.min(self.join_timeout)
     }
 
-    /// Longest frame that may open a connection.
+    /// Returns the maximum length of a connection's first frame.
     pub(super) fn first_frame_bytes_max(&self) -> usize {
         self.hello_bytes_max.max(self.join_request_bytes_max + super::handshake::HEADER_BYTES)
     }

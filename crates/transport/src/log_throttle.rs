@@ -1,4 +1,4 @@
-//! Says things about an address once a minute, however often they happen.
+//! Limits log messages about bad input to one per minute for each IP address.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 const ADDRESSES_MAX: usize = 1_024;
 
-/// Remembers when something was last said about which address. Bounded: while full of addresses
-/// heard of within the minute, nothing is said about others (they are still counted).
+/// Tracks when each address was last logged. Memory is bounded: while the table is full of recent entries,
+/// other addresses are not logged, although their bad input is still counted.
 #[derive(Debug, Default)]
 pub(super) struct LogThrottle {
     last_logged: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 impl LogThrottle {
-    /// Whether something may be said about this address now; if so it counts as said.
+    /// Returns whether a message about `address` may be logged now, and records the time if so.
     pub(super) fn should_log(&self, address: IpAddr, now: Instant) -> bool {
         let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
         let is_recent = |logged_at: &Instant| now.saturating_duration_since(*logged_at) < LOG_INTERVAL;
@@ -51,6 +51,6 @@ mod tests {
         let later = start + Duration::from_secs(200);
         let logged_count = (0..5_000).filter(|n| log_throttle.should_log(address(*n), later)).count();
         assert_eq!(logged_count, ADDRESSES_MAX);
-        assert!(log_throttle.should_log(address(9_999), later + LOG_INTERVAL), "old ones make room");
+        assert!(log_throttle.should_log(address(9_999), later + LOG_INTERVAL), "old entries are evicted");
     }
 }

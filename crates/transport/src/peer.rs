@@ -1,4 +1,4 @@
-//! One peer as this node sends to it: its address, its queue, and the task that keeps a connection.
+//! The outbound state for one peer: its address, its send queue, and the task that dials and redials it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -21,22 +21,22 @@ use super::writer;
 use crate::handshake::RefusalCode;
 use crate::writer::Closer;
 
-/// How often people are told that one peer cannot be reached.
+/// The minimum interval between logged dial failures for one peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a frame was not taken. The queue is as it was.
+/// The reason why a frame was not queued. The queue is unchanged.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SendError {
-    /// As many frames or bytes wait for the peer as may.
+    /// The peer's queue has reached its frame or byte limit.
     #[error("the queue for this peer is full")]
     QueueFull,
-    /// Nobody has said where the peer is reached.
+    /// The peer's address has not been set.
     #[error("no address is known for this peer")]
     NoAddress,
-    /// The frame is empty or longer than frames may be.
+    /// The frame is empty or exceeds the maximum frame length.
     #[error("a frame must have at least one byte and must not be longer than the limit")]
     InvalidLength,
-    /// The transport is stopping.
+    /// The transport is shutting down.
     #[error("the transport is stopping")]
     ShuttingDown,
 }
@@ -51,11 +51,11 @@ impl From<QueueFull> for SendError {
 pub(super) struct Peer {
     pub id: NodeId,
     pub state: Mutex<PeerState>,
-    /// Told when frames, an address or the wish for a connection arrive.
+    /// Wakes the peer's task when a frame is queued or the dial settings in `state` change.
     pub wake: Notify,
-    /// Cancelled when the peer is forgotten.
+    /// Cancelled when the peer is removed.
     removed: CancellationToken,
-    /// Cancelled when the peer's task has ended.
+    /// Cancelled when the peer's task has exited.
     task_done: CancellationToken,
 }
 
@@ -64,10 +64,11 @@ pub(crate) struct PeerState {
     pub queue: SendQueue<Instant>,
     pub rpc_client: RpcClient,
     pub address: String,
-    /// The next attempt need not wait: the peer has another address than before, or has connected to this node.
+    /// Whether to redial without backoff. Set when the peer's address changes or the peer connects to this
+    /// node.
     skip_backoff: bool,
     keep_connected: bool,
-    /// Why the last attempt to connect failed; none once one did not.
+    /// The error of the last dial attempt. Cleared when an attempt succeeds.
     last_dial_error: Option<String>,
     connection: Option<(Arc<Closer>, WriterId)>,
 }
@@ -79,7 +80,7 @@ impl Peer {
         Peer { id, state: Mutex::new(state), wake: Notify::new(), removed, task_done }
     }
 
-    /// Where to connect from now on. A connection that stands is kept.
+    /// Sets the address for future dials. An established connection is kept.
     pub(super) fn set_address(&self, address: String) {
         let mut state = lock(&self.state);
         if state.address != address {
@@ -88,10 +89,12 @@ impl Peer {
         }
     }
 
-    /// The peer has connected to this node, and says that it is reached here.
+    /// Skips the dial backoff, because an inbound connection shows that the peer is up. `address` is the
+    /// address that the peer advertised.
     pub(super) fn handle_inbound_connection(&self, address: &str) {
         let mut state = lock(&self.state);
-        // Of another address this node is told soon.
+        // If the peer advertises a new address, `set_address` will be called soon and skips the backoff
+        // itself.
         if state.address == address {
             state.skip_backoff = true;
             self.wake.notify_one();
@@ -104,7 +107,6 @@ impl Peer {
         self.wake.notify_one();
     }
 
-    /// Why no connection can be made, if the last attempt failed.
     pub(super) fn last_dial_error(&self) -> Option<String> {
         lock(&self.state).last_dial_error.clone()
     }
@@ -120,7 +122,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Ends the connection and drops what is queued; frames queued after this go to the next one.
+    /// Closes the outbound connections and drops the queued frames. Frames queued later use the next
+    /// connection.
     pub(super) fn close(&self, shared: &Shared, reason: DisconnectReason) {
         let mut state = lock(&self.state);
         let generation = state.queue.generation();
@@ -131,7 +134,7 @@ impl Peer {
         }
     }
 
-    /// The same, if the connection gives way to one that the peer has made.
+    /// Calls `close` if the new inbound connection `newer` supersedes the outbound connection.
     pub(super) fn close_if_superseded(&self, shared: &Shared, newer: Connection) {
         let outbound = self.incarnation().map(|(incarnation, _)| Connection { dialed: true, incarnation });
         if let Some(reason) = outbound.and_then(|outbound| outbound.superseded_by(newer)) {
@@ -144,8 +147,7 @@ impl Peer {
         self.close(shared, DisconnectReason::ClosedLocally);
     }
 
-    /// Ends when no connection is needed any more: the peer is forgotten, or the transport is
-    /// stopping and nothing waits to be sent.
+    /// Waits until the peer is removed, or until shutdown begins with no frames queued for the peer.
     async fn wait_until_unneeded(&self, shared: &Shared) {
         let stopping = async {
             shared.closing.cancelled().await;
@@ -159,12 +161,13 @@ impl Peer {
         }
     }
 
-    /// Waits, once the transport is stopping, until all that was queued is sent.
+    /// Waits for the peer's task to exit. During shutdown, the task exits after it has sent all queued
+    /// frames.
     pub(super) async fn wait_flushed(&self) {
         self.task_done.cancelled().await;
     }
 
-    /// The incarnation that this node's connection is with, and where that is.
+    /// Returns the peer's incarnation and address if the outbound connection is established.
     pub(super) fn incarnation(&self) -> Option<(WriterId, String)> {
         let state = lock(&self.state);
         state.connection.as_ref().map(|(_, incarnation)| (*incarnation, state.address.clone()))
@@ -180,7 +183,8 @@ impl Peer {
     }
 }
 
-/// Keeps a connection to the peer while one is wanted, until the peer is forgotten or all stops.
+/// Keeps the peer connected whenever a connection is needed, until the peer is removed or the transport
+/// stops.
 pub(super) async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
     let _done_guard = peer.task_done.clone().drop_guard();
     tokio::select! {
@@ -209,7 +213,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
                 serve(peer, shared, &local, connection).await?;
                 retry.backoff.record_disconnect(connected_at.elapsed());
                 let mut state = lock(&peer.state);
-                // Two processes that take each other for the peer would end each other's connections without a pause.
+                // Keep the backoff unless the address has changed. Otherwise two nodes that keep closing each
+                // other's connections would redial in a tight loop.
                 state.skip_backoff = state.address != address;
             }
             Err(error) => handle_dial_error(peer, shared, &mut retry, &address, error).await?,
@@ -219,7 +224,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
             () = wait_for_skip_backoff(peer) => {}
             () = peer.wait_until_unneeded(shared) => break,
         }
-        // Not where it has come: two members that end each other's connections would hardly pause.
+        // Only an address change resets the backoff. If an inbound connection also did, two members that keep
+        // closing each other's connections would barely back off.
         if lock(&peer.state).address != address {
             retry.backoff.reset();
         }
@@ -227,7 +233,8 @@ async fn maintain_connection(peer: &Peer, shared: &Shared) -> Result<(), InboxCl
     Ok(())
 }
 
-/// Waits until there is something to connect for; `None` when there never will be again.
+/// Waits until a connection is needed and this node has an identity. Returns `None` if no connection will be
+/// needed again.
 async fn wait_until_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalIncarnation>> {
     let mut incarnation_watch = shared.local_incarnation.subscribe();
     loop {
@@ -247,7 +254,7 @@ async fn wait_until_needed(peer: &Peer, shared: &Shared) -> Option<Arc<LocalInca
     }
 }
 
-/// Ends when the peer is known to be there.
+/// Waits until `skip_backoff` is set.
 async fn wait_for_skip_backoff(peer: &Peer) {
     while !lock(&peer.state).skip_backoff {
         peer.wake.notified().await;
@@ -267,8 +274,8 @@ async fn handle_dial_error(
         matches!(&error, DialError::Refused { refusal, .. } if refusal.code == RefusalCode::NotReady);
     let should_log = !matches!(error, DialError::Isolated) && retry.should_log();
     if should_log && not_ready {
-        // It starts, most often.
-        tracing::info!(peer = %peer.id, address, "a peer cannot take a connection yet: {error}");
+        // The peer is usually just starting up, so this is not a warning.
+        tracing::info!(peer = %peer.id, address, "a peer is not ready for connections yet: {error}");
     } else if should_log {
         tracing::warn!(peer = %peer.id, address, "cannot connect to a peer: {error}");
     } else {
@@ -296,7 +303,8 @@ async fn handle_dial_error(
     Ok(())
 }
 
-/// Sends on a connection until it ends, and tells the driver of both.
+/// Sends frames on a connection until it closes. The driver receives a `Dialed` event at the start and a
+/// `Disconnected` event at the end.
 async fn serve(
     peer: &Peer,
     shared: &Shared,
@@ -332,7 +340,7 @@ async fn serve(
         .await
 }
 
-/// The pause before the next attempt, and when people were last told of a failure.
+/// The dial backoff for one peer, and the time at which a dial failure was last logged.
 #[derive(Debug)]
 struct DialRetry {
     backoff: Backoff,

@@ -1,11 +1,13 @@
-//! Questions to a peer, each with one short answer, on a connection for them alone.
+//! Small request-response calls between peers, on dedicated connections.
 //!
-//! A client waits for each of them, so no other thread is woken on the way: this connection lives on the runtime of whoever asks,
-//! and is answered where the question comes in. Whoever finds none has it made, and asks in another way; it ends where
-//! nothing was asked for a while. Nothing rests on it: a question that is not answered is asked by a frame.
+//! A client waits for each RPC, so this path avoids waking other threads: the connection runs on the caller's
+//! runtime, and the server handles each request on the task that reads it. Routing these requests through
+//! both nodes' protocol threads made multi-member reads five times slower.
 //!
-//! By way of both protocols' threads a read of several members took five times as long. A question needs no place in the order of
-//! the protocol's events, since it changes nothing. If members do not hold the same, the protocol merges and repairs that.
+//! RPCs are only an optimization. If no connection exists or a request gets no response, the caller falls
+//! back to an ordinary frame. Connections are dialed on demand and closed when idle. RPCs are read-only, so
+//! they need not be ordered with protocol events. If the responses show that members differ, the protocol
+//! merges and repairs their data.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -33,43 +35,45 @@ use crate::counters::BadInputKind;
 use crate::stream::{ReadTimeout, codec};
 use crate::tls::{DetachedStream, Writer};
 
-/// The longest question and the longest answer, in bytes.
 const REQUEST_BYTES_MAX: usize = 2 << 10;
 const RESPONSE_BYTES_MAX: usize = 64;
-/// Questions that may wait for one peer. Their answers fit into what a connection holds by itself, so that neither side can
-/// keep the other from reading.
+/// The maximum number of in-flight requests per peer. All of their responses fit into the socket buffers, so
+/// the two sides cannot deadlock by both blocking on a write.
 const IN_FLIGHT_MAX: usize = 512;
-/// A connection on which a question has waited for so long is given up.
+/// The connection is closed if a request waits this long for its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// This often whoever waits is told so. One timer for all: one for each question would cost as much as its answer.
+/// The interval at which slow requests are reported as `RpcReply::Pending`. All requests share one timer,
+/// because a timer per request would cost as much as the request itself.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
-/// How long making a connection may take before another one is tried.
+/// How long to wait for a dial before another one may start.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What has come of a question within some milliseconds.
+/// The state of an RPC some milliseconds after it was sent.
 #[derive(Debug)]
 pub enum RpcReply {
-    /// The answer.
+    /// The response has arrived.
     Response(Bytes),
-    /// Nothing yet: the way is long, or nobody answers. The answer would come here.
+    /// The response has not arrived yet, because the peer is slow, distant or down. If it arrives later, this
+    /// receiver yields it.
     Pending(oneshot::Receiver<Bytes>),
 }
 
-/// Something asked, and where the answer goes. Dropped, it says that there is none.
+/// A queued request and the channel for its reply. Dropping it closes the channel, which signals failure to
+/// the caller.
 #[derive(Debug)]
 pub(super) struct RpcRequest {
     bytes: Bytes,
     reply: oneshot::Sender<RpcReply>,
-    /// One of [`IN_FLIGHT_MAX`], until it is answered.
+    /// One of the [`IN_FLIGHT_MAX`] permits, held until the response arrives.
     permit: OwnedSemaphorePermit,
 }
 
-/// The way to one peer's connection for questions. Dropping it ends that.
+/// The handle to a peer's outbound RPC connection. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct RpcClient {
     sender: Option<mpsc::Sender<RpcRequest>>,
     permits: Arc<Semaphore>,
-    /// While a connection is made, and for a while after that has failed, no other one is.
+    /// The earliest time for the next dial. Prevents concurrent dials and adds a backoff after a failure.
     next_dial_at: Option<Instant>,
 }
 
@@ -79,13 +83,15 @@ impl Default for RpcClient {
     }
 }
 
-/// Who waits for an answer.
+/// The reply channel of an in-flight request. It becomes `Deferred` once the caller has received
+/// `RpcReply::Pending`.
 enum Waiter {
     Initial(oneshot::Sender<RpcReply>),
     Deferred(oneshot::Sender<Bytes>),
 }
 
-/// Asks a peer. None: it cannot be asked now; where there is no connection for it, one is made.
+/// Sends a request to a peer, or returns `None` if that is not possible now. Starts to dial if there is no
+/// RPC connection.
 pub(super) fn send(
     peer: &Arc<Peer>,
     shared: &Arc<Shared>,
@@ -107,7 +113,8 @@ pub(super) fn send(
     None
 }
 
-/// Makes the connection and keeps it until it ends in any way; whoever waits then is told by that.
+/// Dials an RPC connection and runs it until it closes. The reply channels of all in-flight requests are then
+/// dropped.
 async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
     let Some(local) = shared.local_incarnation() else { return };
     let address = lock(&peer.state).address.clone();
@@ -124,7 +131,7 @@ async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
             }
             Err(error) => {
                 increment(&shared.counters.dial_failures);
-                tracing::debug!(peer = %peer.id, %error, "cannot connect to ask a peer");
+                tracing::debug!(peer = %peer.id, %error, "cannot open an RPC connection");
                 lock(&peer.state).rpc_client.next_dial_at = Some(Instant::now() + shared.limits.backoff_max);
                 DisconnectReason::Unreachable
             }
@@ -136,10 +143,10 @@ async fn run(peer: Arc<Peer>, shared: Arc<Shared>) {
         () = shared.isolation.wait_until_active() => DisconnectReason::Isolated,
         () = shared.closing.cancelled() => DisconnectReason::ShuttingDown,
     };
-    tracing::debug!(peer = %peer.id, "questions to a peer ended: {reason}");
+    tracing::debug!(peer = %peer.id, "outbound RPC connection closed: {reason}");
 }
 
-/// Writes questions as they come and gives each the answer that is next: they come in order.
+/// Writes requests as they are queued and matches responses to them in FIFO order.
 async fn run_client(
     shared: &Shared,
     mut reader: FrameReader,
@@ -162,7 +169,8 @@ async fn run_client(
                     in_flight.push_back((now, Waiter::Initial(reply), permit));
                     bytes
                 }).collect();
-                // What a connection cannot take at once is asked in another way.
+                // The write timeout is short, because callers can fall back to frames if the connection is
+                // congested.
                 if write_frames(&mut writer, &frames, &mut buffer, POLL_INTERVAL).await.is_err() {
                     return DisconnectReason::WriteTimeout;
                 }
@@ -176,7 +184,7 @@ async fn run_client(
             response = reader.next() => match (response, in_flight.pop_front()) {
                 (Some(Ok(response)), Some((_, waiter, _permit))) => waiter.complete(response.freeze()),
                 (Some(Ok(_)), None) => return DisconnectReason::BadInput,
-                // Nothing was asked for a while.
+                // This includes the idle timeout, which closes an unused connection.
                 (Some(Err(error)), _) => return classify_read_error(&error).0,
                 (None, _) => return DisconnectReason::ClosedByPeer,
             },
@@ -195,7 +203,7 @@ async fn run_client(
 }
 
 impl Waiter {
-    /// Whoever asked may have gone away.
+    /// Delivers the response, unless the caller has dropped its receiver.
     fn complete(self, response: Bytes) {
         match self {
             Self::Initial(reply) => drop(reply.send(RpcReply::Response(response))),
@@ -203,7 +211,7 @@ impl Waiter {
         }
     }
 
-    /// Says to whoever waits that there is no answer yet, once.
+    /// Sends `RpcReply::Pending` to the caller. Only the first call has an effect.
     fn defer(&mut self) {
         if let Self::Initial(_) = self {
             let (sender, receiver) = oneshot::channel();
@@ -214,14 +222,12 @@ impl Waiter {
     }
 }
 
-// Answering what peers ask, each question where it comes in.
-
-/// Answers of one connection that may wait until what they tell of is durable.
+/// The maximum number of responses per connection that may wait for their writes to become durable.
 const PENDING_RESPONSES_MAX: usize = 256;
 
 pub(crate) type HandlerFn = dyn Fn(NodeId, &[u8]) -> Option<(Bytes, Seq)> + Send + Sync;
 
-/// What answers peers' questions, and on which runtime.
+/// The function that handles peers' RPC requests, and the runtime on which it runs.
 #[derive(Clone)]
 pub struct RpcHandler {
     handler_fn: Arc<HandlerFn>,
@@ -229,12 +235,14 @@ pub struct RpcHandler {
 }
 
 impl RpcHandler {
-    /// Of a function that is told who asks, and what; it gives the answer, 1 to 64 bytes, and the write that must be durable
-    /// before that may leave. None ends the connection: whoever asks is no member, or asks what cannot be read. It runs on
-    /// the runtime from which this is called, and may read from a disk there.
+    /// Creates a handler that runs `handler_fn` on the current runtime. The function may read from disk.
+    ///
+    /// `handler_fn` receives the caller's node ID and the request. It returns a response of 1 to 64 bytes and
+    /// the sequence number of the write that must be durable before the response is sent. It returns `None`
+    /// to close the connection, for example if the caller is not a member or the request is malformed.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn new(handler_fn: impl Fn(NodeId, &[u8]) -> Option<(Bytes, Seq)> + Send + Sync + 'static) -> Self {
         Self { handler_fn: Arc::new(handler_fn), runtime: Handle::current() }
     }
@@ -246,11 +254,11 @@ impl RpcHandler {
 
 impl fmt::Debug for RpcHandler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Answerer")
+        f.write_str("RpcHandler")
     }
 }
 
-/// Answers a peer's questions, in order, until the connection ends. To be run on the answerer's runtime.
+/// Handles a peer's requests in order until the connection closes. Must run on the handler's runtime.
 pub(super) async fn serve(
     shared: &Shared,
     handler: &RpcHandler,
@@ -258,7 +266,7 @@ pub(super) async fn serve(
     stream: DetachedStream,
 ) -> DisconnectReason {
     let Ok((reader, mut writer)) = stream.attach() else { return DisconnectReason::ConnectionError };
-    // The asker ends it before, where it has nothing to ask.
+    // The server's timeout is longer so that the client is the one to close an idle connection.
     let idle_timeout = shared.limits.idle_timeout * 2;
     let mut requests = FramedRead::new(ReadTimeout::new(reader, idle_timeout), codec(REQUEST_BYTES_MAX));
     let mut pending: VecDeque<(Bytes, Seq)> = VecDeque::new();
@@ -266,7 +274,7 @@ pub(super) async fn serve(
     loop {
         let first_required_seq = pending.front().map(|(_, required_seq)| *required_seq);
         tokio::select! {
-            // What has come already is answered together.
+            // Read all available requests first, so that their responses are written in one batch.
             biased;
             request = requests.next(), if pending.len() < PENDING_RESPONSES_MAX => match request {
                 None => return DisconnectReason::ClosedByPeer,
@@ -299,7 +307,8 @@ pub(super) async fn serve(
     }
 }
 
-/// The answers that may leave now, the first of which is known to.
+/// Removes and returns the leading responses whose writes are durable, without waiting. All writes up to
+/// `durable_seq` are already known to be durable.
 fn take_durable_responses(
     shared: &Shared,
     pending: &mut VecDeque<(Bytes, Seq)>,

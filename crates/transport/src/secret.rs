@@ -1,5 +1,7 @@
-//! The cluster secret: 32 random bytes that every member has and nobody else. What proves members to each other is derived
-//! from it, each for one purpose; the secret itself is never sent, shown or logged.
+//! The cluster secret: 32 random bytes shared by all members.
+//!
+//! Members authenticate each other with keys derived from the secret, one key per purpose. The secret itself
+//! is never sent, displayed or logged.
 
 use std::fmt;
 use std::path::Path;
@@ -9,50 +11,51 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use model::text::BOM;
 use thiserror::Error;
 
-/// How many secrets may hold at one time: the present one, and the one before or after it.
+/// The maximum number of secrets accepted at a time. A rotation needs two: the old and the new.
 const SECRETS_MAX: usize = 2;
 
-/// What a secret begins with as text, so that people and scanners know one where it lies about.
+/// The prefix of an encoded secret, which lets users and secret scanners recognize a leaked one.
 const PREFIX: &str = "mangrove-secret-";
 
 const SECRET_BYTES: usize = 32;
 
-/// Of its hash, behind the secret: a text that was cut or mistyped is noticed.
+/// The length of the checksum that follows the secret in its encoding and detects truncation and typos.
 const CHECKSUM_BYTES: usize = 4;
 
-/// One secret. Only [`Secret::encode`] shows it.
+/// A cluster secret. Only [`Secret::encode`] reveals its value.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret([u8; SECRET_BYTES]);
 
-/// The secrets that hold: one is used, all are accepted.
+/// A node's secrets: the primary, which the node uses itself, and an optional second one that it also
+/// accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Secrets {
     primary: Secret,
     secondary: Option<Secret>,
 }
 
-/// Why a text holds no secrets. Says nothing of the text itself.
+/// An error in parsing secrets. It never includes the input, which may be sensitive.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SecretError {
-    /// Nothing is there.
-    #[error("there is no secret in it")]
+    /// The input contains no secret.
+    #[error("it contains no secret")]
     Missing,
-    /// More than may hold at one time.
-    #[error("there are more than {SECRETS_MAX} secrets in it")]
+    /// The input contains more than two distinct secrets.
+    #[error("it contains more than {SECRETS_MAX} secrets")]
     TooMany,
-    /// A line is something else, or was cut or altered.
-    #[error("its line {0} is no secret as `mangrove secret new` makes them, or it was cut or altered")]
+    /// The line with this number, counted from 1, is not a valid secret.
+    #[error("line {0} is not a secret from `mangrove secret new`, or was truncated or altered")]
     InvalidLine(usize),
 }
 
 impl Secret {
-    /// A new one, from the operating system's randomness.
+    /// Generates a secret from the operating system's randomness.
     #[must_use]
     pub fn random() -> Self {
         Self(rand::random())
     }
 
-    /// The secret in words: one line without spaces, 64 characters.
+    /// Encodes the secret as 64 characters without whitespace.
     #[must_use]
     pub fn encode(&self) -> String {
         let payload = [self.0.as_slice(), &self.checksum()].concat();
@@ -70,27 +73,28 @@ impl Secret {
         first_four_bytes(&self.derive_key("mangrove 2026 secret checksum v1"))
     }
 
-    /// A key for one purpose, which is written nowhere else in the program. Knowing it tells nothing of the secret or of
-    /// another purpose's key.
+    /// Derives a key for `purpose`, a string that must be unique within the code base. The key reveals
+    /// nothing about the secret or about keys for other purposes.
     #[must_use]
     pub fn derive_key(&self, purpose: &'static str) -> [u8; 32] {
         blake3::derive_key(purpose, &self.0)
     }
 
-    /// What tells secrets apart, for logs and on the wire.
+    /// Returns the secret's public ID, which is used in logs and on the wire.
     #[must_use]
     pub fn id(&self) -> SecretId {
         SecretId(first_four_bytes(&self.derive_key("mangrove 2026 secret id v1")))
     }
 }
 
-/// Whether there is a secret in a text, or the beginning of one.
+/// Returns whether `text` contains the prefix of an encoded secret.
 #[must_use]
 pub fn contains_secret(text: &str) -> bool {
     text.contains(PREFIX)
 }
 
-/// Whether a file is named as if somebody had said a secret in place of its path.
+/// Returns whether the file name looks like a secret, which suggests that a user passed the secret itself
+/// instead of a path.
 #[must_use]
 pub fn file_name_contains_secret(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -107,7 +111,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Which secret something goes back to. Anybody may know it.
+/// A short identifier for a secret. It is safe to disclose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecretId(pub [u8; 4]);
 
@@ -118,15 +122,16 @@ impl fmt::Display for SecretId {
 }
 
 impl Secrets {
-    /// Reads secrets, one a line or with spaces, commas or nothing between; the first one is used. Empty lines, and lines
-    /// that begin with a `#`, say nothing.
+    /// Parses one or two secrets, of which the first is the primary. They may be separated by whitespace or
+    /// commas, or simply concatenated. Empty lines and lines that start with `#` are ignored.
     ///
     /// # Errors
-    /// [`SecretError`] where there is none, or anything else.
+    /// Returns [`SecretError`] if the text contains no secret, too many secrets, or anything that is not a
+    /// secret.
     pub fn parse(text: &str) -> Result<Self, SecretError> {
         let mut secrets: Vec<Secret> = Vec::new();
         for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().starts_with('#')) {
-            // `cat` puts two into one word where the first file has no newline at its end.
+            // `cat` joins two secrets without a separator if the first file has no trailing newline.
             let line = line.replace(PREFIX, &format!(" {PREFIX}"));
             let words = line.split(|character: char| {
                 character.is_whitespace() || character == ',' || BOM.contains(character)
@@ -143,13 +148,13 @@ impl Secrets {
         if secrets.next().is_some() { Err(SecretError::TooMany) } else { Ok(Self { primary, secondary }) }
     }
 
-    /// The one that this node proves itself by.
+    /// Returns the secret with which this node authenticates itself.
     #[must_use]
     pub fn primary(&self) -> &Secret {
         &self.primary
     }
 
-    /// All by which others may prove themselves, the used one first.
+    /// Returns all secrets that peers may authenticate with, starting with the primary.
     pub fn accepted(&self) -> impl Iterator<Item = &Secret> {
         std::iter::once(&self.primary).chain(&self.secondary)
     }
@@ -186,7 +191,7 @@ mod tests {
         assert_eq!(
             Secrets::parse(&format!("{}{}\n", one.encode(), two.encode())).unwrap(),
             secrets,
-            "by cat"
+            "concatenated without a separator"
         );
         let three_secrets = format!("{file}{}", three.encode());
         assert_eq!(Secrets::parse(&three_secrets), Err(SecretError::TooMany));

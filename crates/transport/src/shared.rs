@@ -1,4 +1,4 @@
-//! What the tasks of one transport share.
+//! The state shared by all tasks of one transport.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -28,11 +28,11 @@ use crate::isolation::Isolation;
 use crate::rpc::RpcHandler;
 use crate::tls::PeerAuth;
 
-/// This node's identity for as long as connections made under it may live.
+/// This node's current identity, with a cancellation token for the connections opened under that identity.
 #[derive(Debug)]
 pub(super) struct LocalIncarnation {
     pub identity: Identity,
-    /// Cancelled when the node begins another incarnation or changes its cluster.
+    /// Cancelled when the node starts a new incarnation or changes its cluster.
     pub cancellation: CancellationToken,
 }
 
@@ -47,19 +47,19 @@ pub(super) struct Shared {
     pub inbound_links: InboundLinks,
     pub isolation: Isolation,
     pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
-    /// Where datagrams go.
+    /// The resolved addresses of datagram destinations.
     pub dns_cache: Mutex<DnsCache>,
     pub local_incarnation: watch::Sender<Option<Arc<LocalIncarnation>>>,
-    /// What proves members to each other; for good none where there was none at the start.
+    /// The current cluster keys. Always `None` if the transport was started without keys.
     keys: watch::Sender<Option<Arc<ClusterKeys>>>,
-    /// Seals heartbeats, where there are keys.
+    /// Encrypts and decrypts heartbeats. `None` if the transport has no keys.
     pub cipher: Option<Mutex<DatagramCipher>>,
-    /// Stop taking new things, finish what is queued.
+    /// Cancelled when shutdown begins. Tasks reject new work but still send queued frames.
     pub closing: CancellationToken,
-    /// Stop everything.
+    /// Cancelled at the end of shutdown. Tasks exit immediately.
     pub stop: CancellationToken,
     runtime: Handle,
-    /// Each task holds a copy; all have ended when the last is dropped.
+    /// Each task holds a clone of this sender, so the channel closes when the last task exits.
     task_guard: Mutex<Option<mpsc::Sender<()>>>,
 }
 
@@ -104,12 +104,12 @@ impl Shared {
         (Arc::new(shared), tasks_done)
     }
 
-    /// Starts a task, unless the transport is stopping.
+    /// Spawns a task on the transport's runtime. Does nothing after `stop_spawning`.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_on(&self.runtime, task);
     }
 
-    /// The same on another runtime.
+    /// Like `spawn`, but uses the given runtime.
     pub(super) fn spawn_on(&self, runtime: &Handle, task: impl Future<Output = ()> + Send + 'static) {
         let Some(task_guard) = lock(&self.task_guard).clone() else { return };
         runtime.spawn(async move {
@@ -118,13 +118,13 @@ impl Shared {
         });
     }
 
-    /// No task starts from now on.
+    /// Turns all later calls to `spawn` and `spawn_on` into no-ops.
     pub(super) fn stop_spawning(&self) {
         lock(&self.task_guard).take();
     }
 
-    /// Tells the driver. Once the transport is stopping, nothing waits for a driver that no longer
-    /// listens: what it does not take at once is lost.
+    /// Sends an event to the driver, waiting for inbox capacity. During shutdown the driver may have stopped
+    /// receiving, so an event that does not fit immediately is dropped.
     pub(super) async fn send_event(&self, event: TransportEvent) -> Result<(), InboxClosed> {
         tokio::select! {
             biased;
@@ -142,14 +142,14 @@ impl Shared {
         self.keys.borrow().clone()
     }
 
-    /// Proves this node by these from now on, and others, too: whose connections these do not accept are ended.
+    /// Replaces the cluster keys. Connections whose peer certificate the new keys reject are closed.
     pub(super) fn set_keys(&self, keys: ClusterKeys) {
         let Some(cipher) = &self.cipher else { return };
         lock(cipher).set_keys(keys.heartbeat_keys.clone());
         self.keys.send_replace(Some(Arc::new(keys)));
     }
 
-    /// Ends when what the other side of a connection has shown is accepted no more.
+    /// Waits until the cluster keys no longer accept the certificates in `auth`.
     pub(super) async fn wait_until_untrusted(&self, auth: &PeerAuth) -> DisconnectReason {
         let mut keys = self.keys.subscribe();
         if let PeerAuth::Certificates(chain) = auth {
@@ -162,7 +162,7 @@ impl Shared {
         std::future::pending().await
     }
 
-    /// Whether who has shown this may call itself this node.
+    /// Returns whether a peer with the credentials `auth` may claim the node ID `node`.
     pub(super) fn authenticates_as(&self, auth: &PeerAuth, node: NodeId) -> bool {
         match (auth, self.keys()) {
             (PeerAuth::Certificates(chain), Some(keys)) => keys.authenticates_as(chain, node),
@@ -170,7 +170,7 @@ impl Shared {
         }
     }
 
-    /// Counts an attempt to connect that failed for want of proof.
+    /// Counts a dial error as bad input if it was caused by TLS.
     pub(super) fn record_tls_failure(&self, error: &DialError) {
         if let DialError::Untrusted { tls_error, .. } = error {
             self.counters.record_bad_input(tls_error.kind);
@@ -181,7 +181,7 @@ impl Shared {
         lock(&self.peers).get(&id).cloned()
     }
 
-    /// Counts bad input, and says so unless the address was spoken of within the minute.
+    /// Counts bad input and logs it, at most once a minute per IP address.
     pub(super) fn report_bad_input(&self, remote: SocketAddr, kind: BadInputKind, detail: impl Display) {
         self.counters.record_bad_input(kind);
         if self.log_throttle.should_log(remote.ip(), Instant::now()) {
@@ -190,7 +190,8 @@ impl Shared {
     }
 }
 
-/// A lock whose holder panicked is still good: all that is guarded here is whole between statements.
+/// Locks a mutex, ignoring poisoning. This is safe because every value guarded in this crate is consistent
+/// after each statement.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

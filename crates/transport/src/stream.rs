@@ -1,4 +1,4 @@
-//! Reading and writing with a limit on how long nothing may happen.
+//! Reads and writes length-prefixed frames, with timeouts that fire only when no bytes are transferred.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -18,11 +18,11 @@ use super::counters::BadInputKind;
 use super::events::DisconnectReason;
 use crate::tls::TlsError;
 
-/// What each side sends now and then to say that it is alive: a frame without bytes.
+/// A keepalive is an empty frame, so it consists only of a zero length prefix.
 const KEEPALIVE_FRAME: [u8; 4] = [0; 4];
 
-/// A reader that fails when no byte arrives for too long. Only time spent waiting for bytes counts:
-/// a receiver that is busy elsewhere does not take its peer for dead.
+/// A reader that fails if no byte arrives within `idle_timeout`. The timer runs only while a read is pending,
+/// so a busy receiver does not mistake its peer for dead.
 #[derive(Debug)]
 pub(super) struct ReadTimeout<R> {
     inner: R,
@@ -51,8 +51,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for ReadTimeout<R> {
         if let Poll::Ready(result) = Pin::new(&mut this.inner).poll_read(cx, buf) {
             this.timer_armed = false;
             return Poll::Ready(match result {
-                // TLS says so where the other side was killed. It is an end like any other: whether a frame was cut is
-                // seen by its length.
+                // rustls returns this error if the peer closes without `close_notify`, as a killed process
+                // does. Treat it as a normal EOF, because the length prefix reveals any truncated frame.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 result => result,
             });
@@ -69,20 +69,21 @@ impl<R: AsyncRead + Unpin> AsyncRead for ReadTimeout<R> {
 pub(super) enum ReadOutcome {
     /// A whole frame, an error, or the end of the stream.
     Frame(Option<io::Result<BytesMut>>),
-    /// So many more bytes of an incomplete frame have arrived.
+    /// The number of additional bytes of an incomplete frame that have arrived.
     Partial(u64),
 }
 
-/// Tracks an incomplete frame, so that a slow transfer can be told from a stalled one.
+/// Tracks an incomplete frame, so that the driver can distinguish a slow transfer from a stalled one.
 #[derive(Debug, Default)]
 pub(super) struct FrameProgress {
-    /// When the frame's first bytes arrived, or its progress was last reported.
+    /// The time at which the frame's first bytes arrived or its progress was last reported.
     last_report: Option<Instant>,
     reported_bytes: usize,
 }
 
 impl FrameProgress {
-    /// Reads the next frame, or reports that it is still arriving. It needs no timer: only arriving bytes wake it.
+    /// Reads the next frame, or reports progress on an incomplete one. No timer is needed, because progress
+    /// is checked whenever bytes arrive.
     pub(super) async fn next<R: AsyncRead + Unpin>(
         &mut self,
         reader: &mut FramedRead<R, LengthDelimitedCodec>,
@@ -106,12 +107,12 @@ impl FrameProgress {
     }
 }
 
-/// The codec for frames of at most so many bytes: four bytes of length, then the frame.
+/// Returns the frame codec, which uses a four-byte length prefix.
 pub(super) fn codec(frame_bytes_max: usize) -> LengthDelimitedCodec {
     LengthDelimitedCodec::builder().max_frame_length(frame_bytes_max).new_codec()
 }
 
-/// What a failed read of a frame means.
+/// Maps a read error to a disconnect reason and, if the peer is at fault, a kind of bad input.
 pub(super) fn classify_read_error(error: &io::Error) -> (DisconnectReason, Option<BadInputKind>) {
     if let Some(tls_error) = TlsError::from_io_error(error) {
         return (DisconnectReason::BadInput, Some(tls_error.kind));
@@ -119,7 +120,7 @@ pub(super) fn classify_read_error(error: &io::Error) -> (DisconnectReason, Optio
     match error.kind() {
         io::ErrorKind::InvalidData => (DisconnectReason::BadInput, Some(BadInputKind::TooLong)),
         io::ErrorKind::TimedOut => (DisconnectReason::IdleTimeout, Some(BadInputKind::IdleTimeout)),
-        // This is how the codec says that the stream ended inside a frame.
+        // The codec returns these errors if the stream ends in the middle of a frame.
         io::ErrorKind::Other | io::ErrorKind::UnexpectedEof => {
             (DisconnectReason::BadInput, Some(BadInputKind::Truncated))
         }
@@ -127,7 +128,7 @@ pub(super) fn classify_read_error(error: &io::Error) -> (DisconnectReason, Optio
     }
 }
 
-/// Writes all bytes; fails when no byte can be written for too long.
+/// Writes all bytes. Fails if the write makes no progress for `write_timeout`.
 pub(super) async fn write_all<W>(writer: &mut W, mut bytes: &[u8], write_timeout: Duration) -> io::Result<()>
 where
     W: AsyncWrite + Unpin,
@@ -143,7 +144,8 @@ where
     Ok(())
 }
 
-/// Writes frames in order, small ones together. `buffer` is scratch space, kept between calls.
+/// Writes frames in order, coalescing small ones into one write. `buffer` is scratch space that callers can
+/// reuse.
 pub(super) async fn write_frames<W>(
     writer: &mut W,
     frames: &[Bytes],
@@ -169,12 +171,11 @@ where
     flush(writer, write_timeout).await
 }
 
-/// TLS may still hold the last of what was written.
+/// Flushes the writer, because the TLS layer may still buffer the last bytes written.
 async fn flush<W: AsyncWrite + Unpin>(writer: &mut W, write_timeout: Duration) -> io::Result<()> {
     timeout(write_timeout, writer.flush()).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
-/// Says that this side is alive.
 pub(super) async fn write_keepalive<W: AsyncWrite + Unpin>(
     writer: &mut W,
     write_timeout: Duration,

@@ -1,5 +1,5 @@
-//! The streams under frames: TCP as it is, or TLS 1.3 where this node has keys; then both sides prove who they are before the
-//! first frame.
+//! The byte streams that carry frames: plain TCP, or mutual TLS 1.3 if this node has keys. This module also
+//! turns TLS errors into messages for operators.
 
 use std::io;
 
@@ -14,24 +14,25 @@ use tokio_util::either::Either;
 use crate::counters::BadInputKind;
 use crate::keys::ClusterKeys;
 
-/// The first byte of whoever speaks TLS. No frame begins so: its first byte is that of a length far below it.
+/// The first byte of a TLS handshake. A frame cannot start with this byte, because its length would far
+/// exceed the limit.
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
 
 pub(super) type Reader = Either<OwnedReadHalf, ReadHalf<TlsStream<TcpStream>>>;
 pub(super) type Writer = Either<OwnedWriteHalf, WriteHalf<TlsStream<TcpStream>>>;
 
-/// By what the other side has proven itself.
+/// The credentials that the peer of a connection has presented.
 #[derive(Debug)]
 pub(super) enum PeerAuth {
-    /// This node has no keys and asks for none.
+    /// This node has no keys and requires no authentication.
     NotRequired,
-    /// By nothing, although this node asks for it: the caller speaks in the clear.
+    /// This node requires authentication, but the caller uses plaintext.
     Missing,
-    /// By certificates that were accepted when the connection was made.
+    /// The peer's certificate chain, which was valid at the time of the handshake.
     Certificates(Vec<CertificateDer<'static>>),
 }
 
-/// Both directions of a connection, and who is at its other end.
+/// The two halves of a connection, and the peer's credentials.
 #[derive(Debug)]
 pub(super) struct PeerStream {
     pub reader: Reader,
@@ -46,7 +47,7 @@ impl PeerStream {
     }
 
     fn from_tls(stream: TlsStream<TcpStream>) -> PeerStream {
-        // Both sides have shown some, else there would be no stream.
+        // The chain is never empty, because the handshake requires a certificate from both sides.
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
         PeerStream {
@@ -57,8 +58,9 @@ impl PeerStream {
     }
 }
 
-/// A connection on its way to another runtime. One in the clear is waited for there; TLS can only be moved whole, so the runtime from
-/// which it comes still waits for its bytes.
+/// A connection that is being moved to another runtime. A plain TCP socket is registered again with the new
+/// runtime. A TLS stream can only be moved as a whole, so its socket stays registered with the original
+/// runtime.
 #[derive(Debug)]
 pub(super) enum DetachedStream {
     Tcp(std::net::TcpStream),
@@ -66,7 +68,7 @@ pub(super) enum DetachedStream {
 }
 
 impl DetachedStream {
-    /// None where the halves are not of one connection, or it has failed.
+    /// Returns `None` if the halves belong to different connections or the socket cannot be deregistered.
     pub(super) fn new(reader: Reader, writer: Writer) -> Option<Self> {
         match (reader, writer) {
             (Either::Left(reader), Either::Left(writer)) => {
@@ -77,7 +79,7 @@ impl DetachedStream {
         }
     }
 
-    /// Both directions, on the runtime where this is called.
+    /// Attaches the connection to the current runtime and returns its two halves.
     pub(super) fn attach(self) -> io::Result<(Reader, Writer)> {
         match self {
             Self::Tcp(stream) => {
@@ -89,7 +91,8 @@ impl DetachedStream {
     }
 }
 
-/// Takes a connection. One in the clear is handed on, to be refused in words that its caller understands.
+/// Performs the server side of the TLS handshake if `keys` is set. A plaintext caller is returned with
+/// `PeerAuth::Missing`, so that it can be sent a refusal that it is able to read.
 pub(super) async fn accept(keys: Option<&ClusterKeys>, stream: TcpStream) -> io::Result<PeerStream> {
     let Some(keys) = keys else { return Ok(PeerStream::from_tcp(stream, PeerAuth::NotRequired)) };
     let mut first_byte = [0];
@@ -100,30 +103,29 @@ pub(super) async fn accept(keys: Option<&ClusterKeys>, stream: TcpStream) -> io:
     keys.acceptor.accept(stream).await.map(|stream| PeerStream::from_tls(stream.into()))
 }
 
-/// Goes on with a connection that was made, to whom the name says. `None` as its name: what the certificate must name cannot
-/// be told.
+/// Performs the client side of the TLS handshake if `keys` is set. The peer's certificate must be valid for
+/// `server_name`, so the handshake fails if that is `None`.
 pub(super) async fn connect(
     keys: Option<&ClusterKeys>,
     server_name: Option<ServerName<'static>>,
     stream: TcpStream,
 ) -> io::Result<PeerStream> {
     let Some(keys) = keys else { return Ok(PeerStream::from_tcp(stream, PeerAuth::NotRequired)) };
-    let server_name = server_name
-        .ok_or_else(|| io::Error::other("its address is no name that a certificate could have"))?;
+    let server_name =
+        server_name.ok_or_else(|| io::Error::other("its address is not a valid TLS server name"))?;
     let handshake = keys.connector.connect(server_name, stream).await;
     let explain_early_close = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => io::Error::new(
             error.kind(),
-            "it ended the connection instead of a TLS handshake; its log says why",
+            "it closed the connection during the TLS handshake; see its log for the reason",
         ),
         _ => error,
     };
     handshake.map(|stream| PeerStream::from_tls(stream.into())).map_err(explain_early_close)
 }
 
-// Why a connection with TLS was not made, in words that say what to do, and under what it is counted.
-
-/// What was wrong with the other side, as this node sees it.
+/// A TLS failure, with the category under which it is counted and a message for operators. In the message,
+/// "it" refers to the peer.
 #[derive(Debug)]
 pub(super) struct TlsError {
     pub kind: BadInputKind,
@@ -131,7 +133,7 @@ pub(super) struct TlsError {
 }
 
 impl TlsError {
-    /// What a failed read, write or handshake says about the other side's proof; nothing where the network failed.
+    /// Extracts the TLS error from an I/O error. Returns `None` for a plain network error.
     pub(super) fn from_io_error(error: &io::Error) -> Option<TlsError> {
         error.get_ref()?.downcast_ref::<Error>().map(Self::from_rustls)
     }
@@ -139,18 +141,18 @@ impl TlsError {
     pub(super) fn from_rustls(error: &Error) -> TlsError {
         let (kind, message) = match error {
             Error::InvalidCertificate(error) => (BadInputKind::CertificateRejected, describe_certificate_error(error)),
-            Error::NoCertificatesPresented => (BadInputKind::CertificateRejected, "it has shown no certificate".to_owned()),
+            Error::NoCertificatesPresented => (BadInputKind::CertificateRejected, "it presented no certificate".to_owned()),
             Error::AlertReceived(alert) => match describe_certificate_alert(*alert) {
                 Some(reason) => (BadInputKind::CertificateRejected, format!("it refuses this node's certificate: {reason}")),
                 None => (BadInputKind::TlsProtocol, format!("it ended the TLS handshake: {alert:?}")),
             },
             Error::InvalidMessage(InvalidMessage::InvalidContentType) => (
                 BadInputKind::Unencrypted,
-                "it answers without TLS: it has no cluster secret, and this node has one; give it the same with \
+                "it answers without TLS: it has no cluster secret, but this node has one; pass it the same secret with \
                  --secret-file"
                     .to_owned(),
             ),
-            other => (BadInputKind::TlsProtocol, format!("it does not speak TLS 1.3 as it must: {other}")),
+            other => (BadInputKind::TlsProtocol, format!("TLS 1.3 protocol error: {other}")),
         };
         TlsError { kind, message }
     }
@@ -173,10 +175,11 @@ fn describe_certificate_error(error: &CertificateError) -> String {
     }
 }
 
-/// Why the other side refuses this node's certificate, if that is what the alert says.
+/// Describes why the peer rejected this node's certificate. Returns `None` if the alert is not about a
+/// certificate.
 fn describe_certificate_alert(alert: AlertDescription) -> Option<String> {
     match alert {
-        // TLS has one alert for both.
+        // TLS uses the same alert for expired and not yet valid certificates.
         AlertDescription::CertificateExpired => {
             Some("it has expired or is not valid yet, by that machine's clock".to_owned())
         }
@@ -188,7 +191,7 @@ fn describe_certificate_alert(alert: AlertDescription) -> Option<String> {
         | AlertDescription::CertificateRevoked
         | AlertDescription::CertificateUnknown
         | AlertDescription::CertificateRequired
-        | AlertDescription::AccessDenied => Some(format!("{alert:?}; its own log says more")),
+        | AlertDescription::AccessDenied => Some(format!("{alert:?}; see its log for details")),
         _ => None,
     }
 }

@@ -1,4 +1,5 @@
-//! Sending on one connection: frames in order, each only once what it tells of is durable.
+//! Writes a peer's queued frames to its outbound connection in order. Each frame is held back until the local
+//! writes that it depends on are durable.
 
 use std::io;
 use std::sync::OnceLock;
@@ -21,7 +22,8 @@ use super::shared::{Shared, lock};
 use super::stream::{classify_read_error, write_frames, write_keepalive};
 use crate::tls::Writer;
 
-/// Tells the driver of the connection and sends until it ends; says why it did.
+/// Sends the `Dialed` event to the driver, then writes frames until the connection closes. Returns the reason
+/// for closing.
 pub(super) async fn serve(
     peer: &Peer,
     shared: &Shared,
@@ -51,7 +53,8 @@ pub(super) async fn serve(
     shared.isolation.run_unless_active(serving).await.unwrap_or(DisconnectReason::Isolated)
 }
 
-/// The other side says nothing on this connection but that it is alive.
+/// Reads keepalives until the connection closes. Any other frame from the peer is a protocol error on this
+/// connection.
 async fn read_keepalives(reader: &mut FrameReader, shared: &Shared) -> DisconnectReason {
     loop {
         match reader.next().await {
@@ -69,7 +72,8 @@ async fn read_keepalives(reader: &mut FrameReader, shared: &Shared) -> Disconnec
     }
 }
 
-/// The two halves of sending, so that one can go on while the other waits.
+/// Moves frames from the send queue to the connection. The source and sink are separate so that the sink can
+/// send keepalives while the source waits.
 struct FrameSender<'a> {
     source: BatchSource<'a>,
     sink: FrameSink<'a>,
@@ -106,7 +110,8 @@ impl<'a> FrameSender<'a> {
         }
     }
 
-    /// Batches on their way count as waiting in the queue, which bounds them.
+    /// Writes each batch after `delay`. The channel needs no bound, because delayed batches still count
+    /// against the send queue's limits.
     async fn send_delayed(self, delay: Duration) -> DisconnectReason {
         let FrameSender { mut source, mut sink } = self;
         let (delayed_sender, mut delayed_receiver) = mpsc::unbounded_channel();
@@ -144,17 +149,16 @@ impl<'a> FrameSender<'a> {
     }
 }
 
-/// What is to be done next.
 enum SendStep {
-    /// These are to be written.
+    /// Write these frames.
     Batch(FrameBatch),
-    /// The transport is stopping and nothing waits.
+    /// The transport is shutting down and the queue is empty.
     Shutdown,
-    /// The first frame that waits can never leave.
+    /// Close the connection, because the write that the next frame depends on will never be durable.
     Disconnect(DisconnectReason),
 }
 
-/// Takes frames from the queue as they become durable.
+/// Takes frames from the send queue as the writes that they depend on become durable.
 struct BatchSource<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
@@ -164,7 +168,7 @@ struct BatchSource<'a> {
 }
 
 impl BatchSource<'_> {
-    /// Waits for frames that may leave. What was not handed out stays queued if this is dropped.
+    /// Waits for the next batch that can be sent. Cancel-safe: frames stay queued until they are returned.
     async fn next(&mut self) -> SendStep {
         loop {
             let first_required_seq = lock(&self.peer.state).queue.first_required_seq(self.generation);
@@ -187,7 +191,7 @@ impl BatchSource<'_> {
         }
     }
 
-    /// Waits until the write is durable.
+    /// Waits until `required_seq` is durable, and returns the highest sequence number known to be durable.
     async fn wait_durable(&mut self, required_seq: Seq) -> Result<Seq, DisconnectReason> {
         if let Some(durable_seq) = self.durable_seq
             && durable_seq >= required_seq
@@ -200,14 +204,14 @@ impl BatchSource<'_> {
                 Ok(required_seq)
             }
             Err(reason) => {
-                tracing::error!(peer = %self.peer.id, "a frame is not sent: {reason}");
+                tracing::error!(peer = %self.peer.id, "dropping a frame whose write cannot be made durable: {reason}");
                 Err(DisconnectReason::NotDurable)
             }
         }
     }
 
-    /// Raises what is known to be durable as far as the next run of frames needs, without waiting,
-    /// so that small frames behind one flush leave together.
+    /// Advances `durable_seq` to cover the whole next batch if that needs no waiting. Small frames that
+    /// waited for the same flush are then sent together.
     fn advance_durable_seq(&mut self, durable_seq: Seq) -> Seq {
         let batch_required_seq = lock(&self.peer.state).queue.batch_required_seq(self.generation);
         match batch_required_seq {
@@ -225,7 +229,7 @@ impl BatchSource<'_> {
     }
 }
 
-/// Writes frames, and now and then that this side is alive.
+/// Writes frames and periodic keepalives to a connection.
 struct FrameSink<'a> {
     peer: &'a Peer,
     shared: &'a Shared,
@@ -236,7 +240,7 @@ struct FrameSink<'a> {
 }
 
 impl FrameSink<'_> {
-    /// Waits for something, and says meanwhile that this side is alive.
+    /// Awaits `future` while sending periodic keepalives.
     async fn with_keepalives<T>(&mut self, future: impl Future<Output = T>) -> io::Result<T> {
         tokio::pin!(future);
         loop {
@@ -259,10 +263,11 @@ impl FrameSink<'_> {
         Ok(())
     }
 
-    /// Everything is written: says so to the other side and waits until it has read it all.
+    /// Shuts down the write half after the last frame. Never returns if that succeeds.
     async fn finish(&mut self) -> DisconnectReason {
         match self.writer.shutdown().await {
-            // `listen` ends when the other side closes in turn.
+            // `serve` finishes when `read_keepalives` sees the peer close the connection, which shows that
+            // the peer has read every frame.
             Ok(()) => std::future::pending().await,
             Err(error) => classify_write_error(&error),
         }
@@ -276,9 +281,7 @@ fn classify_write_error(error: &io::Error) -> DisconnectReason {
     }
 }
 
-// A way to end a connection from elsewhere, with the reason.
-
-/// Ends one connection when it is told to, or when what it hangs on ends.
+/// Lets another task close a connection and record the reason.
 #[derive(Debug)]
 pub(super) struct Closer {
     cancellation: CancellationToken,
@@ -286,12 +289,13 @@ pub(super) struct Closer {
 }
 
 impl Closer {
-    /// A closer that ends with `parent` (this node's present incarnation) as well.
+    /// Creates a closer that also fires when `parent`, the cancellation token of this node's current
+    /// incarnation, is cancelled.
     pub(super) fn new(parent: &CancellationToken) -> Closer {
         Closer { cancellation: parent.child_token(), reason: OnceLock::new() }
     }
 
-    /// Ends the connection. Only the first reason is kept.
+    /// Closes the connection. If called more than once, the first reason is kept.
     pub(super) fn close(&self, reason: DisconnectReason) {
         let _ = self.reason.set(reason);
         self.cancellation.cancel();
@@ -301,7 +305,7 @@ impl Closer {
         self.cancellation.is_cancelled()
     }
 
-    /// Waits for the end and says why.
+    /// Waits until the closer fires and returns the reason.
     pub(super) async fn closed(&self) -> DisconnectReason {
         self.cancellation.cancelled().await;
         self.reason.get().copied().unwrap_or(DisconnectReason::LocalIncarnationChanged)

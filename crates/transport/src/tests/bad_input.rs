@@ -1,4 +1,4 @@
-//! What arrives on the port from those who are no peers, or bad ones.
+//! Tests of invalid input from non-members and misbehaving peers.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -159,7 +159,7 @@ async fn limits_pending_handshakes_to_eight_per_address() {
     let mut tenth = RawPeer::connect(&a).await;
     assert_eq!(tenth.read_refusal().await, RefusalCode::TooManyConnections);
     pending.clear();
-    // The places come free as their connections are seen to have ended.
+    // The handshake slots are released once the node notices that the connections have closed.
     tokio::time::sleep(QUIET_PERIOD).await;
     RawPeer::connect_as(&a, 3, 300).await;
 }
@@ -193,7 +193,7 @@ async fn disconnects_peer_that_sends_invalid_response() {
     let mut raw = RawPeer(stream);
     let welcome = super::super::handshake::Welcome { from: NodeId(2), incarnation: WriterId(200) };
     raw.send_frame(&HandshakeResponse::Welcome { wire_version: 1, welcome }.encode(1, 1).unwrap()).await;
-    raw.send_frame(b"a frame where none belongs").await;
+    raw.send_frame(b"unexpected frame").await;
     let (peer, incarnation, direction, reason) = a.next_disconnect().await;
     assert_eq!((peer, incarnation, direction), (2, Some(200), Direction::Outbound));
     assert_eq!(reason, DisconnectReason::BadInput);

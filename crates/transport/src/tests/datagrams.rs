@@ -1,4 +1,4 @@
-//! Heartbeats over UDP.
+//! Tests of sending and receiving UDP datagrams.
 
 use super::*;
 
@@ -25,7 +25,7 @@ async fn sends_by_address_or_host_name_from_listening_port() {
     for n in 0..3_u8 {
         assert_eq!(b.next_datagram().await.0.as_ref(), [n]);
     }
-    // Where the name has more addresses than one, each is tried until one answers.
+    // If `localhost` has several addresses, each datagram is sent to all of them until one responds.
     assert!(a.counters().datagrams_out >= 4);
 }
 

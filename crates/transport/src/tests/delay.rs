@@ -1,4 +1,4 @@
-//! A longer round trip.
+//! Tests of the artificial latency set by `Limits::send_delay`.
 
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ async fn delayed_frames_are_pipelined_and_ordered() {
     let (mut a, mut b) = (start_delayed_node(1).await, start_delayed_node(2).await);
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
     let start = Instant::now();
-    // 64 one after the other would take ten seconds; 20 MB of them are on their way at once.
+    // All 20 MB must be in flight together. Delaying the 64 frames one after another would take ten seconds.
     for n in 0..64_u8 {
         let payload = vec![n; if n % 2 == 0 { 600_000 } else { 10 }];
         a.send(2, payload);
@@ -32,7 +32,7 @@ async fn delayed_frames_are_pipelined_and_ordered() {
 async fn delayed_datagrams_arrive_in_order() {
     let (a, mut b) = (start_delayed_node(1).await, start_node(2).await);
     let start = Instant::now();
-    // One after the other, 64 would take ten seconds.
+    // Delaying the 64 datagrams one after another would take ten seconds.
     for n in 0..64_u8 {
         a.transport.send_datagram(NodeId(2), &b.address(), vec![n].into());
     }

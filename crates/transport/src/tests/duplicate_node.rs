@@ -1,9 +1,9 @@
-//! Two processes that run as one node.
+//! Tests of two processes that run with the same node ID.
 
 use super::rpc::echo;
 use super::*;
 
-/// A process that runs as node 2, and knows members 1 and 3.
+/// Starts a process with node ID 2 that has the addresses of members 1 and 3.
 async fn start_duplicate(incarnation: u64, [first, third]: &[TestNode; 2]) -> TestNode {
     let duplicate = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     let mut identity = identity(2, incarnation);
@@ -15,7 +15,8 @@ async fn start_duplicate(incarnation: u64, [first, third]: &[TestNode; 2]) -> Te
     duplicate
 }
 
-/// Member 1 has taken the first of two, and member 3 the second.
+/// Starts two members and two duplicates. Member 1 accepts the first duplicate, and member 3 accepts the
+/// second.
 async fn start_split_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
     let mut members = [start_node(1).await, start_node(3).await];
     members.iter().for_each(|member| member.transport.set_rpc_handler(RpcHandler::new(echo)));
@@ -27,8 +28,8 @@ async fn start_split_duplicates() -> ([TestNode; 2], [TestNode; 2]) {
     (members, duplicates)
 }
 
-/// Asks until the member refuses. It takes a process that does not answer within a second for dead, which a stalled machine can
-/// cause, so each attempt has fresh nodes.
+/// Starts split duplicates and has member 1 refuse the second one. On a stalled machine, the member's
+/// one-second probe of the first duplicate can time out, so this retries with fresh nodes.
 async fn start_with_second_refused() -> ([TestNode; 2], [TestNode; 2], Refusal) {
     for _ in 0..3 {
         let (members, duplicates) = start_split_duplicates().await;
@@ -50,8 +51,8 @@ async fn duplicate_stays_isolated_after_second_refusal() {
 async fn duplicate_continues_if_other_has_yielded() {
     let (mut members, [first, _second], _) = start_with_second_refused().await;
     assert!(first.transport.yield_to_duplicate(NodeId(3)).await.is_none());
-    first.send(3, "goes on");
-    assert_eq!(members[1].next_frame().await, (2, 201, Bytes::from_static(b"goes on")));
+    first.send(3, "survivor");
+    assert_eq!(members[1].next_frame().await, (2, 201, Bytes::from_static(b"survivor")));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

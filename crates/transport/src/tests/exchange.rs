@@ -1,4 +1,4 @@
-//! Frames between nodes that behave.
+//! Tests of frame delivery between well-behaved nodes.
 
 use super::*;
 
@@ -100,7 +100,7 @@ async fn keep_connected_resolves_host_and_dials_without_frames() {
     let port = b.transport.local_address().port();
     a.transport.set_contact(NodeId(2), &format!("localhost:{port}"));
     tokio::time::sleep(QUIET_PERIOD).await;
-    assert_eq!(a.counters().dialed, 0, "nothing to send and not wanted");
+    assert_eq!(a.counters().dialed, 0, "a peer without queued frames is not dialed");
     a.transport.set_keep_connected(NodeId(2), true);
     assert_eq!(a.next_dialed().await, (2, 200));
 }
@@ -124,7 +124,8 @@ async fn accepts_many_peers_concurrently() {
     let mut hub = start_node(1).await;
     let mut others = Vec::new();
     for id in 2..42 {
-        // One address may have eight connections that have not said hello: some are refused first.
+        // Each IP address is limited to eight concurrent handshakes, so some nodes are refused and must
+        // retry.
         let other = start_node(id).await;
         other.add_peer(1, &hub);
         other.send(1, vec![id as u8]);

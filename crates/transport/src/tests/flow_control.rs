@@ -1,4 +1,4 @@
-//! Queues, backpressure, durability.
+//! Tests of queue limits, backpressure and the durability gate.
 
 use std::sync::Arc;
 
@@ -6,7 +6,8 @@ use tokio::sync::watch;
 
 use super::*;
 
-/// A gate that lets through what is at or under the number, and fails for the number `u64::MAX`.
+/// Returns a sender that sets the durable sequence number, and a gate that follows it. The gate fails for
+/// `u64::MAX`.
 fn manual_gate() -> (watch::Sender<u64>, DurabilityGate) {
     let (durable, durable_watch) = watch::channel(0);
     let gate = DurabilityGate::new(move |seq| {
@@ -39,7 +40,7 @@ async fn frame_waits_until_durable() {
     let (durable, a) = start_gated_node(1, limits.clone()).await;
     let mut b = start_node_with(2, limits).await;
     a.add_peer(2, &b);
-    for (bytes, required_seq) in [("free", 0), ("five", 5), ("behind", 0), ("nine", 9)] {
+    for (bytes, required_seq) in [("free", 0), ("five", 5), ("after five", 0), ("nine", 9)] {
         a.transport.try_send(NodeId(2), frame_after(bytes, required_seq)).unwrap();
     }
     assert_eq!(b.next_frame().await.2, "free");
@@ -49,7 +50,7 @@ async fn frame_waits_until_durable() {
     assert_eq!(a.counters().dialed, 1, "the connection is kept alive meanwhile");
     durable.send_replace(5);
     assert_eq!(b.next_frame().await.2, "five");
-    assert_eq!(b.next_frame().await.2, "behind");
+    assert_eq!(b.next_frame().await.2, "after five");
     b.assert_no_frame().await;
     durable.send_replace(100);
     assert_eq!(b.next_frame().await.2, "nine");
@@ -62,7 +63,7 @@ async fn frame_is_dropped_if_its_write_fails() {
     let mut b = start_node(2).await;
     a.add_peer(2, &b);
     a.transport.try_send(NodeId(2), frame_after("lost", u64::MAX)).unwrap();
-    a.transport.try_send(NodeId(2), frame_after("behind it", 0)).unwrap();
+    a.transport.try_send(NodeId(2), frame_after("also lost", 0)).unwrap();
     assert_eq!(a.next_disconnect().await, (2, Some(200), Direction::Outbound, DisconnectReason::NotDurable));
     a.transport.try_send(NodeId(2), frame_after("later", 0)).unwrap();
     assert_eq!(b.next_frame().await.2, "later");
@@ -132,7 +133,7 @@ async fn slow_driver_applies_backpressure() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        assert!(sent < 1_000, "100 MB have gone somewhere");
+        assert!(sent < 1_000, "100 MB were accepted without backpressure");
     }
     assert!(b.counters().frames_in <= 6, "{:?}", b.counters());
     let mut retained = Vec::new();
@@ -222,7 +223,7 @@ async fn frames_for_unreachable_peer_time_out() {
     assert_eq!(a.next_disconnect().await, (2, None, Direction::Outbound, DisconnectReason::Unreachable));
     let failures_before = a.counters().dial_failures;
     tokio::time::sleep(Duration::from_millis(1_500)).await;
-    assert!(a.counters().dial_failures <= failures_before + 1, "nothing waits, so nothing is dialed");
+    assert!(a.counters().dial_failures <= failures_before + 1, "dialing must stop once the queue is empty");
 }
 
 #[tokio::test]

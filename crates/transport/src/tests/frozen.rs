@@ -1,4 +1,4 @@
-//! What goes over a socket between members beside their frames, held to the bytes that were promised: see `tests/frozen`.
+//! Golden-file tests for the wire format of handshakes, framing and encrypted heartbeats. See `tests/frozen`.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ fn golden() -> GoldenFile {
     GoldenFile::parse(include_str!("../../../../tests/frozen/hello.txt"))
 }
 
-/// What an old member is asked for.
+/// A handshake request with its body decoded, so that it can be compared.
 #[derive(Debug, PartialEq)]
 enum DecodedRequest {
     Hello(ConnectionPurpose, Hello),
@@ -73,11 +73,12 @@ fn handshake_encoding_is_frozen() {
     golden.finish();
 }
 
-/// All that a member of the last version writes on a connection to this one, and the other way round.
+/// Checks the bytes of a connection in each direction between the current version and the previous one.
 #[tokio::test]
 async fn interoperates_with_previous_version() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/connection.txt"));
-    // It offers a version more, which only another of today takes; what it writes is the same but for that.
+    // By default, the current version also offers a newer wire version, which an old node never selects.
+    // Apart from that offer, it writes the same bytes.
     let limits = Limits { wire_version_max: 1, ..Limits::default() };
     assert_eq!(Limits::default().negotiate_wire_version(1, 1), Some(1));
     let mut current_node = start_node_with(2, limits).await;
@@ -97,7 +98,7 @@ async fn interoperates_with_previous_version() {
     golden.check_encoding("its first frame", &frames);
 
     let mut old_node = RawPeer::connect(&current_node).await;
-    // A sign of life, and a frame.
+    // The old node sends a hello, a keepalive and one frame.
     let old_bytes = [&framed_hello(&hello(1, 100))[..], b"\0\0\0\0\0\0\0\x04last"].concat();
     let old_bytes = golden.check_encoding("what the other says", &old_bytes).unwrap_or(old_bytes);
     old_node.send_bytes(&old_bytes).await;
@@ -114,7 +115,8 @@ fn framed_hello(hello: &Hello) -> Vec<u8> {
     [&(hello.len() as u32).to_be_bytes()[..], &hello[..]].concat()
 }
 
-/// Two that know nothing of each other need three packets until a heartbeat counts.
+/// The first heartbeat between two nodes takes three packets: a clock request, its reply, and the heartbeat
+/// itself.
 #[test]
 fn sealed_heartbeat_encoding_is_frozen() {
     let mut golden = GoldenFile::parse(include_str!("../../../../tests/frozen/sealed.txt"));

@@ -1,8 +1,8 @@
-//! Restarts, other addresses, other incarnations.
+//! Tests of reconnection after restarts, address changes and incarnation changes, and of idle timeouts.
 
 use super::*;
 
-/// Beats and silences short enough to wait for.
+/// Returns limits with a keepalive interval and an idle timeout short enough for a test.
 fn short_timeouts() -> Limits {
     Limits {
         keepalive_interval: Duration::from_millis(50),
@@ -94,7 +94,7 @@ async fn reconnects_after_local_incarnation_changes() {
     renamed.name = "another name".into();
     a.transport.set_identity(renamed).unwrap();
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
-    assert_eq!(a.counters().dialed, 1, "a name is no reason to begin again");
+    assert_eq!(a.counters().dialed, 1, "a rename must not cause a reconnect");
     a.transport.set_identity(identity(1, 101)).unwrap();
     assert_eq!(a.next_disconnect().await.3, DisconnectReason::LocalIncarnationChanged);
     assert_eq!(a.next_disconnect().await.3, DisconnectReason::LocalIncarnationChanged);
@@ -107,30 +107,31 @@ async fn queued_frames_are_sent_once_identity_is_set() {
     let mut b = start_node(2).await;
     let a = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     a.add_peer(2, &b);
-    a.send(2, "patient");
+    a.send(2, "queued");
     b.assert_no_frame().await;
     let mut nameless = identity(1, 100);
     nameless.name = String::new();
     assert!(a.transport.set_identity(nameless).is_err());
     a.transport.set_identity(identity(1, 100)).unwrap();
-    assert_eq!(b.next_frame().await.2, "patient");
+    assert_eq!(b.next_frame().await.2, "queued");
 }
 
-/// It was not ready when this node tried to connect.
+/// Node b refuses the first dial because it has no identity yet. Its later connection to a must end a's
+/// one-hour backoff.
 #[tokio::test]
 async fn inbound_connection_skips_dial_backoff() {
     let hour = Duration::from_secs(3_600);
     let a = start_node_with(1, Limits { backoff_min: hour, backoff_max: hour, ..Limits::default() }).await;
     let mut b = start_at(any_port(), Limits::default(), DurabilityGate::always_open()).await;
     a.add_peer(2, &b);
-    a.send(2, "patient");
+    a.send(2, "queued");
     a.wait_for_counters(|counters| counters.dial_failures > 0).await;
     let mut ready = identity(2, 200);
     ready.contact.gossip = b.address();
     b.transport.set_identity(ready).unwrap();
     b.add_peer(1, &a);
     b.send(1, "ready");
-    assert_eq!(b.next_frame().await, (1, 100, Bytes::from_static(b"patient")));
+    assert_eq!(b.next_frame().await, (1, 100, Bytes::from_static(b"queued")));
 }
 
 #[tokio::test]

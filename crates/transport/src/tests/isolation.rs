@@ -1,4 +1,4 @@
-//! A node held apart.
+//! Tests of `Transport::isolate`, which simulates a partition.
 
 use super::*;
 
@@ -29,11 +29,11 @@ async fn blocks_all_traffic_until_isolation_expires() {
     a.transport.send_datagram(NodeId(2), &b.address(), "lost".into());
     b.transport.send_datagram(NodeId(1), &a.address(), "lost".into());
     let error = a.transport.join(&b.address(), "let me in".into()).await.unwrap_err();
-    assert!(error.to_string().ends_with("a drill holds this node apart"), "{error}");
+    assert!(error.to_string().ends_with("this node is isolated by a drill"), "{error}");
     assert!(b.transport.join(&a.address(), "let me in".into()).await.is_err());
     a.assert_no_frame().await;
     assert_eq!((a.counters().joins, a.counters().datagrams_in, b.counters().datagrams_in), (0, 0, 0));
-    assert!(b.counters().dial_failures > 0, "it is refused");
+    assert!(b.counters().dial_failures > 0, "dialing an isolated node must fail");
     assert_eq!(b.next_frame().await.2, "waits");
     assert_eq!(a.next_frame().await.2, "waits too");
     assert!(start.elapsed() >= ISOLATION_DURATION, "{:?}", start.elapsed());
@@ -71,7 +71,8 @@ async fn closes_connections_still_in_handshake() {
     assert_eq!(a.counters().accepted, 0);
 }
 
-/// The connection's task finds both the frame and the isolation when it runs next.
+/// The connection task sees the frame and the isolation in the same poll, and the isolation must take
+/// priority.
 #[tokio::test]
 async fn frame_queued_right_after_isolation_is_not_sent() {
     let check_pair = |_| async {

@@ -1,4 +1,4 @@
-//! Asking to join.
+//! Tests of join requests and their errors.
 
 use super::*;
 

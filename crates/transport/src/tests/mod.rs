@@ -1,4 +1,4 @@
-//! The transport over real loopback sockets.
+//! Tests of the transport over real loopback sockets, and their shared helpers.
 
 mod bad_input;
 mod datagrams;
@@ -28,9 +28,9 @@ use tokio::time::timeout;
 use super::handshake::{ConnectionPurpose, HandshakeResponse, Hello};
 use super::*;
 
-/// Long enough for anything that is to happen, on a busy machine.
+/// How long to wait for an expected event. It is generous, to allow for a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Long enough to see that something does not happen.
+/// How long to wait before concluding that an event does not occur.
 const QUIET_PERIOD: Duration = Duration::from_millis(200);
 
 struct TestNode {
@@ -61,7 +61,7 @@ async fn start_at(address: SocketAddr, limits: Limits, gate: DurabilityGate) -> 
     TestNode { transport, inbox }
 }
 
-/// A node with the id, in the incarnation `id * 100`.
+/// Starts a node with the given ID and the incarnation `id * 100`.
 async fn start_node_with(id: u64, limits: Limits) -> TestNode {
     let node = start_at(any_port(), limits, DurabilityGate::always_open()).await;
     node.transport.set_identity(identity(id, id * 100)).unwrap();
@@ -98,10 +98,10 @@ impl TestNode {
     }
 
     async fn next_event(&mut self) -> TransportEvent {
-        timeout(TEST_TIMEOUT, self.inbox.recv()).await.expect("nothing happened").unwrap()
+        timeout(TEST_TIMEOUT, self.inbox.recv()).await.expect("timed out waiting for an event").unwrap()
     }
 
-    /// The next frame; what else happens is passed over.
+    /// Returns the sender, incarnation and bytes of the next frame, skipping other events.
     async fn next_frame(&mut self) -> (u64, u64, Bytes) {
         loop {
             if let TransportEvent::Frame { peer, incarnation, bytes } = self.next_event().await {
@@ -110,7 +110,7 @@ impl TestNode {
         }
     }
 
-    /// The next end of a connection; what else happens is passed over.
+    /// Returns the fields of the next `Disconnected` event, skipping other events.
     async fn next_disconnect(&mut self) -> (u64, Option<u64>, Direction, DisconnectReason) {
         loop {
             if let TransportEvent::Disconnected { peer, incarnation, direction, reason } =
@@ -148,7 +148,7 @@ impl TestNode {
     }
 }
 
-/// A peer made by hand.
+/// A raw TCP connection on which a test plays the peer, so that it can send arbitrary bytes.
 struct RawPeer(TcpStream);
 
 impl RawPeer {
@@ -156,7 +156,7 @@ impl RawPeer {
         RawPeer(TcpStream::connect(to.transport.local_address()).await.unwrap())
     }
 
-    /// Connects and says hello as node `id`.
+    /// Connects and completes the handshake as node `id`.
     async fn connect_as(to: &TestNode, id: u64, incarnation: u64) -> RawPeer {
         let mut raw = RawPeer::connect(to).await;
         raw.send_hello(hello(id, incarnation)).await;
@@ -178,7 +178,7 @@ impl RawPeer {
     }
 
     async fn send_bytes(&mut self, bytes: &[u8]) {
-        // The other side may have closed already, which is then what the test looks for.
+        // Ignore errors, because some tests expect the node to have closed the connection already.
         let _ = self.0.write_all(bytes).await;
     }
 
@@ -196,7 +196,7 @@ impl RawPeer {
         }
     }
 
-    /// Waits until the other side has closed the connection.
+    /// Asserts that the node closes the connection within `TEST_TIMEOUT`.
     async fn assert_closed(&mut self) {
         let mut rest = Vec::new();
         let result = timeout(TEST_TIMEOUT, self.0.read_to_end(&mut rest)).await;
@@ -216,7 +216,7 @@ fn hello(id: u64, incarnation: u64) -> Hello {
     }
 }
 
-/// Both send a frame and receive the other's: whatever happened before, they still work.
+/// Asserts that the two nodes can exchange frames in both directions.
 async fn assert_ping_pong(a: &mut TestNode, a_id: u64, b: &mut TestNode, b_id: u64) {
     a.add_peer(b_id, b);
     b.add_peer(a_id, a);

@@ -1,4 +1,4 @@
-//! An operator's own authority, for the tests here and for those of whole systems.
+//! A test certificate authority that stands in for an operator's CA. The system tests also include this file.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use rcgen::{
 
 pub struct TestAuthority(CertifiedIssuer<'static, KeyPair>);
 
-/// A certificate and its key, in PEM.
+/// A certificate and its private key, in PEM format.
 pub struct IssuedCertificate {
     pub cert: Vec<u8>,
     pub key: Vec<u8>,
@@ -23,17 +23,17 @@ impl TestAuthority {
         Self(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
-    /// The authority's own certificate.
+    /// Returns the CA certificate in PEM format.
     pub fn ca_pem(&self) -> Vec<u8> {
         pem("CERTIFICATE", self.0.der())
     }
 
-    /// A certificate for the node at this host, until the first day of that year.
+    /// Issues a certificate for `host` that expires on January 1 of `until_year`.
     pub fn issue(&self, host: &str, until_year: i32) -> IssuedCertificate {
         self.issue_with(host, |params| params.not_after = date_time_ymd(until_year, 1, 1))
     }
 
-    /// The same with something changed.
+    /// Issues a certificate for `host` after applying `customize` to its parameters.
     pub fn issue_with(
         &self,
         host: &str,

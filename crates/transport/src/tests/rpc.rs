@@ -1,4 +1,4 @@
-//! Questions, each answered on the connection on which it came.
+//! Tests of RPC connections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -7,13 +7,14 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Says what it is asked, and who asks; nothing to node 9, which is no member, and nothing to an end.
+/// Responds with the caller's ID and the request. Closes the connection if the request is `end` or the caller
+/// is node 9, which plays a non-member.
 pub(super) fn echo(from: NodeId, request: &[u8]) -> Option<(Bytes, Seq)> {
     let response = format!("{} {}", from.0, String::from_utf8_lossy(request));
     (from != NodeId(9) && request != b"end").then(|| (response.into(), Seq(0)))
 }
 
-/// Asks a node, once there is a connection for it.
+/// Sends a request, retrying until the RPC connection is established.
 pub(super) async fn send_when_connected(
     a: &TestNode,
     peer: u64,
@@ -24,12 +25,12 @@ pub(super) async fn send_when_connected(
         if let Some(receiver) = a.transport.send_rpc(NodeId(peer), request.into()) {
             return receiver;
         }
-        assert!(Instant::now() < deadline, "it cannot be asked");
+        assert!(Instant::now() < deadline, "timed out waiting for an RPC connection");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
-/// Whether the connection by which that node is asked ends.
+/// Returns whether the RPC connection to `peer` closes within `TEST_TIMEOUT`.
 pub(super) async fn wait_for_rpc_disconnect(a: &TestNode, peer: u64) -> bool {
     let disconnected = async {
         while a.transport.send_rpc(NodeId(peer), "?".into()).is_some() {
@@ -40,10 +41,10 @@ pub(super) async fn wait_for_rpc_disconnect(a: &TestNode, peer: u64) -> bool {
 }
 
 pub(super) async fn await_response(receiver: oneshot::Receiver<RpcReply>) -> Option<Bytes> {
-    match timeout(TEST_TIMEOUT, receiver).await.expect("neither an answer nor its end") {
+    match timeout(TEST_TIMEOUT, receiver).await.expect("the RPC neither completed nor failed") {
         Ok(RpcReply::Response(response)) => Some(response),
         Ok(RpcReply::Pending(pending)) => {
-            timeout(TEST_TIMEOUT, pending).await.expect("neither an answer nor its end").ok()
+            timeout(TEST_TIMEOUT, pending).await.expect("the RPC neither completed nor failed").ok()
         }
         Err(_) => None,
     }
@@ -53,7 +54,7 @@ async fn call(a: &TestNode, request: &'static str) -> Option<Bytes> {
     await_response(send_when_connected(a, 2, request).await).await
 }
 
-/// Two nodes, the second of which answers.
+/// Starts two nodes, of which the second handles RPCs with `echo`.
 async fn start_pair() -> (TestNode, TestNode) {
     let (a, b) = (start_node(1).await, start_node(2).await);
     b.transport.set_rpc_handler(RpcHandler::new(echo));
@@ -64,14 +65,14 @@ async fn start_pair() -> (TestNode, TestNode) {
 #[tokio::test]
 async fn responses_arrive_in_order_on_one_connection() {
     let (a, b) = start_pair().await;
-    assert!(a.transport.send_rpc(NodeId(3), "who?".into()).is_none(), "nobody knows where that is");
+    assert!(a.transport.send_rpc(NodeId(3), "who?".into()).is_none(), "node 3 has no address");
     assert_eq!(call(&a, "first").await.unwrap(), "1 first");
     let receivers: Vec<_> =
         (0..400).map(|n| a.transport.send_rpc(NodeId(2), n.to_string().into()).unwrap()).collect();
     for (n, receiver) in receivers.into_iter().enumerate() {
         assert_eq!(await_response(receiver).await.unwrap(), format!("1 {n}"));
     }
-    // Whoever does not wait for its answer does not shift those of others.
+    // Dropping a receiver must not cause later responses to be matched to the wrong requests.
     drop(send_when_connected(&a, 2, "dropped").await);
     assert_eq!(call(&a, "last").await.unwrap(), "1 last");
     assert_eq!((a.counters().dialed, b.counters().accepted), (1, 1));
@@ -119,9 +120,9 @@ async fn disconnect_fails_pending_requests_and_client_reconnects() {
     assert_eq!(call(&a, "and again").await.unwrap(), "1 and again");
     assert_eq!(a.counters().dialed, 3);
     b.transport.set_identity(identity(2, 201)).unwrap();
-    // What is asked before the end was noticed is lost with the incarnation before.
+    // A request sent before node a notices the disconnect is lost with the old incarnation's connection.
     let _ = call(&a, "lost").await;
-    assert_eq!(call(&a, "another life").await.unwrap(), "1 another life");
+    assert_eq!(call(&a, "restarted").await.unwrap(), "1 restarted");
     b.add_peer(1, &a);
     b.transport.isolate(Some(TEST_TIMEOUT));
     assert!(b.transport.send_rpc(NodeId(1), "?".into()).is_none());

@@ -1,4 +1,4 @@
-//! Binding and stopping.
+//! Tests of binding the port and of shutdown.
 
 use super::*;
 
@@ -10,7 +10,8 @@ async fn bind_error_names_address_and_protocol() {
     let error = result.unwrap_err();
     assert!(matches!(error, BindError::InUse { protocol: "TCP", .. }), "{error:?}");
     assert!(error.to_string().contains(&format!("{address} (TCP) is in use")), "{error}");
-    // A port that is free for TCP, too, which another test may take at any moment.
+    // This needs a port that is in use for UDP but free for TCP. Retry, because a concurrent test may hold
+    // the TCP port.
     let mut protocols = Vec::new();
     while !protocols.contains(&"UDP") && protocols.len() < 50 {
         let udp = tokio::net::UdpSocket::bind(any_port()).await.unwrap();

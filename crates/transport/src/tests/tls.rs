@@ -1,4 +1,5 @@
-//! Nodes with a cluster secret, and those that have another one, none, or other certificates.
+//! Tests of authentication with matching, different and missing cluster secrets, and with operator
+//! certificates.
 
 use super::super::handshake::encode_join;
 use super::super::keys::{Certificates, ClusterKeys};
@@ -64,7 +65,7 @@ async fn shared_secret_carries_frames_and_heartbeats() {
             received += 1;
         }
     }
-    // Whoever is killed says nothing to TLS either, and that is no bad input.
+    // An abrupt stop sends no TLS `close_notify`, which must not count as bad input.
     b.transport.shutdown(Duration::ZERO).await;
     a.next_disconnect().await;
     for counters in [a.counters(), b.counters()] {
@@ -149,14 +150,15 @@ async fn rotates_and_revokes_secret_on_live_connections() {
         b.transport.set_keys(node_keys(2, &step));
         assert_ping_pong(&mut a, 1, &mut b, 2).await;
     }
-    assert_eq!((a.counters().dialed, b.counters().dialed), (2, 2), "what stands goes on");
-    // Made by the old secret: it ends where that is accepted no more, and the next one is made by the new.
+    assert_eq!((a.counters().dialed, b.counters().dialed), (2, 2), "existing connections stay open");
+    // The connections were authenticated with the old secret. They close once it is removed, and are redialed
+    // with the new secret.
     a.transport.set_keys(node_keys(1, &[&new]));
     for _ in 0..2 {
         assert_eq!(a.next_disconnect().await.3, DisconnectReason::CertificateRejected);
         b.next_disconnect().await;
     }
-    // It is the one that refuses, both where it asks and where it answers.
+    // Node a must also close the RPC connections, both as client and as server.
     assert_eq!((wait_for_rpc_disconnect(&a, 2).await, wait_for_rpc_disconnect(&b, 1).await), (true, true));
     assert_eq!(await_response(send_when_connected(&a, 2, "again").await).await.unwrap(), "1 again");
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
@@ -185,8 +187,10 @@ async fn unread_join_response_releases_connection_permit() {
         connect(Some(&client_keys), client_keys.server_name(None, ""), stream).await.unwrap();
     let request = encode_join(1, 1, b"may I?");
     write_frames(&mut writer, &[request], &mut BytesMut::new(), TEST_TIMEOUT).await.unwrap();
-    let TransportEvent::JoinRequest { reply, .. } = seed.next_event().await else { panic!("it was asked") };
-    // More than the system holds for a connection.
+    let TransportEvent::JoinRequest { reply, .. } = seed.next_event().await else {
+        panic!("expected a join request")
+    };
+    // The response is larger than the socket buffers, so writing it blocks.
     reply.send(vec![0; 60 << 20].into());
     let next_joiner = start_with_secret(3, &secret).await;
     let joining = async {
@@ -194,7 +198,7 @@ async fn unread_join_response_releases_connection_permit() {
             let _ = timeout(QUIET_PERIOD, next_joiner.transport.join(&seed.address(), "and I?".into())).await;
         }
     };
-    timeout(TEST_TIMEOUT, joining).await.expect("the place is still taken");
+    timeout(TEST_TIMEOUT, joining).await.expect("the connection permit was not released");
 }
 
 fn certificates(
@@ -221,20 +225,20 @@ async fn operator_certificates_are_verified_by_authority_and_host() {
         start_with_keys(2, local_keys(2, &valid).unwrap()).await,
     );
     assert_ping_pong(&mut a, 1, &mut b, 2).await;
-    // One of another authority.
+    // A node with a certificate from another CA is rejected.
     let non_member = certificates(&theirs, "127.0.0.1", 4096, &theirs);
     let non_member = start_with_keys(3, local_keys(3, &non_member).unwrap()).await;
     non_member.add_peer(1, &a);
     non_member.send(1, "x");
     non_member.wait_for_counters(|counters| counters.bad_certificate >= 1).await;
-    // One for another host may call, and is not called.
+    // A node whose certificate names another host can dial out, but dialing that node fails.
     let other_host = certificates(&ours, "10.9.9.9", 4096, &ours);
     let other_host_node = start_with_keys(4, keys_for_host(4, "10.9.9.9", &other_host).unwrap()).await;
     a.add_peer(4, &other_host_node);
     a.send(4, "x");
     let before = a.counters().bad_certificate;
     a.wait_for_counters(|counters| counters.bad_certificate > before).await;
-    // What nobody would accept is refused where it is read, also if that is only when they call.
+    // Certificates that peers would reject fail to load, even if they are only invalid for the server role.
     let client_only = ours.issue_with("127.0.0.1", |params| {
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
     });
@@ -251,7 +255,8 @@ async fn operator_certificates_are_verified_by_authority_and_host() {
         let error = local_keys(1, &files).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
-    // Its time alone may come, or another one in its place.
+    // A certificate that is only outside its validity period still loads, because it may become valid or be
+    // replaced.
     let expired = local_keys(1, &certificates(&ours, "127.0.0.1", 2001, &ours)).unwrap();
     assert_eq!(
         (expired.validity_error(), local_keys(1, &valid).unwrap().validity_error()),
