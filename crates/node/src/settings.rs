@@ -1,8 +1,9 @@
-//! What a node is told before it starts: flags over `MANGROVE_*` over a TOML file over the defaults.
+//! The settings of a node. Flags override `MANGROVE_*` variables, which override the TOML file, which
+//! overrides the defaults.
 //!
-//! `table` has a row for every setting, from which flags, variables, TOML keys, help and documents are made. `layers`
-//! collects the settings and notes who set them, `values` parses each one, and this file checks that they fit together. Each
-//! mistake is one sentence that says what to write instead.
+//! `table` defines every setting once, and the flags, variables, TOML keys, help and documentation are
+//! generated from it. `layers` collects the values and records their sources, `values` parses them, and this
+//! file checks that they are consistent. Each error is one sentence that explains how to fix the setting.
 
 mod layers;
 pub(crate) mod setting;
@@ -27,161 +28,171 @@ pub(crate) use self::layers::{load_http_settings, read_small_file};
 pub use self::values::NodeName;
 use crate::secret::{self, Secrets};
 
-/// The port of HTTP where none is given.
+/// The default HTTP port.
 pub const DEFAULT_HTTP_PORT: u16 = 7710;
 
-/// The port of gossip (UDP heartbeats and TCP frames on one number) where none is given.
+/// The default gossip port, used for both UDP heartbeats and TCP frames.
 pub const DEFAULT_GOSSIP_PORT: u16 = 7711;
 
-/// The largest value that any setting may allow, in bytes.
+/// The upper bound of the `value_bytes_max` setting.
 pub const VALUE_BYTES_LIMIT: u64 = 16 * 1024 * 1024;
 
-/// Whether a node with seeds may found a cluster.
+/// The conditions under which a node with seeds may found a new cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FoundingPolicy {
-    /// It waits until a member lets it in (the default).
+    /// The node never founds a cluster, and waits until a member admits it. This is the default.
     Off,
-    /// Once no seed turns out to be a member, or may be one: also where none is there.
+    /// The node founds a cluster if no seed appears to be a member of one, including when no seed is
+    /// reachable.
     On,
-    /// Once all seeds are there and say that they have no cluster either.
+    /// The node founds a cluster once all seeds have responded that they have no cluster either.
     Together,
 }
 
-/// When an acknowledged write is on disk.
+/// The point at which a write becomes durable, relative to its acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// Before it is acknowledged (the default).
+    /// The write is durable before it is acknowledged. This is the default.
     Fsync,
-    /// Within about a second after: a crash of the process or of the machine can take the last acknowledged writes
-    /// that only this node had.
+    /// The write is durable within about a second of being acknowledged. A crash of the process or the
+    /// machine can lose recently acknowledged writes that only this node had.
     Interval,
 }
 
-/// How log lines are written.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people on a terminal.
+    /// Human-readable text.
     Pretty,
-    /// One JSON object a line, for programs.
+    /// One JSON object per line.
     Json,
 }
 
-/// All that a node is told before it starts. Checked: every value lies within its documented range and the
-/// values fit together.
+/// The validated settings of a node. Every value is within its documented range, and the values are
+/// consistent with each other.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// Where the node keeps everything; made if it is not there.
+    /// The directory for all of the node's files. It is created if it does not exist.
     pub data_dir: PathBuf,
-    /// Whether a start is refused if `data_dir` holds no data.
+    /// If true, the node refuses to start when `data_dir` contains no data.
     pub require_data: bool,
-    /// Where HTTP is served; port 0 takes a free one.
+    /// The address on which HTTP is served. Port 0 selects a free port.
     pub http: SocketAddr,
-    /// Names by which clients call this node over HTTP; `*` for any.
+    /// The host names that clients may use in HTTP requests. `*` allows any name.
     pub http_names: Vec<String>,
-    /// Where heartbeats (UDP) and frames (TCP) arrive; port 0 takes a free one.
+    /// The address for heartbeats (UDP) and frames (TCP). Port 0 selects a free port.
     pub gossip: SocketAddr,
-    /// `host:port` under which other nodes reach `gossip`, where it differs from the bound address.
+    /// The `host:port` at which other nodes reach `gossip`, if it differs from the bound address.
     pub advertise: Option<String>,
-    /// Seeds as `host:port`, to be resolved again on every attempt. May name this node itself.
+    /// The seeds as `host:port`, which are resolved again on every attempt. The list may include this node.
     pub join: Vec<String>,
-    /// Whether it may found a cluster where it has seeds, and the data directory is empty.
+    /// The conditions under which a node with seeds and an empty data directory founds a cluster.
     pub found: FoundingPolicy,
     /// The node's name, unique in its cluster.
     pub name: NodeName,
-    /// Allows addresses beyond loopback that nothing protects.
+    /// Allows listening on non-loopback addresses without authentication or encryption.
     pub insecure: bool,
-    /// Whether clients must show an access token. Needs a cluster secret.
+    /// If true, clients must present an access token. This requires a cluster secret.
     pub require_token: bool,
-    /// Whether `/readyz` answers 200 while the node has met no other member for a while.
+    /// If true, `/readyz` answers 200 even when the node has had no recent contact with another member.
     pub ready_isolated: bool,
-    /// The certificate by which clients know this node, in PEM; HTTP is served as HTTPS then. With the next one, or neither.
+    /// The PEM certificate for HTTPS. It must be set together with `http_key`. Without it, the node serves
+    /// plain HTTP.
     pub http_cert: Option<PathBuf>,
-    /// Its private key in PEM.
+    /// The PEM private key of `http_cert`.
     pub http_key: Option<PathBuf>,
-    /// The cluster's secrets, where a variable says them.
+    /// The cluster secrets, if they are given in an environment variable.
     pub secret: Option<Secrets>,
-    /// The file with the cluster's secrets, where they lie in one.
+    /// The file that contains the cluster secrets, if they are given in a file.
     pub secret_file: Option<PathBuf>,
-    /// This node's certificate in PEM, where the operator makes them; with the next two, or none of the three.
+    /// An operator-supplied PEM certificate for connections between nodes. It must be set together with
+    /// `tls_key` and `tls_ca`.
     pub tls_cert: Option<PathBuf>,
-    /// Its private key in PEM.
+    /// The PEM private key of `tls_cert`.
     pub tls_key: Option<PathBuf>,
-    /// The authorities of other nodes' certificates in PEM.
+    /// The PEM certificates of the authorities that sign other nodes' certificates.
     pub tls_ca: Option<PathBuf>,
-    /// How long a start waits for what may pass, such as a port that another process still holds: 0 s to a year.
+    /// The time for which startup retries transient errors, such as a port that is still in use. From 0 s to
+    /// one year.
     pub start_wait: Duration,
-    /// How log lines are written.
+    /// The format of log lines.
     pub log_format: LogFormat,
-    /// The least level logged: error, warn, info, debug or trace.
+    /// The lowest level that is logged: error, warn, info, debug or trace.
     pub log_level: tracing::Level,
-    /// The collector of traces, `http://host:port`; `None`: nothing is traced.
+    /// The URL of the trace collector. `None` disables tracing.
     pub otlp_endpoint: Option<String>,
-    /// Of a million requests that come without a trace so many begin one.
+    /// The sampling ratio, in millionths, for requests that arrive without a trace context.
     pub trace_ratio: u32,
-    /// Time between two sessions that a node begins, jittered; 10 ms to 1 h. Shorter repairs sooner and costs
-    /// a round trip under 200 bytes each time. Up to eight times as long while nothing changes and all live members were
-    /// found identical.
+    /// The interval between repair sessions that this node starts, before jitter. From 10 ms to 1 h. A
+    /// shorter interval repairs sooner, and each session costs a round trip of under 200 bytes. The interval
+    /// grows up to eightfold while nothing changes and all live members are in sync.
     pub repair_interval: Duration,
-    /// Whether new writes are pushed at once. Off, they wait for anti-entropy.
+    /// If true, new writes are pushed to other members immediately. Otherwise they spread only by
+    /// anti-entropy.
     pub rumors: bool,
-    /// Whether sessions are begun. Off, nothing repairs what rumors lost, and only a node that is behind begins any:
-    /// for tests and benchmarks only.
+    /// If true, the node starts repair sessions. Otherwise it starts them only while it is behind, and
+    /// nothing repairs lost rumors. Disable this only for tests and benchmarks.
     pub anti_entropy: bool,
-    /// The largest value that a client may write here, in bytes, 1 to [`VALUE_BYTES_LIMIT`].
+    /// The size in bytes of the largest value that a client may write to this node. From 1 to
+    /// [`VALUE_BYTES_LIMIT`].
     pub value_bytes_max: u64,
-    /// Connections of clients at once. `None`: 4,096. Never more than half of the files that may be open.
+    /// The maximum number of client connections, capped at half of the limit on open files. `None` means
+    /// 4,096.
     pub connections_max: Option<usize>,
-    /// Connections from one address. `None`: three quarters of all.
+    /// The maximum number of connections from one address. `None` means three quarters of all connections.
     pub connections_each_max: Option<usize>,
-    /// How long a connection is kept on which no request comes, 20 s to 1 h.
+    /// The time after which an idle connection is closed. From 20 s to 1 h.
     pub connections_idle_max: Duration,
-    /// Requests that are answered at once, 1 to 65,536.
+    /// The maximum number of concurrent requests. From 1 to 65,536.
     pub requests_max: usize,
-    /// Watches and reads that wait, at once. `None`: half of all connections.
+    /// The maximum number of concurrent watches and waiting reads. `None` means half of all connections.
     pub watches_max: Option<usize>,
-    /// Memory for what clients are sending, all together, in bytes: 72 MiB to 1 TiB.
+    /// The memory for all request bodies combined, in bytes. From 72 MiB to 1 TiB.
     pub body_memory_max: u64,
-    /// The engine that keeps the data. `None`: the one that made the data directory, and sled for a new one.
+    /// The storage engine. `None` means the engine that created the data directory, or sled for a new
+    /// directory.
     pub engine: Option<EngineKind>,
-    /// Memory for the store's cache, in bytes: 8 MiB to 1 TiB.
+    /// The size of the store's cache, in bytes. From 8 MiB to 1 TiB.
     pub cache_memory: u64,
-    /// To how many random live members a rumor is pushed, 1 to 64. More is faster and costs more messages.
+    /// The number of random live members to which a rumor is pushed. From 1 to 64. A higher fanout is faster
+    /// but sends more messages.
     pub fanout: usize,
-    /// When an acknowledged write is on disk.
+    /// The point at which a write becomes durable, relative to its acknowledgement.
     pub durability: Durability,
-    /// Bytes a second of repair, sent and taken in together, over all sessions; none for no limit. At
-    /// least 128 KiB, so that the largest value passes within the time of one session.
+    /// The limit on repair traffic, counting bytes sent and received in all sessions. `None` means no limit.
+    /// The minimum is 128 KiB, so that the largest value can be transferred within one session.
     pub repair_max_bytes_per_second: Option<NonZeroU64>,
-    /// Whether repair is slowed down while clients' requests take longer than they did lately.
+    /// If true, repair is throttled while the latency of client requests is above its recent level.
     pub repair_governor: bool,
-    /// Whether tombstones are forgotten once every member is known to hold them.
+    /// If true, tombstones are garbage-collected once every member is known to have them.
     pub forget_deletes: bool,
-    /// How long a tombstone stays on the disk after it has left the tree: 6 minutes to 7 days.
+    /// The time for which a collected tombstone stays on disk after its removal from the Merkle tree. From 6
+    /// minutes to 7 days.
     pub forget_grace: Duration,
-    /// How repair finds what differs.
+    /// The method that repair uses to find the keys that differ.
     pub repair_method: MethodPreference,
-    /// How fast the node reads its store again to find damage, in bytes a second; 0 for not at all, else at least
-    /// 64 KiB.
+    /// The rate at which the scrub reads the store to find damage. 0 disables the scrub, and any other value
+    /// is at least 64 KiB.
     pub scrub_bytes_per_second: u64,
-    /// How much of the disk is kept free, in bytes: with less, clients can delete and no longer write. `None`: a twentieth of the
-    /// disk, at most 256 MiB.
+    /// The free disk space, in bytes, below which clients can delete but not write. `None` means a twentieth
+    /// of the disk, up to 256 MiB.
     pub disk_kept_free: Option<u64>,
-    /// Whether clients may cut this node off from the others for a bounded time.
+    /// If true, clients may start a drill, which isolates this node from its peers for a limited time.
     pub allow_drills: bool,
-    /// Each frame and heartbeat is held back this long before it is sent, 0 to 5 s, so that a round trip takes twice as
-    /// long more: for tests and benchmarks.
+    /// An artificial delay before each frame and heartbeat is sent, for tests and benchmarks. From 0 to 5 s.
+    /// If both nodes set it, a round trip grows by twice this delay.
     pub transport_delay: Duration,
 }
 
-/// A pass of the scrub over 80 GB takes half a day, one over a million entries of 100 bytes two minutes, and as long as it
-/// lasts it costs a twenty-fifth of a core (measured: 52 MB/s with one).
+/// At this rate, a scrub pass takes half a day for 80 GB, or two minutes for a million entries of 100 bytes.
+/// It uses 4% of a core while it runs (one core was measured at 52 MB/s).
 const DEFAULT_SCRUB_BYTES_PER_SECOND: u64 = 2 << 20;
 
-/// A node that stops lets its clients' requests end for 10 s, and then syncs.
+/// Long enough for a previous process to exit: it drains client requests for up to 10 s and then syncs its
+/// store.
 const DEFAULT_START_WAIT: Duration = Duration::from_secs(15);
 
 impl Default for Settings {
-    /// What holds where nobody says otherwise.
     fn default() -> Self {
         let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         Self {
@@ -237,20 +248,22 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// Whether nodes prove themselves to each other, and what they say is encrypted.
+    /// Returns true if a cluster secret is configured, in which case traffic between nodes is authenticated
+    /// and encrypted.
     #[must_use]
     pub fn has_secret(&self) -> bool {
         self.secret.is_some() || self.secret_file.is_some()
     }
 
-    /// `host:port` under which other nodes reach gossip, once `bound` is known (port 0 asks for a free one).
+    /// Returns the `host:port` at which other nodes reach this node. `bound` is the address that was actually
+    /// bound, which differs from `gossip` if its port is 0.
     #[must_use]
     pub fn advertised_gossip_address(&self, bound: SocketAddr) -> String {
         self.advertise.clone().unwrap_or_else(|| bound.to_string())
     }
 
-    /// By which names clients may call the node. Where nobody says it and HTTP is served beyond loopback, by any: names are
-    /// how other machines find it.
+    /// Returns the host names that clients may use. If none are configured and HTTP listens on a non-loopback
+    /// address, any name is allowed, because other machines typically connect by name.
     #[must_use]
     pub fn allowed_hosts(&self) -> AllowedHosts {
         let allows_any = if self.http_names.is_empty() {
@@ -261,9 +274,11 @@ impl Settings {
         if allows_any { AllowedHosts::Any } else { AllowedHosts::Named(self.http_names.clone()) }
     }
 
-    /// Where others are told to find this node's HTTP: `host:port`, with `https://` before it where that is served. It is the
-    /// first of its names where it has a certificate, which names it so; else the bound address, or the advertised host where
-    /// HTTP listens on every address.
+    /// Returns the HTTP address that this node advertises, as `host:port`, prefixed with `https://` if it has
+    /// a certificate.
+    ///
+    /// With a certificate, the host is the first of `http_names`, which the certificate must cover. Otherwise
+    /// it is the bound address, or the advertised gossip host if HTTP listens on all interfaces.
     #[must_use]
     pub fn advertised_http_address(&self, bound_http: SocketAddr, bound_gossip: SocketAddr) -> String {
         let address = self.reachable_http_address(bound_http, bound_gossip);
@@ -287,7 +302,7 @@ impl Settings {
     }
 }
 
-/// Why settings were refused: one sentence that names the value, where it came from and what to write instead.
+/// An invalid setting. The message is one sentence that gives the value, its source and the fix.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("{0}")]
 pub struct SettingsError(pub String);
@@ -298,28 +313,16 @@ impl From<SettingsError> for crate::exit::FatalError {
     }
 }
 
-// Whether settings that hold alone fit together.
-
-/// Checks what single values cannot show. `said_by` names a setting in the words of whoever said it.
+/// Checks the constraints that involve several settings. `describe_source` returns the flag, variable or
+/// file location that set a key, for use in error messages.
 fn validate(settings: &Settings, describe_source: &dyn Fn(&str) -> String) -> Result<(), SettingsError> {
-    let gossip_hint = "name the cluster's secret with --secret-file (mangrove secret new FILE makes one), ";
-    let http_hint = "ask clients for tokens with --require-token, encrypt with --http-cert and --http-key, ";
+    let gossip_hint = "set a cluster secret with --secret-file (mangrove secret new FILE creates one), ";
+    let http_hint =
+        "require access tokens with --require-token and encrypt with --http-cert and --http-key, ";
     let http_protected = settings.require_token && settings.http_cert.is_some();
     for (key, address, protected, risk, hint) in [
-        (
-            "http",
-            settings.http,
-            http_protected,
-            "nothing keeps strangers from reading and writing there",
-            http_hint,
-        ),
-        (
-            "gossip",
-            settings.gossip,
-            settings.has_secret(),
-            "nothing keeps strangers from joining",
-            gossip_hint,
-        ),
+        ("http", settings.http, http_protected, "anyone could read and write data", http_hint),
+        ("gossip", settings.gossip, settings.has_secret(), "anyone could join the cluster", gossip_hint),
     ] {
         if !protected && !settings.insecure && !address.ip().is_loopback() {
             return Err(SettingsError(format!(
@@ -334,8 +337,8 @@ fn validate(settings: &Settings, describe_source: &dyn Fn(&str) -> String) -> Re
     validate_client_security(settings, describe_source)?;
     if settings.gossip.ip().is_unspecified() && settings.advertise.is_none() {
         return Err(SettingsError(format!(
-            "{} is {}, which is no address that others could reach: add --advertise HOST:{} with the name or \
-             address under which they do",
+            "{} is {}, which other nodes cannot connect to: add --advertise HOST:{} with the host name or \
+             address that they should use",
             describe_source("gossip"),
             settings.gossip,
             settings.gossip.port()
@@ -353,22 +356,23 @@ fn validate(settings: &Settings, describe_source: &dyn Fn(&str) -> String) -> Re
     Ok(())
 }
 
-/// Secrets from one place, certificates as a whole.
+/// Checks that the cluster secret has only one source, and that custom certificates are configured
+/// completely.
 fn validate_peer_security(
     settings: &Settings,
     describe_source: &dyn Fn(&str) -> String,
 ) -> Result<(), SettingsError> {
     if settings.secret.is_some() && settings.secret_file.is_some() {
         return Err(SettingsError(format!(
-            "{} and {} both say the cluster's secret: take one of them away",
+            "{} and {} both set the cluster secret: remove one of them",
             describe_source("secret"),
             describe_source("secret_file")
         )));
     }
     if settings.secret_file.as_deref().is_some_and(secret::file_name_contains_secret) {
         return Err(SettingsError(format!(
-            "{} wants the path of a file, and this is a secret itself, or named like one: write it into a file of another \
-             name (mangrove secret new FILE makes both)",
+            "{} must be the path of a file, but its value looks like a secret: store the secret in a file with a different \
+             name (mangrove secret new FILE creates a secret and its file)",
             describe_source("secret_file")
         )));
     }
@@ -376,33 +380,34 @@ fn validate_peer_security(
     let tls_file_count = tls_files.iter().filter(|file| file.is_some()).count();
     if tls_file_count != 0 && tls_file_count != tls_files.len() {
         return Err(SettingsError(
-            "tls_cert, tls_key and tls_ca go together: say all three, or none to have certificates made from the secret"
+            "tls_cert, tls_key and tls_ca must be set together: set all three, or none to derive certificates from the secret"
                 .to_owned(),
         ));
     }
     if tls_file_count != 0 && !settings.has_secret() {
         return Err(SettingsError(format!(
-            "{} alone does not do: heartbeats are sealed by a cluster secret, so add --secret-file",
+            "{} also needs a cluster secret, which encrypts heartbeats: add --secret-file",
             describe_source("tls_cert")
         )));
     }
     Ok(())
 }
 
-/// What proves clients and nodes to each other.
+/// Checks that the settings for HTTPS and access tokens are complete.
 fn validate_client_security(
     settings: &Settings,
     describe_source: &dyn Fn(&str) -> String,
 ) -> Result<(), SettingsError> {
     if settings.http_cert.is_some() != settings.http_key.is_some() {
         return Err(SettingsError(
-            "http_cert and http_key go together: say both, or neither to serve plain HTTP".to_owned(),
+            "http_cert and http_key must be set together: set both, or neither to serve plain HTTP"
+                .to_owned(),
         ));
     }
     if settings.require_token && !settings.has_secret() {
         return Err(SettingsError(format!(
-            "{} needs a cluster secret, for who has that makes the first token: add --secret-file (mangrove secret new FILE \
-             makes one)",
+            "{} needs a cluster secret, from which the first access token is derived: add --secret-file (mangrove secret new FILE \
+             creates one)",
             describe_source("require_token")
         )));
     }
@@ -414,7 +419,7 @@ fn addresses_overlap(settings: &Settings) -> bool {
     http == gossip || http.is_unspecified() || gossip.is_unspecified()
 }
 
-// The words that some settings take, and what they mean.
+// The names of the values of enumerated settings.
 
 const LOG_FORMATS: &[(&str, LogFormat)] = &[("pretty", LogFormat::Pretty), ("json", LogFormat::Json)];
 const LOG_LEVELS: &[(&str, tracing::Level)] = &[
@@ -434,26 +439,27 @@ const REPAIR_METHODS: &[(&str, MethodPreference)] = &[
     ("sketch", MethodPreference::Sketch),
 ];
 
-// How much memory this process may use, and what follows from that where nobody says it.
+// The memory defaults, which scale with the memory available to this process.
 
-/// On a machine with enough memory, in bytes.
+/// The defaults on a machine with enough memory.
 const DEFAULT_CACHE_BYTES: u64 = 256 << 20;
 const DEFAULT_BODY_BYTES: u64 = 256 << 20;
-/// The least that works.
+/// The smallest sizes that work.
 const CACHE_BYTES_MIN: u64 = 8 << 20;
 const BODY_BYTES_MIN: u64 = 72 << 20;
 
-/// For the store's cache: an eighth.
+/// Returns the default cache size, an eighth of the available memory.
 fn default_cache_memory() -> u64 {
     memory_share(memory_limit(), 8, CACHE_BYTES_MIN, DEFAULT_CACHE_BYTES)
 }
 
-/// For what clients are sending: a quarter.
+/// Returns the default memory for request bodies, a quarter of the available memory.
 fn default_body_memory() -> u64 {
     memory_share(memory_limit(), 4, BODY_BYTES_MIN, DEFAULT_BODY_BYTES)
 }
 
-/// Looked up once: every command that reads settings begins with the defaults.
+/// Returns the memory available to this process. The result is cached, because every load of the settings
+/// starts from the defaults.
 fn memory_limit() -> Option<u64> {
     static MEMORY_LIMIT: OnceLock<Option<u64>> = OnceLock::new();
     *MEMORY_LIMIT.get_or_init(|| read_memory_limit(Path::new("/")))
@@ -463,8 +469,8 @@ fn memory_share(limit: Option<u64>, divisor: u64, min: u64, max: u64) -> u64 {
     limit.map_or(max, |bytes| (bytes / divisor).clamp(min, max))
 }
 
-/// What the machine has, or the least that this process's control groups leave it, in bytes. None where the system says neither.
-/// `root` is where the system's files lie.
+/// Returns the lowest of the machine's total memory and this process's cgroup limits, in bytes, or `None` if
+/// neither is known. `root` is the directory that contains `proc` and `sys`.
 fn read_memory_limit(root: &Path) -> Option<u64> {
     let read = |path: &str| fs::read_to_string(root.join(path)).unwrap_or_default();
     let meminfo = read("proc/meminfo");
@@ -475,8 +481,8 @@ fn read_memory_limit(root: &Path) -> Option<u64> {
     total_kib.map(|kib| kib.saturating_mul(1024)).into_iter().chain(limits).min()
 }
 
-/// The limits of a control group, `number:controllers:path`, and of all above it. Within a container its own one may be shown as the
-/// topmost.
+/// Returns the memory limits of a cgroup, given as `number:controllers:path`, and of all its ancestors.
+/// Inside a container, the container's own cgroup may be mounted as the root.
 fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
     let mut fields = cgroup.splitn(3, ':').skip(1);
     let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { return Vec::new() };
@@ -489,7 +495,8 @@ fn cgroup_limits(root: &Path, cgroup: &str) -> Vec<u64> {
     };
     let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
     let files = ancestors.flat_map(|ancestor| files.iter().map(move |file| ancestor.join(file)));
-    // Where there is no limit stands a word, or a number beyond all memory.
+    // An unlimited cgroup contains either `max`, which does not parse, or a number larger than any machine's
+    // memory.
     files
         .filter_map(|file| fs::read_to_string(root.join(mount_point).join(file)).ok()?.trim().parse().ok())
         .collect()
@@ -505,7 +512,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// A machine of 4 GiB with these files.
+    /// Returns the memory limit of a simulated 4 GiB machine that has the given files.
     fn limit_mib(files: &[(&str, &str)]) -> Option<u64> {
         let root = tempfile::tempdir().unwrap();
         let meminfo = ("proc/meminfo", "MemTotal:        4194304 kB\nMemFree:  1 kB\n");
@@ -526,7 +533,7 @@ mod tests {
         assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n")]), Some(256));
         let slice_limit = ("sys/fs/cgroup/system.slice/memory.high", "134217728\n");
         assert_eq!(limit_mib(&[unified, (own_limit, "268435456\n"), slice_limit]), Some(128));
-        // As containers see it, with one version and the other.
+        // These cases show the view from inside a container, with cgroup v2 and then v1.
         let container = ("proc/self/cgroup", "0::/\n");
         assert_eq!(limit_mib(&[container, ("sys/fs/cgroup/memory.max", "536870912")]), Some(512));
         let cgroup_v1 = ("proc/self/cgroup", "5:devices:/docker/ab\n4:cpu,memory:/docker/ab\n0::/\n");
@@ -625,14 +632,14 @@ mod tests {
     #[test]
     fn sample_file_lists_every_setting_at_its_default() {
         let file = setting::sample_file();
-        assert_eq!(load_toml(&file).unwrap(), Settings::default(), "all of it is a comment");
+        assert_eq!(load_toml(&file).unwrap(), Settings::default(), "every line is commented out");
         let lines = file.lines().map(|line| match line.strip_prefix('#') {
             Some(setting) if !setting.starts_with(' ') && !setting.is_empty() => setting,
             _ => line,
         });
         let uncommented = lines.collect::<Vec<_>>().join("\n");
         let mut settings = load_toml(&uncommented).unwrap_or_else(|error| panic!("{error}\n{uncommented}"));
-        // These have no default to write down, and stand there with an example.
+        // These settings have no literal default, so the file shows an example value.
         assert_eq!((settings.name.as_str(), settings.join.len()), ("n1", 2));
         assert_eq!(settings.advertise.take().as_deref(), Some("10.0.0.1:7711"));
         let Settings { secret_file, http_cert, http_key, tls_cert, tls_key, tls_ca, .. } = &mut settings;
@@ -703,19 +710,19 @@ mod tests {
             ),
             (
                 "[node]\nname = 'a'",
-                r#""node" in mangrove.toml:1:2 is a table, but settings stand in none: take it out"#,
+                r#""node" in mangrove.toml:1:2 is a table, but all settings are top-level keys: remove the table header"#,
             ),
             (
                 "fanout = 3\n  name = ['a']",
-                "name in mangrove.toml:2:3 has the wrong shape: it wants one value",
+                "name in mangrove.toml:2:3 has the wrong type: expected a single value",
             ),
             (
                 "join = [7711]",
-                "join in mangrove.toml:1:1 has the wrong shape: it wants a list, or one text with commas",
+                "join in mangrove.toml:1:1 has the wrong type: expected a list or a comma-separated string",
             ),
             (
                 "durability = 'never'",
-                r#"durability in mangrove.toml:1:1 is "never", but it wants fsync or interval"#,
+                r#"durability in mangrove.toml:1:1 is "never", but it must be fsync or interval"#,
             ),
         ] {
             assert_eq!(toml_error(text), expected);
@@ -752,7 +759,8 @@ mod tests {
         }
         let message = load_bytes(b"name = 'a'\n# caf\xe9\n".to_vec()).unwrap_err();
         assert!(message.contains("its line 2 is not in UTF-8"), "{message}");
-        // The first line of such a file of variables, and the end of each.
+        // An environment file can leave a BOM before its first variable and a carriage return after each
+        // value.
         let variables = environment(&[("\u{feff}MANGROVE_NAME", "b\r"), ("MANGROVE_FANOUT", "\u{feff}6")]);
         let loaded = load(&SettingFlags::default(), variables, None).unwrap();
         assert_eq!(
@@ -765,19 +773,19 @@ mod tests {
     fn invalid_value_error_names_source_and_expected_format() {
         assert_eq!(
             load_error(&SettingFlags::from_pairs(&[("repair_interval", "10")]), &[]),
-            "--repair-interval is \"10\", but it wants a duration from 10ms to 1h, with its unit"
+            "--repair-interval is \"10\", but it must be a duration from 10ms to 1h, with its unit"
         );
         assert_eq!(
             load_error(&SettingFlags::default(), &[("MANGROVE_VALUE_BYTES_MAX", "17MiB")]),
-            "MANGROVE_VALUE_BYTES_MAX is \"17MiB\", but it wants a size from 1 byte to 16MiB, like 65536, 64KiB or 1MiB"
+            "MANGROVE_VALUE_BYTES_MAX is \"17MiB\", but it must be a size from 1 byte to 16MiB, like 65536, 64KiB or 1MiB"
         );
         assert_eq!(
             load_error(&SettingFlags::default(), &[("MANGROVE_REPAIR_METHOD", "guess")]),
-            "MANGROVE_REPAIR_METHOD is \"guess\", but it wants auto, tree or sketch"
+            "MANGROVE_REPAIR_METHOD is \"guess\", but it must be auto, tree or sketch"
         );
         let non_utf8 = [("MANGROVE_DATA_DIR".into(), OsStr::from_bytes(b"/d\xff").to_owned())];
         let message = load(&SettingFlags::default(), non_utf8, None).unwrap_err().to_string();
-        assert!(message.contains("MANGROVE_DATA_DIR") && message.contains("no text in UTF-8"), "{message}");
+        assert!(message.contains("MANGROVE_DATA_DIR") && message.contains("not valid UTF-8"), "{message}");
     }
 
     #[test]
@@ -793,11 +801,11 @@ mod tests {
             let message = load_error(&SettingFlags::default(), &[(setting.env_var().as_str(), "$HOME/x")]);
             assert!(
                 message.starts_with(&setting.env_var())
-                    && message.contains("'$NAME' and a single quote are not"),
+                    && message.contains("'$NAME' and an unpaired quote are not"),
                 "{message}"
             );
         }
-        // A shell has read what a flag says.
+        // A flag has already been expanded by the shell, so its `$` is literal.
         let flags = SettingFlags::from_pairs(&[("data_dir", "/srv/Foo$Bar")]);
         assert_eq!(
             load(&flags, environment(&[]), None).unwrap().settings.data_dir,
@@ -809,7 +817,7 @@ mod tests {
     fn finds_local_http_address_without_flags() {
         let dir = tempfile::tempdir().unwrap();
         let path = write_config(dir.path(), "http = '0.0.0.0:1'\nhttp_cert = '/c'\n");
-        // It would not start so: its flags may say the rest.
+        // These settings would not pass validation, but the node's flags may supply the missing ones.
         let result = load_http_settings(
             environment(&[("MANGROVE_HTTP", "10.0.0.1:2"), ("MANGROVE_FANOUT", "x")]),
             Some(&path),
@@ -834,8 +842,8 @@ mod tests {
         let unspecified = ("gossip", "0.0.0.0:7711");
         assert_eq!(
             load_error(&SettingFlags::from_pairs(&[unspecified]), &[]),
-            "--gossip is 0.0.0.0:7711, which other machines can reach, and nothing keeps strangers from joining: name the \
-             cluster's secret with --secret-file (mangrove secret new FILE makes one), choose a loopback address like \
+            "--gossip is 0.0.0.0:7711, which other machines can reach, and anyone could join the cluster: set a \
+             cluster secret with --secret-file (mangrove secret new FILE creates one), choose a loopback address like \
              127.0.0.1:7711, or add --insecure if the network is private"
         );
         let (secret, advertise) = (("secret_file", "/s"), ("advertise", "n1"));
@@ -843,15 +851,15 @@ mod tests {
         let message = load_error(&SettingFlags::from_pairs(&[("http", "0.0.0.0:7710"), secret]), &[]);
         assert!(
             message.starts_with("--http")
-                && message.contains("nothing keeps strangers")
+                && message.contains("anyone could read and write")
                 && message.contains("--require-token"),
             "{message}"
         );
         let insecure = ("insecure", "on");
         assert_eq!(
             load_error(&SettingFlags::from_pairs(&[unspecified, insecure]), &[]),
-            "--gossip is 0.0.0.0:7711, which is no address that others could reach: add --advertise HOST:7711 with the \
-             name or address under which they do"
+            "--gossip is 0.0.0.0:7711, which other nodes cannot connect to: add --advertise HOST:7711 with the \
+             host name or address that they should use"
         );
         let complete =
             SettingFlags::from_pairs(&[unspecified, insecure, ("http", "0.0.0.0:7710"), ("advertise", "n1")]);
@@ -881,7 +889,7 @@ mod tests {
             [
                 "MANGROVE_FANOUTT is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
                 "MANGROVE_fanout is not a setting and was ignored; did you mean MANGROVE_FANOUT?",
-                "not a setting, and ignored: MANGROVE_PORT_7710_TCP, MANGROVE_SERVICE_HOST (container platforms make \
+                "ignored variables that are not settings: MANGROVE_PORT_7710_TCP, MANGROVE_SERVICE_HOST (container platforms set \
                  variables that begin with the name of a service)"
             ]
         );
@@ -898,17 +906,18 @@ mod tests {
         let truncated = &text[..60];
         let message = load_error(&SettingFlags::default(), &[("MANGROVE_SECRET", truncated)]);
         assert!(
-            message.starts_with("MANGROVE_SECRET is something else") && !message.contains(truncated),
+            message.starts_with("MANGROVE_SECRET is set to a value that is not shown")
+                && !message.contains(truncated),
             "{message}"
         );
         let bytes = [text.as_bytes(), b"\xff"].concat();
         let non_utf8 = [("MANGROVE_SECRET".into(), OsStr::from_bytes(&bytes).to_owned())];
         let message = load(&SettingFlags::default(), non_utf8, None).unwrap_err().to_string();
-        assert!(message.contains("no text in UTF-8") && !message.contains(&text), "{message}");
+        assert!(message.contains("not valid UTF-8") && !message.contains(&text), "{message}");
         for path in [text.clone(), format!("/etc/{text}"), format!("# of web\n{text}\n")] {
             let message = load_error(&SettingFlags::from_pairs(&[("secret_file", &path)]), &[]);
             assert!(
-                message.starts_with("--secret-file wants the path of a file") && !message.contains(&text),
+                message.starts_with("--secret-file must be the path of a file") && !message.contains(&text),
                 "{message}"
             );
         }
@@ -923,7 +932,7 @@ mod tests {
     fn custom_certificates_require_all_files_and_secret() {
         let message =
             load_error(&SettingFlags::from_pairs(&[("tls_cert", "/c"), ("secret_file", "/s")]), &[]);
-        assert!(message.contains("go together"), "{message}");
+        assert!(message.contains("must be set together"), "{message}");
         let tls_flags = [("tls_cert", "/c"), ("tls_key", "/k"), ("tls_ca", "/a")];
         assert!(load_error(&SettingFlags::from_pairs(&tls_flags), &[]).contains("--secret-file"));
         let complete: Vec<_> = tls_flags.into_iter().chain([("secret_file", "/s")]).collect();

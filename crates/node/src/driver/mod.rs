@@ -1,6 +1,7 @@
-//! A running node: settings in, a member of a cluster that serves clients until it is told to stop.
+//! Runs a node: starts it from its settings, makes it a member of a cluster, and serves clients until
+//! shutdown.
 //!
-//! | module | what it holds |
+//! | module | responsibility |
 //! |---|---|
 //! | `startup` | acquiring the data directory and the ports, opening the store, and finding a cluster |
 //! | `runtime` | the thread that runs the protocol, and the queues and worker threads around it |
@@ -45,28 +46,32 @@ use crate::driver::startup::resources::NodeResources;
 use crate::exit::FatalError;
 use crate::settings::{Durability, FoundingPolicy, Settings};
 
-/// Events from requests and from the seed check that may wait for the protocol.
+/// The capacity of the channel that carries events from requests and from the seed check to the protocol
+/// thread.
 const EVENT_QUEUE_CAPACITY: usize = 1_024;
-/// How long frames that wait may take to leave at a stop.
+/// The time allowed at shutdown for in-flight client writes to finish, and again for queued frames to be
+/// sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn random_bytes<const N: usize>() -> [u8; N] {
     rand::random()
 }
 
-/// Why a member ended without an error.
+/// The reason why an incarnation (one run of the node as a member) ended without an error.
 enum MemberExit {
-    /// It was told to stop.
+    /// Shutdown was requested.
     Stopped,
-    /// It has left its cluster.
+    /// The node has left its cluster.
     Left,
-    /// It was a cluster of one without keys, and gave way to another cluster.
+    /// The node was the only member of an empty cluster, which it dissolved in order to join the cluster of
+    /// its seeds.
     Dissolved,
-    /// A record was found damaged: a new incarnation begins, in the engine that the store has given up.
+    /// The store found a damaged record and released its engine. A new incarnation reopens the store in that
+    /// engine.
     Damaged(Arc<dyn Engine>),
 }
 
-/// A node with its sockets open, whatever cluster it is in.
+/// The resources of a node that live as long as the process, across incarnations and changes of cluster.
 pub(crate) struct Node {
     settings: Settings,
     files: Arc<NodeFiles>,
@@ -76,15 +81,17 @@ pub(crate) struct Node {
     join_request: JoinRequest,
 }
 
-/// Runs a node until `shutdown`: then it stops accepting, says goodbye, makes everything durable and returns.
+/// Runs a node until `shutdown` is cancelled. The node then stops accepting requests, notifies its peers and
+/// flushes its store.
 ///
 /// # Errors
-/// Why it could not start, or could not go on.
+/// Returns an error if the node cannot start or fails while running.
 pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), FatalError> {
     if !startup::open_store::wait_for_data_dir(&settings, &shutdown).await {
         return Ok(());
     }
-    // The gate and the API look at what the node is at each use; the gossip address is known only once bound.
+    // // The transport's durability gate needs `NodeState`, which in turn needs the address that the
+    // transport binds. The cell breaks this cycle.
     let node_state_cell: Arc<std::sync::OnceLock<Arc<NodeState>>> = Arc::default();
     let acquire =
         NodeResources::acquire(&settings, startup::resources::durable_gate(Arc::clone(&node_state_cell)));
@@ -95,7 +102,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     files.write_volume_marker(settings.require_data);
     let name = meta.as_ref().map_or_else(|| settings.name.to_string(), |meta| meta.name.clone());
     if name != settings.name.to_string() {
-        tracing::warn!(%name, "this data directory belongs to a node of another name; keeping that");
+        tracing::warn!(%name, "the data directory stores a different node name; using the stored name");
     }
     let clock = files.open_clock()?;
     let limits = WriteLimits {
@@ -132,7 +139,7 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let node = Node { settings, files, clock, transport, node_state, join_request };
     let data_dir = crate::settings::values::absolute_path(&node.settings.data_dir);
     tracing::info!(name = %node.join_request.name, id = %node_id, http = %http_bound, gossip = %node.transport.local_address(), data = %data_dir.display(), cache_mib = node.settings.cache_memory >> 20, "starting");
-    // It also watches the last flush, which a stop waits for.
+    // The guard lives until this function returns, so the watchdog also covers the final flush.
     let _watchdog_guard = node.node_state.watchdog.start(&node.settings.data_dir);
     let server = node.spawn_http_server(listener, tls, &draining);
     telemetry::readiness::log_if_removed(meta.as_ref());
@@ -143,17 +150,18 @@ pub async fn run(settings: Settings, shutdown: CancellationToken) -> Result<(), 
     let _ = server.await;
     tokio::join!(node.transport.shutdown(DRAIN_TIMEOUT), telemetry::traces::shutdown_exporter(exporter));
     let Some(member) = node.node_state.member() else { return result };
-    // Nothing is written from here on.
+    // Nothing writes to the store after this point.
     let flushed = tokio::task::spawn_blocking(move || member.store.record_clean_stop()).await;
     result.and(match flushed {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err(FatalError::Failed(error.to_string())),
-        Err(error) => Err(FatalError::Failed(format!("the last flush did not end: {error}"))),
+        Err(error) => Err(FatalError::Failed(format!("the final flush did not finish: {error}"))),
     })
 }
 
 impl Node {
-    /// Finds a cluster if there is none yet, and is a member of it, until it is told to stop.
+    /// Finds a cluster if the node has none, then runs one incarnation after another until the node shuts
+    /// down or leaves.
     async fn run_until_shutdown(
         &self,
         mut meta: Option<Meta>,
@@ -179,7 +187,7 @@ impl Node {
                 MemberExit::Stopped => return Ok(()),
                 MemberExit::Left => {
                     tracing::info!(
-                        "this node has left its cluster, and ends; to join again it needs an empty data directory"
+                        "this node has left its cluster and is exiting; to join again, it needs an empty data directory"
                     );
                     return Ok(());
                 }
@@ -188,7 +196,8 @@ impl Node {
                     (meta, engine) = (self.files.load_meta()?, Some(released_engine))
                 }
             }
-            // Which cluster it is of was settled at the start.
+            // The restart checks (duplicate node, seeds of another cluster) apply only to the first
+            // incarnation of the process.
             is_restart = false;
         }
     }
@@ -197,6 +206,8 @@ impl Node {
         self.files.save_meta(meta).map_err(|error| self.files.unusable_error(error))
     }
 
+    /// Runs one incarnation. `stop_signals` holds two tokens: `shutdown`, and `draining`, which this node
+    /// cancels to stop serving clients.
     async fn run_member(
         &self,
         meta: Meta,
@@ -218,7 +229,7 @@ impl Node {
         let (events_tx, events_rx) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let (status_tx, status_rx) = watch::channel(initial_status(&meta));
         let flusher = Flusher::spawn(Arc::clone(&store))
-            .map_err(|error| FatalError::Failed(format!("no thread for the flusher: {error}")))?;
+            .map_err(|error| FatalError::Failed(format!("cannot start the flusher thread: {error}")))?;
         let scrubber =
             disk::damage::Scrubber::new(self.settings.scrub_bytes_per_second, &store, open_started_ms);
         let member = Arc::new(ActiveMember {
@@ -270,7 +281,8 @@ impl Node {
         self.run_protocol(protocol, initial_actions, inbox, events_rx, is_restart, stop_signals).await
     }
 
-    /// The protocol on its thread, and the seed check beside it, until one of them or `shutdown` ends it.
+    /// Runs the protocol on a dedicated thread until shutdown, store damage, dissolution of the cluster,
+    /// detection of a duplicate node, or the exit of that thread.
     async fn run_protocol(
         &self,
         protocol: ProtocolDriver,
@@ -302,7 +314,7 @@ impl Node {
                 };
                 let _ = result_tx.send(result);
             })
-            .map_err(|error| FatalError::Failed(format!("no thread for the protocol: {error}")))?;
+            .map_err(|error| FatalError::Failed(format!("cannot start the protocol thread: {error}")))?;
         let exit = tokio::select! {
             () = shutdown.cancelled() => Ok(MemberExit::Stopped),
             engine = disk::damage::wait_until_damaged(&member) => Ok(MemberExit::Damaged(engine)),
@@ -310,7 +322,7 @@ impl Node {
             duplicate_error = self.wait_until_duplicate_detected(&member) => Err(duplicate_error),
             result = &mut result_rx => return to_member_exit(result),
         };
-        // Clients' requests first: what they write is still told on.
+        // Client writes drain before the protocol stops, so that it can still send them to other members.
         if matches!(exit, Ok(MemberExit::Stopped)) {
             draining.cancel();
             let _ = tokio::time::timeout(DRAIN_TIMEOUT, member.write_gate.close()).await;
@@ -341,13 +353,14 @@ impl Node {
     }
 }
 
-/// The protocol has ended by itself: this node has left its cluster, or cannot go on.
+/// Converts the result of a protocol thread that exited on its own, because the node left its cluster or
+/// failed.
 fn to_member_exit(
     result: Result<Result<ProtocolOutput, String>, oneshot::error::RecvError>,
 ) -> Result<MemberExit, FatalError> {
     match result {
         Ok(Ok(ProtocolOutput { has_left: true, .. })) => Ok(MemberExit::Left),
         Ok(Err(reason)) => Err(FatalError::Failed(reason)),
-        _ => Err(FatalError::Failed("the protocol's thread ended".into())),
+        _ => Err(FatalError::Failed("the protocol thread exited".into())),
     }
 }

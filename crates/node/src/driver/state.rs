@@ -1,4 +1,7 @@
-//! What a node is at the moment: looking for its cluster, or a member with a store.
+//! The state shared by the parts of a running node.
+//!
+//! `NodeState` lives as long as the process. It holds an `ActiveMember` once the node has found its cluster
+//! and opened its store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,79 +35,75 @@ use super::telemetry::latency::LatencyTracker;
 use super::telemetry::metrics::MetricsCollector;
 use super::telemetry::traces::Tracer;
 
-/// A member at work: what clients' requests need of it.
+/// The state of one incarnation (one run of the node as a member) that request handlers need.
 pub struct ActiveMember {
-    /// The cluster it belongs to.
     pub cluster: ClusterId,
-    /// The cluster's digest key.
+    /// The cluster-wide key for the hashes of the Merkle tree.
     pub digest_key: DigestKey,
-    /// The cluster's key for context tokens.
+    /// The cluster-wide key that signs context tokens.
     pub context_token_key: ContextTokenKey,
-    /// This incarnation.
+    /// The random ID of this incarnation, which is part of the dot of every write that it coordinates.
     pub incarnation: WriterId,
-    /// What a coordinator accepts.
+    /// The limits on client writes.
     pub limits: WriteLimits,
-    /// Entries and tree.
     pub store: Arc<Store>,
-    /// How the threads that answer clients get at the store.
+    /// Runs store operations, which may block on the disk, without stalling all of the runtime's worker
+    /// threads.
     pub blocking: BlockingLimiter,
-    /// Group commit.
+    /// Makes writes durable by group commit.
     pub flusher: Flusher,
-    /// Whether a write is acknowledged before it is on disk (durability "interval").
+    /// True if writes are acknowledged before they are durable (`--durability interval`).
     pub acknowledge_early: bool,
-    /// The clock.
     pub clock: Arc<IncarnationClock>,
-    /// Moves frames and questions.
     pub transport: Transport,
-    /// The protocol's mailbox.
+    /// Sends events to the protocol thread.
     pub events: mpsc::Sender<Event>,
-    /// What clients have written and the protocol is to tell on.
+    /// The keys that clients have written and that the protocol has yet to send as rumors.
     pub written_keys: WrittenKeyQueue,
-    /// The protocol's time.
     pub timeline: Timeline,
-    /// What people see.
+    /// The latest status published by the protocol thread.
     pub status: watch::Receiver<Status>,
-    /// The clients' writes under way.
     pub write_gate: WriteGate,
-    /// Requests that wait for the protocol's answer.
+    /// The requests that are waiting for a response from the protocol thread.
     pub pending_requests: PendingRequests,
-    /// The scrub.
     pub scrubber: Scrubber,
-    /// Whoever follows keys.
+    /// The clients that are watching keys for changes.
     pub watches: Arc<Watches>,
-    /// Peers that take no connection.
+    /// The peers that refuse connections from this node.
     pub peer_refusals: PeerRefusals,
     /// Seeds that belong to another cluster.
     pub foreign_seeds: ForeignSeeds,
-    /// Tells the watchdog while a write waits for the clock's reservation.
+    /// Lets the watchdog time a write that is waiting for the clock's reservation to be saved.
     pub reservation_tracker: OperationTracker,
-    /// What it keeps apart from the data.
     pub files: Arc<NodeFiles>,
 }
 
-/// A door that clients' writes pass, so that it can be known that none is under way.
+/// Counts in-flight client writes, so that the node can reject new writes and wait for the remaining ones to
+/// finish.
 #[derive(Debug, Default)]
 pub struct WriteGate {
     in_flight: AtomicUsize,
     closed: AtomicBool,
-    /// Held by the one writer that waits for the disk on a thread of its own; the others wait for this.
+    /// Held by the one writer that is waiting for the disk on a blocking thread. Other writers wait on this
+    /// lock instead of taking more threads.
     pub(crate) disk_wait_lock: Mutex<()>,
 }
 
-/// A write under way.
+/// A guard that counts one write as in flight until it is dropped.
 #[derive(Debug)]
 pub struct WritePermit<'a>(&'a WriteGate);
 
 impl WriteGate {
-    /// Passes the door; none when it is closed.
+    /// Registers a write, or returns `None` if the gate is closed.
     pub fn enter(&self) -> Option<WritePermit<'_>> {
-        // Counted before looking: whoever closes either sees this write or is seen by it.
+        // The increment precedes the check, so either `close` sees this write or this write sees the closed
+        // gate.
         self.in_flight.fetch_add(1, Ordering::SeqCst);
         let permit = WritePermit(self);
         (!self.closed.load(Ordering::SeqCst)).then_some(permit)
     }
 
-    /// Lets no more in and waits until all are out.
+    /// Rejects new writes and waits until all in-flight writes have finished.
     pub async fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
         while self.in_flight.load(Ordering::SeqCst) > 0 {
@@ -112,7 +111,7 @@ impl WriteGate {
         }
     }
 
-    /// Lets writes in again.
+    /// Admits writes again.
     pub fn open(&self) {
         self.closed.store(false, Ordering::SeqCst);
     }
@@ -125,7 +124,7 @@ impl Drop for WritePermit<'_> {
 }
 
 impl ActiveMember {
-    /// Waits until all that can be read now is durable.
+    /// Waits until every write that is currently visible to reads is durable.
     pub async fn wait_all_durable(&self) -> Result<(), StoreError> {
         let written_seq = self.blocking.run(|| self.store.last_seq()).await;
         self.flusher.wait_durable(written_seq).await
@@ -139,8 +138,11 @@ impl ActiveMember {
         self.flusher.wait_durable(seq).await
     }
 
-    /// Where a write would have to wait for the disk, waits off the runtime's threads: others are answered meanwhile. [`BlockingLimiter`] is
-    /// for what is mostly over at once. Here all writers wait, and long: they would take every place there from those who read.
+    /// Waits until the store can accept a write without blocking on the disk. The wait occupies no worker
+    /// thread, so other requests are still served.
+    ///
+    /// This does not use [`BlockingLimiter`], which is meant for short operations. All writers wait here, and
+    /// for a long time, so they would take all of its permits and starve reads.
     pub async fn wait_for_write_capacity(&self) {
         if self.store.has_write_capacity() {
             return;
@@ -148,41 +150,37 @@ impl ActiveMember {
         let _guard = self.write_gate.disk_wait_lock.lock().await;
         if !self.store.has_write_capacity() {
             let store = Arc::clone(&self.store);
-            // Of a panic the write itself tells.
+            // A panic can be ignored here, because the write that follows reports the failure.
             let _ = tokio::task::spawn_blocking(move || store.wait_for_write_capacity()).await;
         }
     }
 }
 
-/// The node at this moment.
+/// The state of a node that lives as long as its process.
 pub struct NodeState {
-    /// Its id.
     pub node: NodeId,
-    /// Its name.
     pub name: String,
-    /// Where its HTTP API is reached.
+    /// The advertised address of the HTTP API.
     pub http: String,
-    /// Where it is reached for frames.
+    /// The advertised gossip address.
     pub gossip: String,
-    /// What a coordinator accepts.
+    /// The limits on client writes.
     pub limits: WriteLimits,
-    /// When the process began, about.
+    /// The approximate start time of the process.
     pub started_at: Instant,
-    /// How long clients' requests take.
+    /// The latency of client requests.
     pub latency: LatencyTracker,
-    /// How things stood over the last hour.
+    /// Samples of the node's status over the last hour.
     pub history: History,
-    /// What was found damaged since the process began.
+    /// The storage damage found since the process started.
     pub damage: DamageTracker,
-    /// What it measures of itself.
     pub metrics: MetricsCollector,
-    /// Room on its disk.
     pub disk_space: DiskSpace,
     /// Detects a disk that hangs.
     pub watchdog: Arc<Watchdog>,
-    /// Where spans go, if anywhere.
+    /// Records spans. `None` if tracing is disabled.
     pub tracer: Option<Arc<Tracer>>,
-    /// Holds it apart from the others, where that is allowed.
+    /// Runs drills, which isolate this node from its peers for a limited time, if the settings allow them.
     pub drills: DrillController,
     transport: Transport,
     phase: RwLock<Phase>,
@@ -194,7 +192,7 @@ enum Phase {
 }
 
 impl NodeState {
-    /// A node that looks for its cluster.
+    /// Creates the state of a node that is starting and is not a member yet.
     pub fn new(
         node: NodeId,
         name: String,
@@ -226,12 +224,12 @@ impl NodeState {
         }
     }
 
-    /// Hashes of the access tokens that follow from the cluster's secrets.
+    /// Returns the hashes of the operator access tokens, which are derived from the cluster secrets.
     pub fn operator_token_hashes(&self) -> Vec<Hash> {
         self.transport.keys().map(|keys| keys.operator_token_hashes().to_vec()).unwrap_or_default()
     }
 
-    /// The member, if it is one.
+    /// Returns the current incarnation, or `None` while the node is starting.
     pub fn member(&self) -> Option<Arc<ActiveMember>> {
         match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
             Phase::Starting(_) => None,
@@ -239,7 +237,7 @@ impl NodeState {
         }
     }
 
-    /// Why it is not a member yet.
+    /// Returns the reason why the node is still starting, or an empty string if it is a member.
     pub fn startup_status(&self) -> String {
         match &*self.phase.read().unwrap_or_else(PoisonError::into_inner) {
             Phase::Starting(reason) => reason.clone(),
@@ -247,18 +245,19 @@ impl NodeState {
         }
     }
 
-    /// It still looks for its cluster, or opens its store; the text says what it waits for.
+    /// Marks the node as starting: it is looking for its cluster or opening its store. `reason` describes the
+    /// current step.
     pub fn set_starting(&self, reason: String) {
         *self.phase.write().unwrap_or_else(PoisonError::into_inner) = Phase::Starting(reason);
     }
 
-    /// It is a member now.
+    /// Marks the node as a running member.
     pub fn set_member(&self, member: Arc<ActiveMember>) {
         *self.phase.write().unwrap_or_else(PoisonError::into_inner) = Phase::Member(member);
     }
 }
 
-/// What people see of a member before its protocol has spoken.
+/// Returns the status that is shown until the protocol thread publishes its first one.
 pub fn initial_status(meta: &Meta) -> Status {
     Status {
         cluster: meta.cluster,
@@ -289,7 +288,7 @@ pub fn initial_status(meta: &Meta) -> Status {
     }
 }
 
-/// The status of a member to which nothing has happened: for tests of what is shown.
+/// Returns the status of a newly started member, for tests of status reporting.
 #[cfg(test)]
 pub(crate) fn test_status() -> Status {
     initial_status(&Meta {

@@ -1,4 +1,5 @@
-//! The three places where a setting can be said, one over the other, and who said what.
+//! Loads settings from three layers (the TOML file, the environment and flags, in increasing precedence) and
+//! records the source of each value.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,10 +19,10 @@ use super::values::{closest_match, has_unexpanded_variable};
 use super::{Settings, SettingsError, table};
 use crate::secret;
 
-/// Variables with that start that are no settings of a node.
+/// The variables that start with `MANGROVE_` but are not node settings.
 const NON_SETTING_VARIABLES: [&str; 7] = [
     "MANGROVE_CA",
-    // Cargo gives it to what it runs, for the build wants it.
+    // The build needs this variable, and Cargo also passes it to the binaries that it runs.
     "MANGROVE_COMMIT",
     "MANGROVE_CONFIG",
     "MANGROVE_ENDPOINTS",
@@ -30,30 +31,30 @@ const NON_SETTING_VARIABLES: [&str; 7] = [
     "MANGROVE_TOKEN_FILE",
 ];
 
-/// How many foreign variables are named in a warning.
+/// The maximum number of unknown variables listed in a warning.
 const UNKNOWN_LISTED_MAX: usize = 8;
 
-/// A setting's value as it was written, whatever its type there: units are read later, so that flags, environment and
-/// file take the same spellings.
+/// The unparsed text of a setting. Parsing happens after the layers are merged, so that flags, variables and
+/// the file all accept the same syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RawValue {
     pub(crate) text: String,
     pub(crate) source: SettingSource,
 }
 
-/// Who said it.
+/// The origin of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SettingSource {
     /// The name of the flag.
     Flag(String),
     /// The name of the variable.
     Environment(String),
-    /// Path, line and column.
+    /// The location in the file, as `path:line:column`.
     File(String),
 }
 
 impl SettingSource {
-    /// The name for programs.
+    /// Returns the kind of source for machine-readable output.
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Self::Flag(_) => "flag",
@@ -70,31 +71,31 @@ impl fmt::Display for SettingSource {
     }
 }
 
-/// What was said, by setting.
+/// The raw values from one or more sources, indexed by setting key.
 pub(crate) type Layer = BTreeMap<&'static str, RawValue>;
 
-/// The settings of a node, and how they came about.
+/// The settings of a node, together with the source of each value.
 #[derive(Debug)]
 pub struct LoadedSettings {
-    /// What holds.
+    /// The effective settings.
     pub settings: Settings,
-    /// What is worth a log line.
+    /// The warnings that the caller should log.
     pub warnings: Vec<String>,
     raw_values: Layer,
 }
 
 impl LoadedSettings {
-    /// Who said what holds; `None` where it is the default.
+    /// Returns the source of the setting's effective value, or `None` if it has its default.
     pub(crate) fn source_of(&self, setting: &Setting) -> Option<&SettingSource> {
         self.raw_values.get(setting.key).map(|raw| &raw.source)
     }
 }
 
-/// Collects the settings of a node: `flags` over the `MANGROVE_*` among `environment` over the TOML file
-/// `config` over the defaults.
+/// Loads and validates the settings of a node. `flags` override the `MANGROVE_*` variables in `environment`,
+/// which override the TOML file `config`, which overrides the defaults.
 ///
 /// # Errors
-/// One sentence that names the value, where it came from and what to write instead.
+/// Returns an error if the file is unreadable, a value is invalid, or the values are inconsistent.
 pub fn load(
     flags: &SettingFlags,
     environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -107,10 +108,11 @@ pub fn load(
     Ok(LoadedSettings { settings, warnings, raw_values })
 }
 
-/// Where a node with these variables and this file serves HTTP, and by which certificate: all else is as by default.
+/// Loads only `http` and `http_cert` from the environment and the file. All other settings keep their
+/// defaults.
 ///
 /// # Errors
-/// As [`load`].
+/// Fails like [`load`], but does not check that the values are consistent.
 pub(crate) fn load_http_settings(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config: Option<&Path>,
@@ -121,7 +123,7 @@ pub(crate) fn load_http_settings(
     )
 }
 
-/// What the file says, and the environment over it, with the warnings of that.
+/// Returns the file's values overridden by the environment's, and any warnings about the environment.
 fn merge_file_and_environment(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
     config: Option<&Path>,
@@ -132,7 +134,7 @@ fn merge_file_and_environment(
     Ok((raw_values, warnings))
 }
 
-/// The defaults, and over them what was said of these settings.
+/// Parses the raw values of the `selected` settings and applies them to the defaults.
 fn parse_settings(
     raw_values: &Layer,
     selected: impl Iterator<Item = &'static Setting>,
@@ -140,7 +142,7 @@ fn parse_settings(
     let mut settings = Settings::default();
     for setting in selected {
         let Some(RawValue { text, source }) = raw_values.get(setting.key) else { continue };
-        // A flag has been read by a shell.
+        // Flags are exempt, because the shell has already expanded their variables.
         let has_unexpanded_variable = setting.is_path()
             && !matches!(source, SettingSource::Flag(_))
             && has_unexpanded_variable(trim_value(text));
@@ -148,9 +150,13 @@ fn parse_settings(
             if has_unexpanded_variable { None } else { (setting.parse)(&mut settings, trim_value(text)) };
         parsed.ok_or_else(|| {
             let is_sensitive = setting.is_secret() || secret::contains_secret(text);
-            let displayed = if is_sensitive { "something else".to_owned() } else { format!("{text:?}") };
+            let displayed = if is_sensitive {
+                "set to a value that is not shown".to_owned()
+            } else {
+                format!("{text:?}")
+            };
             SettingsError(format!(
-                "{} is {displayed}, but it wants {}",
+                "{} is {displayed}, but it must be {}",
                 describe_source(raw_values, setting.key),
                 setting.describe_expected()
             ))
@@ -159,12 +165,12 @@ fn parse_settings(
     Ok(settings)
 }
 
-/// Without what an editor may have left around it.
+/// Removes the surrounding whitespace and byte order marks that an editor may have left.
 fn trim_value(text: &str) -> &str {
     text.trim_matches(|character: char| character.is_whitespace() || BOM.contains(character))
 }
 
-/// Who said the value of a setting, in the words in which it was said.
+/// Returns the flag, variable or file location that set `key`, for use in error messages.
 fn describe_source(raw_values: &Layer, key: &str) -> String {
     match raw_values.get(key).map(|raw| &raw.source) {
         None => format!("the default of {key}"),
@@ -173,22 +179,23 @@ fn describe_source(raw_values: &Layer, key: &str) -> String {
     }
 }
 
-/// The settings among the environment's variables, and a warning of those that are none. That is no error, because an
-/// orchestrator makes some of its own (`MANGROVE_PORT` for a service of that name).
+/// Returns the settings in the environment, and warnings about unknown `MANGROVE_*` variables. These are not
+/// errors, because orchestrators define some themselves, such as `MANGROVE_PORT` for a service named
+/// `mangrove`.
 fn environment_layer(
     environment: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(Layer, Vec<String>), SettingsError> {
     let (mut layer, mut warnings, mut unknown_variables) = (Layer::new(), Vec::new(), Vec::new());
     for (variable, value) in environment {
         let Ok(variable) = variable.into_string() else { continue };
-        // The first one of a file that an editor has marked as UTF-8.
+        // The first variable of an environment file may start with a byte order mark.
         let variable = variable.trim_start_matches(BOM).to_owned();
         let Some(key) = variable.strip_prefix(ENV_PREFIX) else { continue };
         if let Some(setting) = table::all().find(|setting| setting.env_var() == variable) {
             let text = value.into_string().map_err(|value| {
                 let displayed =
                     if setting.is_secret() { String::new() } else { format!("{value:?}, which is ") };
-                SettingsError(format!("{variable} is {displayed}no text in UTF-8: correct it"))
+                SettingsError(format!("{variable} is {displayed}not valid UTF-8: correct it"))
             })?;
             layer.insert(setting.key, RawValue { text, source: SettingSource::Environment(variable) });
         } else if !NON_SETTING_VARIABLES.contains(&variable.as_str()) {
@@ -205,7 +212,8 @@ fn environment_layer(
     Ok((layer, warnings))
 }
 
-/// One warning for all of them: a platform that names variables after a service makes seven at once.
+/// Returns one warning for all unknown variables, because a container platform may define seven for a single
+/// service.
 fn unknown_variables_warning(mut unknown_variables: Vec<String>) -> Option<String> {
     unknown_variables.sort();
     let omitted = unknown_variables.len().saturating_sub(UNKNOWN_LISTED_MAX);
@@ -214,15 +222,14 @@ fn unknown_variables_warning(mut unknown_variables: Vec<String>) -> Option<Strin
     let suffix = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
     (!names.is_empty()).then(|| {
         format!(
-            "not a setting, and ignored: {names}{suffix} (container platforms make variables that begin with the name of a \
+            "ignored variables that are not settings: {names}{suffix} (container platforms set variables that begin with the name of a \
              service)"
         )
     })
 }
 
-// The settings as flags of `mangrove serve`, made from the table.
-
-/// The settings that were said by flags, as they were written.
+/// The unparsed settings that were given as flags of `mangrove serve`. The flags are generated from the
+/// settings table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingFlags(BTreeMap<&'static str, String>);
 
@@ -268,11 +275,11 @@ impl Args for SettingFlags {
 
 fn build_argument(setting: &'static Setting) -> Arg {
     let default = match setting.describe_default() {
-        // The two words that every switch takes are said by its default, too.
+        // A switch that works as a bare flag is off by default, so its help needs no default.
         _ if setting.allows_bare_flag() => String::new(),
         default => format!(" [default: {default}]"),
     };
-    // Where the words stand in the value's name they need not be said again.
+    // The choices already appear in the value name, so the help does not repeat them.
     let accepted = setting.accepted_values_help().filter(|_| setting.choices().is_empty());
     let accepted = accepted.map(|accepted| format!(". {accepted}")).unwrap_or_default();
     let argument = Arg::new(setting.key)
@@ -281,7 +288,7 @@ fn build_argument(setting: &'static Setting) -> Arg {
         .help(format!("{}{default}", setting.summary))
         .long_help(format!("{}{accepted}{default}", setting.summary))
         .value_parser(ValueParser::new(SettingValueParser(setting)))
-        // They stand in the value's name already.
+        // The choices already appear in the value name.
         .hide_possible_values(true)
         .action(if setting.is_list() { ArgAction::Append } else { ArgAction::Set });
     let argument = match setting.group {
@@ -298,8 +305,8 @@ fn build_argument(setting: &'static Setting) -> Arg {
     }
 }
 
-/// Takes any text, and tells a shell's completion which words the setting takes. Which of them are right is said later,
-/// in the same words as for the environment and the file.
+/// A clap parser that accepts any string but offers the setting's choices to shell completion. The value is
+/// validated later, so that flags produce the same error messages as variables and the file.
 #[derive(Clone)]
 struct SettingValueParser(&'static Setting);
 
@@ -321,17 +328,16 @@ impl TypedValueParser for SettingValueParser {
     }
 }
 
-// The settings file: TOML, every setting a key of the top level, every mistake told with its line and column.
-
-/// The longest settings file that is read, in bytes.
+/// The maximum size of a file that `read_small_file` accepts.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// All that the file says.
+/// Reads the TOML settings file, in which every setting is a top-level key. Errors include the line and
+/// column.
 fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
     let display_path = relative_path(path);
     let text = read_text(path).map_err(|reason| {
         SettingsError(format!(
-            "the settings file {} cannot be read: {reason}; correct --config or MANGROVE_CONFIG, or write one with: \
+            "the settings file {} cannot be read: {reason}; correct --config or MANGROVE_CONFIG, or create one with: \
              mangrove init",
             display_path.display()
         ))
@@ -342,7 +348,7 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
         let message: Vec<&str> = error.message().split_whitespace().collect();
         SettingsError(format!("{location} is not valid TOML: {}", message.join(" ")))
     })?;
-    // In the order of the file, so that the first mistake is told first.
+    // Entries are processed in file order, so that the first error in the file is the one reported.
     let mut entries: Vec<_> = table.get_ref().iter().collect();
     entries.sort_by_key(|(key, _)| key.span().start);
     let mut layer = Layer::new();
@@ -352,13 +358,14 @@ fn file_layer(path: &Path) -> Result<Layer, SettingsError> {
         let setting = Setting::find(key).ok_or_else(|| unknown_key_error(key, value, &location))?;
         if setting.is_secret() {
             return Err(SettingsError(format!(
-                "{key} in {location} is a secret, and every reader of the settings can see it: take it out, put it into a file of its own, and \
-                 name that one by {key}_file"
+                "{key} in {location} is a secret, which anyone who reads the settings file can see: move it to a separate file and \
+                 set {key}_file to that file's path"
             )));
         }
         let text = to_flag_value(setting, value).ok_or_else(|| {
-            let expected = if setting.is_list() { "a list, or one text with commas" } else { "one value" };
-            SettingsError(format!("{key} in {location} has the wrong shape: it wants {expected}"))
+            let expected =
+                if setting.is_list() { "a list or a comma-separated string" } else { "a single value" };
+            SettingsError(format!("{key} in {location} has the wrong type: expected {expected}"))
         })?;
         layer.insert(setting.key, RawValue { text, source: SettingSource::File(location) });
     }
@@ -369,7 +376,7 @@ fn read_text(path: &Path) -> Result<String, String> {
     model::text::decode_text(read_small_file(path)?).map_err(|error| error.to_string())
 }
 
-/// The bytes of a small file that a person has written.
+/// Reads a configuration file of at most 1 MiB.
 pub(crate) fn read_small_file(path: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let file = File::open(path).map_err(|error| error.to_string())?;
@@ -383,7 +390,7 @@ pub(crate) fn read_small_file(path: &Path) -> Result<Vec<u8>, String> {
 fn unknown_key_error(key: &str, value: &DeValue<'_>, location: &str) -> SettingsError {
     if matches!(value, DeValue::Table(_)) {
         return SettingsError(format!(
-            "{key:?} in {location} is a table, but settings stand in none: take it out"
+            "{key:?} in {location} is a table, but all settings are top-level keys: remove the table header"
         ));
     }
     let keys = || table::all().map(|setting| setting.key);
@@ -394,7 +401,8 @@ fn unknown_key_error(key: &str, value: &DeValue<'_>, location: &str) -> Settings
     SettingsError(format!("{key:?} in {location} is not a setting; {hint}"))
 }
 
-/// The value as a flag would say it.
+/// Converts a TOML value to the text that a flag would have. Returns `None` if its type does not suit the
+/// setting.
 fn to_flag_value(setting: &Setting, value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
@@ -402,7 +410,7 @@ fn to_flag_value(setting: &Setting, value: &DeValue<'_>) -> Option<String> {
         DeValue::Float(number) => Some(number.as_str().to_owned()),
         DeValue::Boolean(on) => Some(on.to_string()),
         DeValue::Array(elements) if setting.is_list() => {
-            let as_string = |as_string: &DeValue<'_>| match as_string {
+            let as_string = |element: &DeValue<'_>| match element {
                 DeValue::String(text) => Some(text.to_string()),
                 _ => None,
             };
@@ -419,7 +427,7 @@ fn to_decimal(number: &DeInteger<'_>) -> String {
     parsed.map_or_else(|_| number.to_string(), |parsed| parsed.to_string())
 }
 
-/// `path:line:column`, as editors take it.
+/// Formats a byte offset as `path:line:column`, which editors understand.
 fn format_location(path: &Path, text: &str, offset: usize) -> String {
     let before = text.get(..offset).unwrap_or(text);
     let line = before.matches('\n').count() + 1;
@@ -427,7 +435,7 @@ fn format_location(path: &Path, text: &str, offset: usize) -> String {
     format!("{}:{line}:{column}", path.display())
 }
 
-/// The path as people would write it: relative where it lies under the working directory.
+/// Returns `path` relative to the working directory if it is inside that directory, and otherwise unchanged.
 fn relative_path(path: &Path) -> PathBuf {
     let current_dir = std::env::current_dir().unwrap_or_default();
     path.strip_prefix(&current_dir).unwrap_or(path).to_path_buf()

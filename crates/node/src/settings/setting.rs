@@ -1,45 +1,46 @@
-//! What is known of one setting, and what follows from it: its flag, its variable, its help, and its lines in the file that
-//! `mangrove init` writes.
+//! The definition of a single setting, and the text generated from it: its flag, its environment variable,
+//! its help, and its entry in the file that `mangrove init` writes.
 
 use std::sync::LazyLock;
 
 use super::{Settings, table};
 
-/// The start of the name of every environment variable that Mangrove reads.
+/// The prefix of Mangrove's environment variables.
 pub(crate) const ENV_PREFIX: &str = "MANGROVE_";
 
-/// One setting.
+/// The definition of one setting.
 #[derive(Debug)]
 pub(crate) struct Setting {
-    /// Its name, as the TOML file spells it.
+    /// The name of the setting in the TOML file.
     pub(crate) key: &'static str,
     pub(crate) group: SettingGroup,
-    /// What stands for the value in help texts. Words with a `|` between them are all that it takes.
+    /// The placeholder for the value in help text. If it contains `|`, it lists all accepted choices.
     pub(crate) value_name: &'static str,
-    /// What it does, in one line for help texts.
+    /// A one-line description for help text.
     pub(crate) summary: &'static str,
-    /// What else there is to know: whole sentences, for the reference.
+    /// Further information for the reference documentation, in complete sentences.
     pub(crate) details: &'static str,
-    /// What it takes, with unit and range, as the end of "it wants ..."; empty for words.
+    /// The accepted values with their unit and range, phrased to follow "it must be". Empty if the setting
+    /// has a fixed set of choices.
     pub(crate) expected: &'static str,
-    /// For a setting whose default is no value to write down.
+    /// The description of a default that cannot be written as a literal value.
     pub(crate) implicit_default: Option<ImplicitDefault>,
-    /// Reads what was written; `None` where it is not what the setting takes. Settings are read in the order of the
-    /// table.
+    /// Parses the text into the setting's field, or returns `None` if it is invalid. Settings are parsed in
+    /// table order.
     pub(crate) parse: fn(&mut Settings, &str) -> Option<()>,
-    /// What holds, so that `read` would take it again; `None` for no value.
+    /// Formats the current value in a form that `parse` accepts, or returns `None` if it is unset.
     pub(crate) format: fn(&Settings) -> Option<String>,
 }
 
-/// What a default is that no value stands for.
+/// A default that has no literal value, because it is computed or means "unset".
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ImplicitDefault {
     pub(crate) description: &'static str,
-    /// A value that could be written.
+    /// An example of a valid value.
     pub(crate) example: &'static str,
 }
 
-/// Settings that belong together.
+/// A section of the help text and of the settings reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SettingGroup {
     Node,
@@ -55,7 +56,7 @@ impl SettingGroup {
     pub(crate) fn title(self) -> &'static str {
         match self {
             Self::Node => "The node",
-            Self::Security => "Who may come in",
+            Self::Security => "Security",
             Self::Limits => "Limits",
             Self::Tuning => "Tuning",
             Self::Testing => "Tests and benchmarks",
@@ -63,47 +64,47 @@ impl SettingGroup {
     }
 }
 
-/// What a switch takes. Some take further words behind these.
+/// The value name of a switch. Some settings append further choices to it.
 pub(crate) const SWITCH_VALUE_NAME: &str = "on|off";
 
-/// What a setting takes that nobody may see: it can be said by its variable alone, since others on the machine read flags,
-/// and settings files lie about.
+/// The value name of a secret setting. A secret can be set only through its environment variable, because
+/// other users of the machine can see flags and may be able to read the settings file.
 pub(crate) const SECRET_VALUE_NAME: &str = "SECRET";
 
 static DEFAULTS: LazyLock<Settings> = LazyLock::new(Settings::default);
 
 impl Setting {
-    /// The setting of this name.
+    /// Returns the setting with the given key.
     pub(crate) fn find(key: &str) -> Option<&'static Self> {
         table::all().find(|setting| setting.key == key)
     }
 
-    /// `--data-dir`.
+    /// Returns the flag, such as `--data-dir`.
     pub(crate) fn flag(&self) -> String {
         format!("--{}", self.key.replace('_', "-"))
     }
 
-    /// `MANGROVE_DATA_DIR`.
+    /// Returns the environment variable, such as `MANGROVE_DATA_DIR`.
     pub(crate) fn env_var(&self) -> String {
         format!("{}{}", ENV_PREFIX, self.key.to_ascii_uppercase())
     }
 
-    /// Whether its value is never shown, and said by its variable alone.
+    /// Returns true if the value is never displayed and can be set only through the environment.
     pub(crate) fn is_secret(&self) -> bool {
         self.value_name == SECRET_VALUE_NAME
     }
 
-    /// Whether it takes a folder or a file, which may have any name.
+    /// Returns true if the value is the path of a file or directory.
     pub(crate) fn is_path(&self) -> bool {
         matches!(self.value_name, "DIR" | "FILE")
     }
 
-    /// All words that it takes, if it takes nothing else.
+    /// Returns the accepted choices, or an empty list if the setting is not limited to a fixed set.
     pub(crate) fn choices(&self) -> Vec<&'static str> {
         if self.value_name.contains('|') { self.value_name.split('|').collect() } else { Vec::new() }
     }
 
-    /// What it takes, as the end of "it wants ...".
+    /// Describes the accepted values, phrased to follow "it must be".
     pub(crate) fn describe_expected(&self) -> String {
         match self.choices().as_slice() {
             [] => self.expected.to_owned(),
@@ -111,48 +112,50 @@ impl Setting {
         }
     }
 
-    /// What it takes as a sentence, where its name and default do not show that.
+    /// Returns a sentence that describes the accepted values, or `None` for switches and paths, which need no
+    /// explanation.
     pub(crate) fn accepted_values_help(&self) -> Option<String> {
         (self.value_name != SWITCH_VALUE_NAME && !self.is_path())
             .then(|| format!("Takes {}.", self.describe_expected()))
     }
 
-    /// The value that holds where nobody says another; `None` where that is none, or differs between machines.
+    /// Returns the default value, or `None` if the setting is unset by default or its default depends on the
+    /// machine.
     pub(crate) fn default_value(&self) -> Option<String> {
         if self.implicit_default.is_some() { None } else { (self.format)(&DEFAULTS) }
     }
 
-    /// What holds where nobody says anything, for people.
+    /// Returns a human-readable description of the default.
     pub(crate) fn describe_default(&self) -> String {
         let description = self.implicit_default.map(|implicit| implicit.description.to_owned());
         description.or_else(|| self.default_value()).unwrap_or_default()
     }
 
-    /// Whether the flag alone, without a value, says `on`: for switches that are off by default.
+    /// Returns true if the flag may be given without a value to mean `on`. This applies to switches that are
+    /// off by default.
     pub(crate) fn allows_bare_flag(&self) -> bool {
         self.value_name.starts_with(SWITCH_VALUE_NAME) && self.default_value().as_deref() == Some("off")
     }
 
-    /// Whether it takes several values.
+    /// Returns true if the setting accepts a list of values.
     pub(crate) fn is_list(&self) -> bool {
         self.value_name.ends_with(",...")
     }
 }
 
-// The settings file that `mangrove init` writes: every setting with what it does, at its default.
-
-/// The longest line, where a word does not need more.
+/// The width at which comments in the sample file are wrapped.
 const LINE_WIDTH: usize = 100;
 
 const FILE_HEADER: &str = "\
 # The settings of one Mangrove node, for: mangrove serve --config FILE
 #
-# Each stands at its default behind a '#'. Take that away to set one. A flag (--log-level) wins over a
-# variable (MANGROVE_LOG_LEVEL), that over this file. What holds in the end, and who said it, is shown by:
+# Each setting is commented out at its default. Remove the '#' to set it. A flag (--log-level) overrides
+# a variable (MANGROVE_LOG_LEVEL), which overrides this file. To see each effective value and its source:
 # mangrove serve --config FILE --print-config
 ";
 
-/// The whole file.
+/// Returns the settings file that `mangrove init` writes. It describes every setting and shows its default,
+/// commented out.
 pub(crate) fn sample_file() -> String {
     let mut text = FILE_HEADER.to_owned();
     for group in SettingGroup::ALL {
@@ -188,7 +191,7 @@ fn wrap_comment(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The setting as the file says it, with its default or, where that is no value, with one that could stand there.
+/// Returns the setting's `key = value` line, using its default or, if it has no literal default, an example.
 fn format_assignment(setting: &Setting) -> String {
     let value =
         setting.default_value().or(setting.implicit_default.map(|implicit| implicit.example.to_owned()));

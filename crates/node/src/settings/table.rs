@@ -1,5 +1,7 @@
-//! Every setting of a node, once: flags, `MANGROVE_*`, TOML keys, help texts, the file that `mangrove init` writes and
-//! docs/configuration.md all come from here. A list for each group, in which a new setting is a row.
+//! The table that defines every setting of a node, with one list per group.
+//!
+//! The flags, `MANGROVE_*` variables, TOML keys, help text, the file that `mangrove init` writes and
+//! docs/configuration.md are all generated from it. To add a setting, add a row to its group's list.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -23,7 +25,7 @@ const MS: Duration = Duration::from_millis(1);
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// As `1y` is read.
+/// The duration that `1y` parses to: 365.25 days.
 const YEAR: Duration = Duration::from_secs(31_557_600);
 
 fn assign<T>(field: &mut T, value: Option<T>) -> Option<()> {
@@ -39,7 +41,7 @@ fn format_file(file: Option<&PathBuf>) -> Option<String> {
     file.map(|file| file.display().to_string())
 }
 
-/// Reads how many there may be of something that is opened from outside.
+/// Parses a limit on the number of client connections or watches.
 fn parse_limit(text: &str) -> Option<Option<usize>> {
     in_range(text.parse().ok(), 1..=1_000_000).map(Some)
 }
@@ -48,14 +50,12 @@ fn format_limit(limit: Option<usize>) -> Option<String> {
     limit.map(|limit| limit.to_string())
 }
 
-/// Every setting, in the order in which they are read and shown.
+/// Returns all settings in the order in which they are parsed and displayed.
 pub(crate) fn all() -> impl Iterator<Item = &'static Setting> {
     [NODE, SECURITY, LIMITS, TUNING, TESTING].into_iter().flatten()
 }
 
-// What a node is, and where it is reached.
-
-/// What `found` takes: a switch, and a word more.
+/// The choices of `found`: those of a switch, plus `together`.
 const FOUNDING_CHOICES: &str = "on|off|together";
 const TOGETHER: &str = "together";
 
@@ -80,7 +80,7 @@ static NODE: &[Setting] = &[
         key: "data_dir",
         group: SettingGroup::Node,
         value_name: "DIR",
-        summary: "The folder for everything that the node keeps; it is created if it does not exist",
+        summary: "The directory for all of the node's files; it is created if it does not exist",
         details: "",
         expected: PATH_EXPECTED,
         implicit_default: None,
@@ -92,7 +92,7 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "ADDRESS",
         summary: "The address for HTTP",
-        details: "Port 0 takes a free one.",
+        details: "Port 0 selects a free port.",
         expected: "an IP address of this machine (or localhost) and a port, like 127.0.0.1:7710",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.http, parse_bind_address(text)),
@@ -102,13 +102,13 @@ static NODE: &[Setting] = &[
         key: "http_names",
         group: SettingGroup::Node,
         value_name: "NAME,...",
-        summary: "The host names under which clients call this node",
+        summary: "The host names that clients use to reach this node",
         details: "Requests for any other name are refused. This stops web pages from reaching the node through a visitor's \
                browser (DNS rebinding). IP addresses and `localhost` are always accepted, and `*` accepts any name. With a \
-               certificate (`http_cert`) the other members learn the first name as the address of this node.",
+               certificate (`http_cert`), the node advertises the first name to the other members.",
         expected: "host names without ports, like store.example,n1.store.example, or *",
         implicit_default: Some(ImplicitDefault {
-            description: "`localhost` alone where HTTP is served on loopback, else any name",
+            description: "only `localhost` if HTTP is served on loopback, otherwise any name",
             example: "store.example",
         }),
         parse: |settings, text| assign(&mut settings.http_names, parse_host_names(text)),
@@ -119,7 +119,7 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "ADDRESS",
         summary: "The address for other nodes: heartbeats by UDP, data by TCP",
-        details: "Both use the same port. Port 0 takes a free one.",
+        details: "Both use the same port. Port 0 selects a free port.",
         expected: "an IP address of this machine (or localhost) and a port, like 127.0.0.1:7711",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.gossip, parse_bind_address(text)),
@@ -130,7 +130,7 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "HOST:PORT",
         summary: "The host and port at which other nodes reach the gossip address",
-        details: "Needed if the gossip address is `0.0.0.0` or `[::]`. Without a port, that of the gossip address is used.",
+        details: "Needed if the gossip address is `0.0.0.0` or `[::]`. The port defaults to the gossip port.",
         expected: "a host name or IP address that others can reach, and a port, like 10.0.0.1:7711",
         implicit_default: Some(ImplicitDefault {
             description: "the bound gossip address",
@@ -147,7 +147,7 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "HOST:PORT,...",
         summary: "Gossip addresses of members to join; the node tries them until one answers",
-        details: "Names are resolved again at each attempt. The node itself may be in the list. Without a port: 7711. In the \
+        details: "Names are resolved again at each attempt. The node itself may be in the list. The default port is 7711. In the \
                TOML file, write a list or one string with commas. A node without this setting and without data founds its \
                own cluster.",
         expected: "host names or IP addresses, each with a port, like 10.0.0.1:7711,10.0.0.2:7711",
@@ -168,10 +168,10 @@ static NODE: &[Setting] = &[
         key: "found",
         group: SettingGroup::Node,
         value_name: FOUNDING_CHOICES,
-        summary: "Found a cluster if the data directory is empty and no seed has one",
-        details: "`together` founds once all nodes in `join` are there and have no cluster either. Several nodes can have it, and \
-               keep it for ever. `on` also founds if no seed answers: use it to start one node before the others. Remove it \
-               once the cluster exists: a node that has lost its disk and reaches no other would found a second cluster.",
+        summary: "Found a new cluster if the data directory is empty and no seed belongs to a cluster",
+        details: "`together` founds a cluster once all nodes in `join` respond and none has a cluster. It is safe to set on several nodes and to \
+               leave set. `on` also founds a cluster if no seed answers: use it to start one node before the others. Remove it \
+               once the cluster exists: a node that has lost its disk and reaches no other node would found a second cluster.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.found, parse_founding_policy(text)),
@@ -183,10 +183,10 @@ static NODE: &[Setting] = &[
         value_name: "NAME",
         summary: "The node's name, unique in its cluster",
         details: "A data directory keeps the name under which it joined.",
-        expected: "1 to 63 of the letters A-Z and a-z, digits, '.', '_' and '-', and nothing that reads as the id of a node \
+        expected: "a name of 1 to 63 characters (A-Z, a-z, 0-9, '.', '_' and '-') that does not look like a node id \
                 (16 hexadecimal digits)",
         implicit_default: Some(ImplicitDefault {
-            description: "this machine's name, up to its first dot",
+            description: "this machine's host name, up to its first dot",
             example: "n1",
         }),
         parse: |settings, text| assign(&mut settings.name, NodeName::new(text)),
@@ -196,8 +196,8 @@ static NODE: &[Setting] = &[
         key: "insecure",
         group: SettingGroup::Node,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Allow addresses beyond loopback without protection",
-        details: "This concerns the HTTP address without `require_token` and `http_cert`, and the gossip address without a \
+        summary: "Allow listening on non-loopback addresses without authentication or encryption",
+        details: "This applies to the HTTP address without `require_token` and `http_cert`, and the gossip address without a \
                cluster secret. Anyone who reaches them can read and write, or join. Use it on private networks only.",
         expected: "",
         implicit_default: None,
@@ -208,9 +208,9 @@ static NODE: &[Setting] = &[
         key: "ready_isolated",
         group: SettingGroup::Node,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Whether /readyz answers 200 while the node has met no other member for a while",
+        summary: "Whether /readyz answers 200 while the node has had no recent contact with another member",
         details: "The node serves and warns in both cases. With `off`, load balancers send clients to nodes whose writes reach \
-               the others. If no node reaches another, they have none left.",
+               the others. If all nodes are isolated, the load balancers have no node left to use.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.ready_isolated, parse_switch(text)),
@@ -232,10 +232,10 @@ static NODE: &[Setting] = &[
         key: "start_wait",
         group: SettingGroup::Node,
         value_name: "DURATION",
-        summary: "How long a start waits for problems that may pass",
-        details: "These are: another process still uses the data directory or a port, the machine does not have an address \
-               yet, or the disk is full. The log names the problem. If it lasts longer, the node ends with exit code 2.",
-        expected: "a duration from 0s, for not at all, to 1y, with its unit",
+        summary: "How long startup retries after a temporary problem",
+        details: "The temporary problems are: another process still uses the data directory or a port, the machine does not have its address \
+               yet, or the disk is full. The log names the problem. If it lasts longer, the node exits with code 2.",
+        expected: "a duration from 0s (no retries) to 1y, with its unit",
         implicit_default: None,
         parse: |settings, text| {
             assign(&mut settings.start_wait, in_range(parse_duration(text), Duration::ZERO..=YEAR))
@@ -246,8 +246,8 @@ static NODE: &[Setting] = &[
         key: "log_format",
         group: SettingGroup::Node,
         value_name: "pretty|json",
-        summary: "The format of log lines: for people, or one JSON object a line",
-        details: "They go to stderr.",
+        summary: "The format of log lines: human-readable text, or one JSON object per line",
+        details: "Logs go to stderr.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.log_format, parse_choice(LOG_FORMATS, text)),
@@ -258,7 +258,7 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "error|warn|info|debug|trace",
         summary: "The lowest level that is logged",
-        details: "`MANGROVE_LOG`, or else `RUST_LOG`, replaces it by a filter such as `info,gossip=debug`.",
+        details: "`MANGROVE_LOG`, or else `RUST_LOG`, replaces it with a filter such as `info,gossip=debug`.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.log_level, parse_choice(LOG_LEVELS, text)),
@@ -269,8 +269,8 @@ static NODE: &[Setting] = &[
         group: SettingGroup::Node,
         value_name: "URL",
         summary: "The OpenTelemetry collector for traces, by OTLP over HTTP",
-        details: "Each request is a span, except probes and requests without a valid token. What other members do for a \
-               request are spans below it. Each repair is a span on both sides. Spans name no keys. \
+        details: "Each request is a span, except probes and requests without a valid token. Work that other members do for a \
+               request appears as child spans. Each repair is a span on both sides. Spans never include keys. \
                `OTEL_EXPORTER_OTLP_HEADERS` adds headers, for a collector that needs a token. `OTEL_SERVICE_NAME` and \
                `OTEL_RESOURCE_ATTRIBUTES` describe the node. `HTTPS_PROXY` may name an `http://` proxy.",
         expected: "the URL of a collector, like http://127.0.0.1:4318",
@@ -285,8 +285,8 @@ static NODE: &[Setting] = &[
         key: "trace_ratio",
         group: SettingGroup::Node,
         value_name: "RATIO",
-        summary: "The part of requests that is traced, from 0 to 1",
-        details: "For requests with a `traceparent` header, the sender has decided. Repairs are always traced.",
+        summary: "The fraction of requests that is traced, from 0 to 1",
+        details: "For requests with a `traceparent` header, the caller's sampling decision applies. Repairs are always traced.",
         expected: "a number from 0 to 1, like 0.01 for one request in a hundred",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.trace_ratio, parse_millionths(text)),
@@ -294,16 +294,14 @@ static NODE: &[Setting] = &[
     },
 ];
 
-// Who may come in: members and clients.
-
 static SECURITY: &[Setting] = &[
     Setting {
         key: "secret_file",
         group: SettingGroup::Security,
         value_name: "FILE",
         summary: "The file with the cluster secret: only nodes that have it can join, and their traffic is encrypted",
-        details: "Use the same secret on every node. `mangrove secret new FILE` makes one. The file may hold two, one a line: \
-               the node uses the first and accepts both. It is read again while the node runs.",
+        details: "Use the same secret on every node. `mangrove secret new FILE` creates one. The file may hold two secrets, one per line: \
+               the node uses the first and accepts both. The file is reloaded while the node runs.",
         expected: PATH_EXPECTED,
         implicit_default: Some(ImplicitDefault { description: "no secret", example: "/etc/mangrove/secret" }),
         parse: |settings, text| assign(&mut settings.secret_file, parse_file(text)),
@@ -314,9 +312,9 @@ static SECURITY: &[Setting] = &[
         group: SettingGroup::Security,
         value_name: SECRET_VALUE_NAME,
         summary: "The cluster secret itself, instead of a file",
-        details: "Only as the variable `MANGROVE_SECRET`, because others on the machine can see flags. Of two secrets, \
+        details: "It can be set only as `MANGROVE_SECRET`, because other users of the machine can see flags. If it holds two secrets, \
                separated by a comma, the first is used.",
-        expected: "a secret as `mangrove secret new` prints it, or two with a comma between",
+        expected: "a secret as `mangrove secret new` prints it, or two separated by a comma",
         implicit_default: Some(ImplicitDefault { description: "no secret", example: "" }),
         parse: |settings, text| assign(&mut settings.secret, Secrets::parse(text).ok().map(Some)),
         format: |settings| settings.secret.as_ref().map(|_| "(hidden)".to_owned()),
@@ -325,7 +323,7 @@ static SECURITY: &[Setting] = &[
         key: "require_token",
         group: SettingGroup::Security,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Answer only clients with an access token (mangrove token)",
+        summary: "Require clients to present an access token (see mangrove token)",
         details: "Set it on all nodes, and give them a cluster secret: the first token is derived from it.",
         expected: "",
         implicit_default: None,
@@ -337,8 +335,8 @@ static SECURITY: &[Setting] = &[
         group: SettingGroup::Security,
         value_name: "FILE",
         summary: "Serve HTTPS with this certificate, in PEM, followed by its intermediate certificates",
-        details: "It must name the host that clients call: the node's IP address, or the first of `http_names`. Certificate \
-               and key are read again while the node runs.",
+        details: "It must name the host that clients use: the node's IP address, or the first of `http_names`. The certificate \
+               and key are reloaded while the node runs.",
         expected: PATH_EXPECTED,
         implicit_default: Some(ImplicitDefault {
             description: "plain HTTP",
@@ -365,12 +363,12 @@ static SECURITY: &[Setting] = &[
         key: "tls_cert",
         group: SettingGroup::Security,
         value_name: "FILE",
-        summary: "Your own certificate for this node, in PEM, instead of one made from the secret",
+        summary: "Your own certificate for this node, in PEM, instead of one derived from the secret",
         details: "It must name the host at which other nodes reach this one, and be valid for clients and servers. The three \
-               files are read again while the node runs. Heartbeats still need the secret.",
+               files are reloaded while the node runs. Heartbeats still need the secret.",
         expected: PATH_EXPECTED,
         implicit_default: Some(ImplicitDefault {
-            description: "made from the secret",
+            description: "derived from the secret",
             example: "/etc/mangrove/node.crt",
         }),
         parse: |settings, text| assign(&mut settings.tls_cert, parse_file(text)),
@@ -384,7 +382,7 @@ static SECURITY: &[Setting] = &[
         details: "",
         expected: PATH_EXPECTED,
         implicit_default: Some(ImplicitDefault {
-            description: "made from the secret",
+            description: "derived from the secret",
             example: "/etc/mangrove/node.key",
         }),
         parse: |settings, text| assign(&mut settings.tls_key, parse_file(text)),
@@ -395,11 +393,11 @@ static SECURITY: &[Setting] = &[
         group: SettingGroup::Security,
         value_name: "FILE",
         summary: "The authority that signs the other nodes' certificates, in PEM",
-        details: "Anyone with a certificate of this authority can connect as a member. Use an authority for this cluster \
+        details: "Anyone with a certificate from this authority can connect as a member. Use an authority for this cluster \
                alone.",
         expected: PATH_EXPECTED,
         implicit_default: Some(ImplicitDefault {
-            description: "made from the secret",
+            description: "derived from the secret",
             example: "/etc/mangrove/ca.crt",
         }),
         parse: |settings, text| assign(&mut settings.tls_ca, parse_file(text)),
@@ -407,7 +405,7 @@ static SECURITY: &[Setting] = &[
     },
 ];
 
-// How much a node takes on. Beyond it clients are refused with a clear answer, and nothing is stored.
+// A request that exceeds one of these limits is rejected with a clear error, and nothing is stored.
 
 static LIMITS: &[Setting] = &[
     Setting {
@@ -428,8 +426,8 @@ static LIMITS: &[Setting] = &[
         group: SettingGroup::Limits,
         value_name: "SIZE",
         summary: "Refuse new values when the disk has less free space than this",
-        details: "The node adds what its engine needs to compact the data; at most 4GiB if you set this. Deletes and repair \
-               continue. `0` turns this and the reserve file off.",
+        details: "The node adds the space that its engine needs for compaction, capped at 4GiB if you set this. Deletes and repair \
+               continue. `0` disables this limit and the reserve file.",
         expected: "a size, like 256MiB, or 0 for no limit",
         implicit_default: Some(ImplicitDefault {
             description: "a twentieth of the disk, at most 256MiB",
@@ -442,13 +440,13 @@ static LIMITS: &[Setting] = &[
         key: "connections_max",
         group: SettingGroup::Limits,
         value_name: "NUMBER",
-        summary: "How many connections clients may have",
-        details: "A further one replaces the longest idle connection, or waits if none has been idle for a second. Never more \
+        summary: "The maximum number of client connections",
+        details: "At the limit, a new connection replaces the longest idle one, or waits if none has been idle for a second. The limit is never more \
                than half of the files that the process may have open. A node raises its soft limit of open files to the hard \
                limit.",
         expected: "a number from 1 to 1000000",
         implicit_default: Some(ImplicitDefault {
-            description: "4096, or what open files allow",
+            description: "4096, or fewer if the limit on open files is low",
             example: "4096",
         }),
         parse: |settings, text| assign(&mut settings.connections_max, parse_limit(text)),
@@ -458,9 +456,9 @@ static LIMITS: &[Setting] = &[
         key: "connections_each_max",
         group: SettingGroup::Limits,
         value_name: "NUMBER",
-        summary: "How many connections one address may have",
-        details: "A further one replaces that address's longest idle connection. If none has been idle for a second, it is \
-               answered 503 and closed. All clients behind one proxy have one address.",
+        summary: "The maximum number of connections from one address",
+        details: "At the limit, a new connection replaces that address's longest idle one. If none has been idle for a second, it is \
+               answered 503 and closed. All clients behind one proxy share one address.",
         expected: "a number from 1 to 1000000",
         implicit_default: Some(ImplicitDefault {
             description: "three quarters of all connections",
@@ -474,10 +472,10 @@ static LIMITS: &[Setting] = &[
         group: SettingGroup::Limits,
         value_name: "DURATION",
         summary: "How long a connection stays open without a request",
-        details: "Make it longer than the same time of a proxy in front, usually 60 s. Otherwise the proxy sends a request now \
-               and then into a connection that is just being closed. The head of a request must also arrive within this \
+        details: "Make it longer than the idle timeout of any proxy in front, usually 60 s. Otherwise the proxy occasionally sends a request \
+               on a connection that is being closed. The headers of a request must also arrive within this \
                time.",
-        // Mangrove's own clients keep theirs for 15 s.
+        // The minimum exceeds the 15 s for which Mangrove's own clients keep idle connections.
         expected: "a duration from 20s to 1h, with its unit",
         implicit_default: None,
         parse: |settings, text| {
@@ -489,7 +487,7 @@ static LIMITS: &[Setting] = &[
         key: "requests_max",
         group: SettingGroup::Limits,
         value_name: "NUMBER",
-        summary: "How many requests are answered at the same time; more get 503",
+        summary: "The maximum number of concurrent requests; further requests get 503",
         details: "Requests that wait for changes are not counted.",
         expected: "a number from 1 to 65536",
         implicit_default: None,
@@ -500,8 +498,8 @@ static LIMITS: &[Setting] = &[
         key: "watches_max",
         group: SettingGroup::Limits,
         value_name: "NUMBER",
-        summary: "How many watches and waiting reads there may be; more get 503",
-        details: "Each takes up to 4 MiB while its reader is slow.",
+        summary: "The maximum number of watches and waiting reads; further ones get 503",
+        details: "Each uses up to 4 MiB while its reader is slow.",
         expected: "a number from 1 to 1000000",
         implicit_default: Some(ImplicitDefault { description: "half of all connections", example: "2048" }),
         parse: |settings, text| assign(&mut settings.watches_max, parse_limit(text)),
@@ -512,10 +510,10 @@ static LIMITS: &[Setting] = &[
         group: SettingGroup::Limits,
         value_name: "SIZE",
         summary: "Memory for all request bodies together; when it is full, requests get 503",
-        details: "Long answers that clients read slowly may take as much again.",
-        expected: "a size from 72MiB, which one import may take, to 1024GiB",
+        details: "Large responses that clients read slowly may use the same amount again.",
+        expected: "a size from 72MiB, which one import may need, to 1024GiB",
         implicit_default: Some(ImplicitDefault {
-            description: "a quarter of what the process may use, 72MiB to 256MiB",
+            description: "a quarter of the memory available to the process, 72MiB to 256MiB",
             example: "256MiB",
         }),
         parse: |settings, text| {
@@ -524,8 +522,6 @@ static LIMITS: &[Setting] = &[
         format: |settings| Some(format_size(settings.body_memory_max)),
     },
 ];
-
-// What makes a node faster or safer, each at the cost of the other.
 
 static TUNING: &[Setting] = &[
     Setting {
@@ -544,12 +540,12 @@ static TUNING: &[Setting] = &[
         key: "engine",
         group: SettingGroup::Tuning,
         value_name: "sled|fjall",
-        summary: "The storage engine that keeps the data of a new data directory",
-        details: "A data directory is opened by the engine that made it; a start that asks for the other one is refused. The \
+        summary: "The storage engine for a new data directory",
+        details: "A data directory is opened by the engine that created it, and the node refuses to start if this setting names the other one. The \
                members of a cluster may have different engines.",
         expected: "",
         implicit_default: Some(ImplicitDefault {
-            description: "the one that made the data directory, `sled` for a new one",
+            description: "the engine that created the data directory, `sled` for a new one",
             example: "sled",
         }),
         parse: |settings, text| assign(&mut settings.engine, parse_choice(ENGINES, text).map(Some)),
@@ -563,7 +559,7 @@ static TUNING: &[Setting] = &[
         details: "The node needs about as much again for everything else.",
         expected: "a size from 8MiB to 1024GiB, like 64MiB",
         implicit_default: Some(ImplicitDefault {
-            description: "an eighth of what the process may use, 8MiB to 256MiB",
+            description: "an eighth of the memory available to the process, 8MiB to 256MiB",
             example: "256MiB",
         }),
         parse: |settings, text| {
@@ -575,8 +571,8 @@ static TUNING: &[Setting] = &[
         key: "fanout",
         group: SettingGroup::Tuning,
         value_name: "MEMBERS",
-        summary: "To how many random live members a new write is sent in each round",
-        details: "More is faster and costs more messages.",
+        summary: "The number of random live members to which a new write is sent in each round",
+        details: "A higher number spreads writes faster but sends more messages.",
         expected: "a number from 1 to 64",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.fanout, in_range(text.parse().ok(), 1..=64)),
@@ -586,8 +582,8 @@ static TUNING: &[Setting] = &[
         key: "repair_interval",
         group: SettingGroup::Tuning,
         value_name: "DURATION",
-        summary: "Time between two repair sessions that this node begins",
-        details: "It varies by an eighth. While nothing changes and all live members are identical, it grows up to eight times \
+        summary: "Time between two repair sessions that this node starts",
+        details: "It varies randomly by an eighth. While nothing changes and all live members are identical, it becomes up to eight times \
                as long. A shorter time repairs sooner, and costs a round trip of less than 200 bytes each time.",
         expected: "a duration from 10ms to 1h, with its unit",
         implicit_default: None,
@@ -600,11 +596,11 @@ static TUNING: &[Setting] = &[
         key: "repair_max_bytes_per_second",
         group: SettingGroup::Tuning,
         value_name: "SIZE",
-        summary: "The most bytes a second that repair sends and receives together",
-        details: "All sessions count.",
-        // The largest value must pass within one session, beside another one, and a frame well before its peer takes
-        // silence for the end.
-        expected: "a size (a second) of 128KiB or more, like 8MiB; leave it out for no limit",
+        summary: "The limit on repair traffic in bytes per second, sent and received combined",
+        details: "All sessions share the limit.",
+        // At the minimum rate, the largest value must transfer within one session while another session runs,
+        // and a frame must arrive well before the peer's idle timeout.
+        expected: "a size (per second) of 128KiB or more, like 8MiB; leave it out for no limit",
         implicit_default: Some(ImplicitDefault { description: "no limit", example: "8MiB" }),
         parse: |settings, text| {
             let rate = in_range(parse_size(text), 128 << 10..=u64::MAX).and_then(NonZeroU64::new);
@@ -616,7 +612,7 @@ static TUNING: &[Setting] = &[
         key: "repair_governor",
         group: SettingGroup::Tuning,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Slow repair down while it makes clients' requests slower",
+        summary: "Throttle repair while it slows down client requests",
         details: "",
         expected: "",
         implicit_default: None,
@@ -628,9 +624,9 @@ static TUNING: &[Setting] = &[
         group: SettingGroup::Tuning,
         value_name: "SIZE",
         summary: "How fast the node reads all its data once a day, to find damage",
-        details: "It then finds damage before somebody needs the data. `0` turns this off.",
-        // The largest value is then read in less than five minutes.
-        expected: "a size (a second) of 64KiB or more, like 2MiB, or 0 for never",
+        details: "This finds damage before a client needs the data. `0` turns this off.",
+        // At the minimum rate, reading the largest value takes less than five minutes.
+        expected: "a size (per second) of 64KiB or more, like 2MiB, or 0 for never",
         implicit_default: None,
         parse: |settings, text| {
             let rate = parse_size(text).filter(|rate| *rate == 0 || *rate >= 64 << 10);
@@ -642,8 +638,8 @@ static TUNING: &[Setting] = &[
         key: "forget_deletes",
         group: SettingGroup::Tuning,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Forget deletes once every member has them",
-        details: "Set it to the same value on all nodes. `off` keeps a tombstone for every deleted key for ever.",
+        summary: "Remove the tombstones of deleted keys once every member has them",
+        details: "Set it to the same value on all nodes. `off` keeps a tombstone for every deleted key forever.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.forget_deletes, parse_switch(text)),
@@ -653,9 +649,10 @@ static TUNING: &[Setting] = &[
         key: "forget_grace",
         group: SettingGroup::Tuning,
         value_name: "DURATION",
-        summary: "How long a forgotten delete stays on disk after it has left the tree",
+        summary: "How long a tombstone stays on disk after its removal from the Merkle tree",
         details: "",
-        // Longer than a session may last: what one has named must still be there when its data comes.
+        // The minimum exceeds the maximum duration of a session, because an entry that a session has offered
+        // must still exist when its data is exchanged.
         expected: "a duration from 6m to 7d",
         implicit_default: None,
         parse: |settings, text| {
@@ -665,14 +662,12 @@ static TUNING: &[Setting] = &[
     },
 ];
 
-// For tests and benchmarks.
-
 static TESTING: &[Setting] = &[
     Setting {
         key: "rumors",
         group: SettingGroup::Testing,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Push new writes to other members at once",
+        summary: "Push new writes to other members immediately",
         details: "With `off` they wait for the next repair session.",
         expected: "",
         implicit_default: None,
@@ -683,9 +678,9 @@ static TESTING: &[Setting] = &[
         key: "anti_entropy",
         group: SettingGroup::Testing,
         value_name: SWITCH_VALUE_NAME,
-        summary: "Begin repair sessions",
-        details: "The node answers them in any case, and begins them while it is behind. With `off`, nothing repairs what \
-               rumors have lost.",
+        summary: "Start repair sessions",
+        details: "The node always answers sessions, and always starts them while it is behind. With `off`, nothing repairs the writes that \
+               rumors failed to deliver.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.anti_entropy, parse_switch(text)),
@@ -696,7 +691,7 @@ static TESTING: &[Setting] = &[
         group: SettingGroup::Testing,
         value_name: "auto|tree|sketch",
         summary: "How this node looks for differences when it answers a session",
-        details: "`auto`: by the cheaper method for the expected number of differences.",
+        details: "`auto` picks the cheaper method for the expected number of differences.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.repair_method, parse_choice(REPAIR_METHODS, text)),
@@ -707,7 +702,7 @@ static TESTING: &[Setting] = &[
         group: SettingGroup::Testing,
         value_name: SWITCH_VALUE_NAME,
         summary: "Allow clients to cut this node off from the others for a while",
-        details: "For practice: see `mangrove drill`.",
+        details: "This is for rehearsing failures: see `mangrove drill`.",
         expected: "",
         implicit_default: None,
         parse: |settings, text| assign(&mut settings.allow_drills, parse_switch(text)),
@@ -718,7 +713,7 @@ static TESTING: &[Setting] = &[
         group: SettingGroup::Testing,
         value_name: "DURATION",
         summary: "Delay each frame and heartbeat by this time before it is sent",
-        details: "If it is set on all nodes, every round trip takes twice this much longer.",
+        details: "If it is set on all nodes, every round trip grows by twice this delay.",
         expected: "a duration from 0s to 5s, with its unit",
         implicit_default: None,
         parse: |settings, text| {

@@ -1,5 +1,8 @@
-//! Reading single values, and showing them so that they can be read again: sizes and durations with their units, switches,
-//! words, names, addresses. What cannot be read is `None`; the table says what was wanted.
+//! Parses and formats the values of individual settings: sizes, durations, switches, choices, names,
+//! addresses and paths.
+//!
+//! Formatted values can be parsed again. Parsers return `None` for invalid input, and the settings table
+//! supplies the error text.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -12,27 +15,28 @@ use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, Command, Error};
 use model::NodeId;
 
-/// The longest name of a node, in bytes.
+/// The maximum length of a node name.
 const NAME_BYTES_MAX: usize = 63;
 
-/// The longest host name in an address, in bytes (the limit of DNS).
+/// The maximum length of a host name, which is the limit in DNS.
 const HOST_BYTES_MAX: usize = 253;
 
-/// The name of a node: 1 to 63 of letters, digits, `.`, `_` and `-`, and nothing that reads as a node's id.
+/// The name of a node. It has 1 to 63 characters (ASCII letters, digits, `.`, `_` and `-`) and does not parse
+/// as a node ID.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeName(String);
 
 impl NodeName {
-    /// A name, if it may be one.
+    /// Returns the name, or `None` if it is invalid.
     #[must_use]
     pub fn new(name: &str) -> Option<Self> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
         let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
-        // One that reads as an id would be taken for it.
+        // A name that parses as a node ID would be mistaken for one.
         (is_valid && name.parse::<NodeId>().is_err()).then(|| Self(name.to_owned()))
     }
 
-    /// The name where none is given: the first label of this machine's host name, or `n1`.
+    /// Returns the default name: the first label of this machine's host name, or `n1` if that is unusable.
     #[must_use]
     pub fn from_local_hostname() -> Self {
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
@@ -51,7 +55,7 @@ impl NodeName {
         Self::new(label).unwrap_or_else(|| Self("n1".to_owned()))
     }
 
-    /// The name as text.
+    /// Returns the name as a string slice.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -64,7 +68,7 @@ impl fmt::Display for NodeName {
     }
 }
 
-/// Reads a switch: on or off.
+/// Parses `on`, `off` or one of their synonyms.
 pub(crate) fn parse_switch(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "on" | "true" | "yes" | "1" => Some(true),
@@ -77,7 +81,7 @@ pub(crate) fn format_switch(on: bool) -> Option<String> {
     Some(if on { "on" } else { "off" }.to_owned())
 }
 
-/// Reads one of some words.
+/// Returns the value of the choice named `text`.
 pub(crate) fn parse_choice<T: Copy>(choices: &[(&str, T)], text: &str) -> Option<T> {
     choices.iter().find(|(name, _)| *name == text).map(|(_, value)| *value)
 }
@@ -86,17 +90,17 @@ pub(crate) fn format_choice<T: PartialEq>(choices: &[(&str, T)], value: T) -> Op
     choices.iter().find(|(_, candidate)| *candidate == value).map(|(name, _)| (*name).to_owned())
 }
 
-/// The value, if it lies in the range.
+/// Returns `value` if it is within `range`.
 pub(crate) fn in_range<T: PartialOrd>(value: Option<T>, range: RangeInclusive<T>) -> Option<T> {
     value.filter(|value| range.contains(value))
 }
 
-/// Reads a duration with its unit: `500ms`, `10s`, `2m`.
+/// Parses a duration with a unit, such as `500ms`, `10s` or `2m`.
 pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(text).ok()
 }
 
-/// Reads a size in bytes: `65536`, `64KiB`, `1MiB`, also `kB`, `MB` and `GB` in thousands.
+/// Parses a size in bytes, such as `65536`, `64KiB` or `1MiB`. `kB`, `MB` and `GB` are powers of 1,000.
 pub(crate) fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let digit_count = text.find(|character: char| !character.is_ascii_digit()).unwrap_or(text.len());
@@ -114,7 +118,7 @@ pub(crate) fn parse_size(text: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(multiplier)
 }
 
-/// A size in the largest unit in which it is whole.
+/// Formats a size in the largest binary unit that divides it exactly.
 pub(crate) fn format_size(bytes: u64) -> String {
     for (unit, name) in [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
         if bytes > 0 && bytes.is_multiple_of(unit) {
@@ -124,7 +128,7 @@ pub(crate) fn format_size(bytes: u64) -> String {
     bytes.to_string()
 }
 
-/// Reads an address of this machine to bind: an IP address or `localhost`, and a port.
+/// Parses a local address to bind: an IP address or `localhost`, followed by a port.
 pub(crate) fn parse_bind_address(text: &str) -> Option<SocketAddr> {
     if let Some(port) = text.strip_prefix("localhost:") {
         return Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port.parse().ok()?));
@@ -132,8 +136,8 @@ pub(crate) fn parse_bind_address(text: &str) -> Option<SocketAddr> {
     text.parse().ok()
 }
 
-/// Reads where a node is reached: a host name or IP address and a port; without a port, `default_port`.
-/// Gives back `host:port`.
+/// Parses a host name or IP address with an optional port, which defaults to `default_port`. Returns it as
+/// `host:port`.
 pub(crate) fn parse_peer_address(text: &str, default_port: u16) -> Option<String> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         let is_unreachable = address.port() == 0 || address.ip().is_unspecified();
@@ -154,13 +158,13 @@ fn is_host_name(name: &str) -> bool {
     (1..=HOST_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// Reads host names with commas between, or `*`.
+/// Parses a comma-separated list of host names, which may include `*`.
 pub(crate) fn parse_host_names(text: &str) -> Option<Vec<String>> {
     let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
     names.map(|name| (name == "*" || is_host_name(name)).then(|| name.to_owned())).collect()
 }
 
-/// Reads a part of one, as millionths of it.
+/// Parses a ratio from 0 to 1 and returns it in millionths.
 pub(crate) fn parse_millionths(text: &str) -> Option<u32> {
     let ratio: f64 = text.parse().ok()?;
     (0.0..=1.0).contains(&ratio).then(|| (ratio * 1e6).round() as u32)
@@ -170,16 +174,17 @@ pub(crate) fn format_millionths(millionths: u32) -> String {
     (f64::from(millionths) / 1e6).to_string()
 }
 
-// Paths as people write them. A shell takes quotes away and reads `~/`; nobody does in a file of variables, in TOML, or behind
-// the `=` of a flag.
+// Path expansion. A shell removes quotes and expands `~/`, but nothing does so in an environment file, in
+// TOML, or after the `=` of a flag. The functions below fill that gap.
 
-/// What every setting wants that takes a path.
-pub(crate) const PATH_EXPECTED: &str = "the path of a file or folder, written out: '~/' at its beginning and quotes around it are taken as \
-                               a shell does, '~NAME', '$NAME' and a single quote are not";
+/// The description of a valid path, for error messages.
+pub(crate) const PATH_EXPECTED: &str = "a literal path to a file or directory: a leading '~/' and surrounding quotes are handled as \
+                               in a shell, but '~NAME', '$NAME' and an unpaired quote are not";
 
 const QUOTES: [char; 2] = ['"', '\''];
 
-/// The path that is meant; `None` where nobody can tell. What there is under the very name is that.
+/// Removes surrounding quotes and expands a leading `~`. A path that exists exactly as written is returned
+/// unchanged. Returns `None` for an empty path, an unpaired quote or `~NAME`.
 pub(crate) fn expand_path(text: &str) -> Option<PathBuf> {
     if text.is_empty() {
         return None;
@@ -199,14 +204,16 @@ pub(crate) fn expand_path(text: &str) -> Option<PathBuf> {
     }
 }
 
-/// Whether a path has a variable in it that a shell would have read. What there is under the very name has none.
+/// Returns true if the path contains a variable that a shell would have expanded, unless the path exists
+/// exactly as written.
 pub(crate) fn has_unexpanded_variable(text: &str) -> bool {
     let starts_variable =
         |rest: &str| rest.starts_with(|next: char| next.is_ascii_alphabetic() || "_{(".contains(next));
     text.split('$').skip(1).any(starts_variable) && !Path::new(text).exists()
 }
 
-/// Reads the path of a file or folder on the command line, and in a variable that stands for an option.
+/// Parses and expands a path argument, whether it comes from the command line or from the option's
+/// environment variable.
 #[derive(Debug, Clone, Copy)]
 struct PathArgParser;
 
@@ -214,7 +221,8 @@ impl TypedValueParser for PathArgParser {
     type Value = PathBuf;
 
     fn parse_ref(&self, command: &Command, argument: Option<&Arg>, value: &OsStr) -> Result<PathBuf, Error> {
-        // An empty variable says nothing. Quotes are left over in variables alone.
+        // An empty variable counts as unset. Quotes are removed only for options with a variable, because a
+        // shell removes them from the command line.
         let has_env_var = argument.is_some_and(|argument| argument.get_env().is_some());
         if has_env_var && value.is_empty() {
             return Ok(PathBuf::new());
@@ -226,17 +234,18 @@ impl TypedValueParser for PathArgParser {
     }
 }
 
-/// As [`expand_path`]. A shell has read most of these words before: what nobody can tell names itself, but for another's home.
+/// Like [`expand_path`], but takes a path that cannot be expanded literally, because a shell has usually
+/// processed it already. Only `~NAME/...`, another user's home directory, is an error.
 fn expand_path_argument(path: PathBuf) -> Result<PathBuf, String> {
     let Some(text) = path.to_str() else { return Ok(path) };
     match expand_path(text) {
         Some(expanded) => Ok(expanded),
-        None if text.starts_with('~') && text.contains('/') => Err(format!("it wants {PATH_EXPECTED}")),
+        None if text.starts_with('~') && text.contains('/') => Err(format!("it must be {PATH_EXPECTED}")),
         None => Ok(path),
     }
 }
 
-/// Has every path that a command takes read by [`PathArgParser`], and so those of its subcommands.
+/// Installs [`PathArgParser`] for every path argument of `command` and its subcommands.
 pub(crate) fn with_path_expansion(command: Command) -> Command {
     let path = ValueParser::path_buf();
     let set_parser = |argument: Arg| match argument.get_value_parser().type_id() == path.type_id() {
@@ -246,14 +255,13 @@ pub(crate) fn with_path_expansion(command: Command) -> Command {
     command.mut_args(set_parser).mut_subcommands(with_path_expansion)
 }
 
-/// The path from the root on, for logs: where a relative one begins is known to the process alone.
+/// Makes `path` absolute for log lines, whose readers do not know the process's working directory.
 pub(crate) fn absolute_path(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.to_path_buf())
 }
 
-// The known word nearest to one that is not known, for "did you mean".
-
-/// The candidate with the fewest edits from `word`, where those are few enough to be a slip of the hand.
+/// Returns the candidate closest to `word`, for "did you mean" hints, if it is close enough for `word` to be
+/// a typo.
 pub(crate) fn closest_match<'a>(
     word: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -267,7 +275,7 @@ pub(crate) fn closest_match<'a>(
         .map(|(_, candidate)| candidate)
 }
 
-/// Insertions, removals and replacements that turn `from` into `to`.
+/// Returns the Levenshtein distance between `from` and `to`.
 fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
@@ -319,7 +327,7 @@ mod tests {
         }
         assert_eq!(NodeName::from_host("web-3.example.org\n").as_str(), "web-3");
         assert_eq!(NodeName::from_host("").as_str(), "n1");
-        // What reads as an id would be taken for one.
+        // A name that parses as a node ID would be mistaken for one.
         assert!(NodeName::new("517364c2d980ed8a").is_none());
         assert!(NodeName::new("517364c2d980ed8").is_some());
         assert_eq!(NodeName::from_host("517364c2d980ed8a.local").as_str(), "host-517364c2d980ed8a");

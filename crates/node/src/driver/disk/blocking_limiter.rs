@@ -1,8 +1,10 @@
-//! The store on the threads that answer clients: it may wait for a disk, and then one of them must be left for everybody else.
+//! Runs store operations on the runtime's worker threads while keeping one worker free, because any operation
+//! may block on the disk.
 //!
-//! Most of what is asked of the store is in memory, and over before another thread could take it on. So it is done in place, on all
-//! threads but one. What comes while they are all at it lets its thread serve other requests a few times. If they are at it
-//! still, it hands the rest of its thread's work to another thread first, which costs about as much as a request.
+//! Most operations are served from memory and finish sooner than a handoff to another thread would. They
+//! therefore run inline, on all workers but one. If that many are already running, a new operation first
+//! yields a few times. If there is still no slot, it uses `block_in_place`, which moves the worker's other
+//! tasks to another thread and costs about as much as a request.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,23 +14,25 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 
-/// So many may be in the store at once; more wait. Each may take a thread, and a runtime has 512 of them beside its own.
+/// The maximum number of concurrent store operations. Each may need a thread from Tokio's blocking pool,
+/// which has 512.
 const CONCURRENCY_MAX: usize = 256;
-/// On a thread with nothing else to do, so many turns outlast a write that finds all it needs in memory. A request that is in the
-/// store for longer may be waiting for the disk.
+/// The number of times that an operation yields while waiting for an inline slot. On an otherwise idle
+/// thread, this outlasts a write that is served from memory, so an operation that runs for longer may be
+/// blocked on the disk.
 const YIELDS_MAX: usize = 24;
 
-/// What may wait for a disk.
+/// Limits the concurrency of operations that may block on the disk.
 #[derive(Debug)]
 pub struct BlockingLimiter {
     permits: Semaphore,
     write_permits: Semaphore,
-    /// How many are in the store on a thread that others need.
+    /// The number of operations that are running inline and therefore occupy a worker thread.
     inline_count: AtomicUsize,
     inline_max: usize,
 }
 
-/// One that is in the store.
+/// A guard that decrements `inline_count` when it is dropped.
 struct InlineGuard<'a>(&'a BlockingLimiter);
 
 impl Drop for InlineGuard<'_> {
@@ -38,10 +42,10 @@ impl Drop for InlineGuard<'_> {
 }
 
 impl BlockingLimiter {
-    /// For the runtime from which this is called.
+    /// Creates a limiter sized for the current Tokio runtime.
     ///
     /// # Panics
-    /// Outside of a runtime.
+    /// Panics if called outside a runtime.
     pub fn for_current_runtime() -> Self {
         let threads = Handle::current().metrics().num_workers();
         Self {
@@ -52,7 +56,7 @@ impl BlockingLimiter {
         }
     }
 
-    /// Does what may wait for a disk.
+    /// Runs `work`, which may block on the disk, once a permit is available.
     pub async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let _permit = self.permits.acquire().await;
         for _ in 0..YIELDS_MAX {
@@ -64,14 +68,16 @@ impl BlockingLimiter {
         self.run_now(work)
     }
 
-    /// The same for a write. No more are let in than may work in place: the others would only wait for the store's lock, each on a new
-    /// thread, and a thread that has written keeps megabytes of the allocator's.
+    /// Runs a write. Concurrent writes are limited to the number of inline slots. Additional writers would
+    /// only wait for the store's lock, each on a new thread, and the allocator retains megabytes for every
+    /// thread that has written.
     pub async fn run_write<T>(&self, work: impl FnOnce() -> T) -> T {
         let _write_permit = self.write_permits.acquire().await;
         self.run(work).await
     }
 
-    /// As [`BlockingLimiter::run`], for one of few callers that cannot wait for a place.
+    /// Like [`BlockingLimiter::run`], but does not wait for a permit. This is for the few callers that cannot
+    /// wait.
     pub fn run_now<T>(&self, work: impl FnOnce() -> T) -> T {
         let guard = InlineGuard(self);
         if self.inline_count.fetch_add(1, Ordering::Relaxed) < self.inline_max {
@@ -85,8 +91,9 @@ impl BlockingLimiter {
     }
 }
 
-/// Goes to the end of its thread's queue, from where another thread can take it. After `yield_now` none could, and the next task here
-/// may wait for the disk.
+/// Moves the current task to the back of its worker's run queue, where another worker can steal it. After
+/// Tokio's `yield_now` the task could not be stolen, so it would stall if this worker's next task blocked on
+/// the disk.
 async fn yield_to_run_queue() {
     let mut has_yielded = false;
     poll_fn(|context| {
@@ -105,7 +112,7 @@ mod tests {
 
     use super::*;
 
-    /// As on a disk that hangs: nobody comes back before it answers.
+    /// Simulates a hung disk: no operation returns until the test releases all of them.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn keeps_one_worker_free_while_others_block() {
         let limiter = Arc::new(BlockingLimiter::for_current_runtime());

@@ -1,5 +1,5 @@
-//! Records of this node that are damaged or lost: the thread that looks for them, what was found since the process began, and what
-//! became of it.
+//! Tracks this node's damaged and lost records and their recovery, and runs the scrub, which reads the store
+//! in the background to find damage before a client needs the data.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
@@ -20,27 +20,29 @@ use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::exit::FatalError;
 
-/// What this node has lost.
+/// Tracks the data that this node has lost.
 #[derive(Debug, Default)]
 pub struct DamageTracker {
-    /// Since its process began.
+    /// The damage found since the process started.
     report: Mutex<Option<DamageReport>>,
-    /// Engine folders that were moved aside, whenever that was, until somebody has taken them away.
+    /// The damaged engine directories that were moved aside, by this or an earlier process, and that an
+    /// operator has not removed yet.
     moved_aside: Mutex<Arc<[DamagedDir]>>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DamageReport {
     at_ms: u64,
-    /// The last of it, in words.
+    /// A description of the most recent damage.
     description: String,
     records: u64,
-    /// Whose records they were, until that was looked into.
+    /// The keys of the damaged records whose recovery has not been checked yet.
     keys: BTreeSet<Key>,
     recovered: u64,
     unrecovered: u64,
     saved_path: Option<String>,
-    /// Not single records were lost, but a folder or the newest part of one.
+    /// True if the loss was not limited to individual records, but covered the engine directory or its most
+    /// recent writes.
     is_bulk_loss: bool,
     resolved: bool,
 }
@@ -57,13 +59,14 @@ impl DamageTracker {
         update(report);
     }
 
-    /// A whole folder is gone, or an unknown part of what it held.
+    /// Records the loss of the whole engine directory, or of an unknown part of its contents.
     pub fn record_bulk_loss(&self, description: &str) {
         tracing::error!(losses = %description, "records were lost");
         let has_earlier_cause =
             self.lock().as_ref().is_some_and(|report| report.is_bulk_loss && !report.resolved);
         self.update(|report| {
-            // A folder that was mended has a gap, too: the first cause says more.
+            // A salvaged directory is also reported as having a gap. The earlier description is retained
+            // because it names the real cause.
             if !has_earlier_cause {
                 description.clone_into(&mut report.description);
             }
@@ -71,16 +74,13 @@ impl DamageTracker {
         });
     }
 
-    /// Keeps the bytes of damaged records in the data directory, durably, and remembers whose they were.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Durably saves the raw bytes of damaged records in the data directory, and remembers their keys.
     pub fn record_damaged(&self, files: &NodeFiles, records: &[DamagedRecord]) -> Result<(), String> {
         let file = files.save_damaged_records(&Timestamp::now().to_string(), records)?;
         for DamagedRecord { engine_key: raw_key, key, reason, .. } in records {
             let key = key
                 .as_ref()
-                .map_or_else(|| format!("{} bytes that are no key", raw_key.len()), Key::to_string);
+                .map_or_else(|| format!("an invalid key of {} bytes", raw_key.len()), Key::to_string);
             tracing::error!(%key, why = %reason, kept = %file.display(), "a record is damaged, and taken out of the store");
         }
         self.update(|report| {
@@ -88,7 +88,7 @@ impl DamageTracker {
             report.keys.extend(records.iter().filter_map(|record| record.key.clone()));
             report.saved_path = Some(file.display().to_string());
             if let Some(DamagedRecord { key, reason, .. }) = records.first() {
-                let key = key.as_ref().map_or("one of no key".to_owned(), Key::to_string);
+                let key = key.as_ref().map_or("an invalid key".to_owned(), Key::to_string);
                 report.description = match report.records {
                     1 => format!("the record of {key} was damaged: {reason}"),
                     count => format!("{count} records were damaged, among them {key}: {reason}"),
@@ -98,12 +98,12 @@ impl DamageTracker {
         Ok(())
     }
 
-    /// What was lost and is not healed yet, as a sentence's end.
+    /// Returns a description of the damage that is not repaired yet, as a clause to embed in a message.
     pub fn unresolved_description(&self) -> Option<String> {
         self.lock().as_ref().filter(|report| !report.resolved).map(|report| report.description.clone())
     }
 
-    /// What people see.
+    /// Returns the damage report for the status API.
     pub fn view(&self) -> Option<DamageView> {
         self.lock().clone().map(|report| DamageView {
             found_at: Some(UnixMillis(report.at_ms)),
@@ -116,7 +116,8 @@ impl DamageTracker {
         })
     }
 
-    /// Looks, once the member serves again, what has become of what was lost, and says so. Ends with the member.
+    /// Spawns a task that waits until the member is serving again, then checks and logs which lost records
+    /// were recovered. The task exits if the incarnation ends first.
     pub fn spawn_recovery_check(node_state: &Arc<NodeState>, member: &Arc<ActiveMember>) {
         if node_state.damage.unresolved_description().is_none() {
             return;
@@ -128,7 +129,7 @@ impl DamageTracker {
             let Some(member) = member.upgrade().filter(|_| is_serving) else { return };
             let result = tokio::task::spawn_blocking(move || node_state.damage.check_recovery(&member)).await;
             if let Err(error) = result {
-                tracing::error!(%error, "what became of lost records could not be looked into");
+                tracing::error!(%error, "failed to check whether the lost records were recovered");
             }
         });
     }
@@ -141,9 +142,9 @@ impl DamageTracker {
                 Ok(Some(_)) => recovered += 1,
                 Ok(None) => {
                     unrecovered += 1;
-                    tracing::warn!(%key, "no other member holds anything under the key of a lost record");
+                    tracing::warn!(%key, "no other member has an entry for the key of a lost record");
                 }
-                // The store has stopped again, which another incarnation looks into.
+                // The store has stopped again. The keys are put back for the next incarnation to check.
                 Err(_) => return self.update(|report| report.keys.extend(keys.iter().cloned())),
             }
         }
@@ -153,12 +154,13 @@ impl DamageTracker {
         report.unrecovered += unrecovered;
         let status = member.status.borrow();
         let is_single_node = status.members.len() == 1;
-        // Who has met nobody who held what was lost does not know what that was.
+        // The damage stays unresolved if the node has not synced with a member that has complete data,
+        // because it cannot know what is missing.
         report.resolved = !(status.recovered_from_all_behind || (is_single_node && report.is_bulk_loss));
         let outcome = match (is_single_node, status.recovered_from_all_behind) {
-            (true, _) => "going on with what is left: there is no other member",
+            (true, _) => "continuing with the remaining data: there is no other member",
             (_, true) => {
-                "going on with what is left: every member has lost records, or was put back to a backup"
+                "continuing with the remaining data: every member has lost records, or was restored from a backup"
             }
             _ => "healed",
         };
@@ -167,27 +169,28 @@ impl DamageTracker {
 }
 
 impl NodeState {
-    /// The engine folders beside this node's that were moved aside and that no person has taken away yet, the oldest first.
-    /// As of the last look at the disk, some tenths of a second ago; it waits for none.
+    /// Returns the damaged engine directories that were moved aside and still exist, oldest first. The list
+    /// comes from the last disk measurement, a fraction of a second ago, so this never blocks on the disk.
     pub fn moved_aside(&self) -> Arc<[DamagedDir]> {
         Arc::clone(&self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Takes in such a look, and says what is new: at each start all of them.
+    /// Updates the list of moved directories and logs the new ones. The first call after a start logs all of
+    /// them.
     pub(crate) fn set_moved_aside(&self, directories: Vec<DamagedDir>) {
         let previous = self.moved_aside();
         for DamagedDir { path: directory, reason, .. } in
             directories.iter().filter(|moved| !previous.contains(moved))
         {
-            let reason = reason.as_deref().unwrap_or("not noted");
-            tracing::warn!(folder = %directory.display(), why = reason, "an engine's folder was moved aside; look at it, then move or delete it");
+            let reason = reason.as_deref().unwrap_or("not recorded");
+            tracing::warn!(directory = %directory.display(), reason, "an engine directory was moved aside; inspect it, then move or delete it");
         }
         *self.damage.moved_aside.lock().unwrap_or_else(PoisonError::into_inner) = directories.into();
     }
 }
 
-/// Waits until the store has stopped, and resolves if that was for damaged records alone. Otherwise the protocol learns
-/// of it, and this never ends.
+/// Waits until the store stops, and returns its engine for reuse if damaged records were the only cause. For
+/// any other cause, this notifies the protocol thread and never returns.
 pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let stopped = CancellationToken::new();
     let on_stop = stopped.clone();
@@ -196,7 +199,7 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     let store = Arc::clone(&member.store);
     let release_engine = move || {
         let engine = store.engine_for_recovery().filter(|_| store.open_report().is_healthy())?;
-        // What it was given before may still fail.
+        // Writes that the engine accepted earlier may still fail, so it is flushed before it is reused.
         let flushed =
             engine.flush().inspect_err(|error| tracing::error!(%error, "the engine has failed, too"));
         flushed.is_ok().then_some(engine)
@@ -209,12 +212,11 @@ pub async fn wait_until_damaged(member: &Arc<ActiveMember>) -> Arc<dyn Engine> {
     std::future::pending().await
 }
 
-// The thread that reads the store again, to find damage before somebody needs what is damaged.
-
-/// The longest sleep in one piece, so that the thread of a member that is no more ends.
+/// The maximum duration of one sleep, so that the scrub thread eventually exits after its incarnation has
+/// ended.
 const SLEEP_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Where the scrub of a member has come, for people and for its thread.
+/// The progress of a member's scrub, shared by the scrub thread and status reports.
 #[derive(Debug)]
 pub struct Scrubber {
     bytes_per_second: u64,
@@ -222,7 +224,8 @@ pub struct Scrubber {
 }
 
 impl Scrubber {
-    /// None a second: off. `began_ms` is when the store began to be opened.
+    /// Creates the scrubber. A rate of 0 disables it. `open_started_ms` is the time at which the store
+    /// started opening.
     pub fn new(bytes_per_second: u64, store: &storage::Store, open_started_ms: u64) -> Scrubber {
         let verified_ms = store.open_report().verified.then_some(open_started_ms);
         let scrub = NonZeroU64::new(bytes_per_second)
@@ -230,20 +233,17 @@ impl Scrubber {
         Scrubber { bytes_per_second, scrub }
     }
 
-    /// Begins the thread, which ends with the member, or with its store.
-    ///
-    /// # Errors
-    /// The system gives no thread.
+    /// Spawns the scrub thread, which exits when the incarnation ends or the store stops.
     pub fn spawn(member: &Arc<ActiveMember>) -> Result<(), FatalError> {
         if member.scrubber.scrub.is_some() {
             let weak = Arc::downgrade(member);
             let spawned = thread::Builder::new().name("scrub".into()).spawn(move || run_scrub_loop(&weak));
-            spawned.map_err(|error| FatalError::Failed(format!("no thread for the scrub: {error}")))?;
+            spawned.map_err(|error| FatalError::Failed(format!("cannot start the scrub thread: {error}")))?;
         }
         Ok(())
     }
 
-    /// What people see.
+    /// Returns the scrub's progress for the status API.
     pub fn view(&self, now_ms: u64) -> ScrubView {
         let scrub =
             self.scrub.as_ref().map(|scrub| scrub.lock().unwrap_or_else(PoisonError::into_inner).clone());
@@ -269,7 +269,8 @@ fn run_scrub_loop(member: &Weak<ActiveMember>) {
     }
 }
 
-/// Reads a little, and says how long to wait then. None: no more is to be read in this incarnation.
+/// Verifies one batch of records if one is due, and returns the delay before the next step. Returns `None` if
+/// the scrub is over for this incarnation.
 fn scrub_step(member: &ActiveMember) -> Option<Duration> {
     let scrub = member.scrubber.scrub.as_ref()?;
     let lock = || scrub.lock().unwrap_or_else(PoisonError::into_inner);
@@ -295,9 +296,10 @@ fn scrub_step(member: &ActiveMember) -> Option<Duration> {
     }
 }
 
-/// Damage stops the store, as when a client's read meets it; the protocol must know.
+/// Logs a scrub error. Damage stops the store, as it does when a client's read finds it, and the protocol
+/// thread must then be notified.
 fn report_scrub_error(member: &ActiveMember, error: &StoreError) {
-    tracing::error!(%error, "the scrub has ended");
+    tracing::error!(%error, "the scrub has stopped");
     if let Some(reason) = member.store.stop_reason() {
         let _ = member.events.blocking_send(Event::StoreStopped { reason });
     }

@@ -1,8 +1,11 @@
-//! Disk space. Below a threshold the node refuses values from clients, so that deletes, repair and the engine's compaction still fit.
-//! A store whose disk is completely full stops until the node restarts.
+//! Monitors free disk space and limits writes when it runs low.
 //!
-//! Values from other members are accepted for longer, because a node that refuses them differs from the others. Once half of the
-//! engine's headroom is used up, it takes only their deletes. That stops no writes elsewhere.
+//! Below a threshold, the node rejects values from clients so that deletes, repair and compaction still have
+//! space. This matters because a store whose disk is completely full stops until the node restarts.
+//!
+//! Values from other members are accepted for longer, because rejecting them makes this node diverge. Once
+//! half of the engine's headroom (the free space that it needs for compaction) is used up, the node accepts
+//! only their deletes. This does not block writes on other nodes.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,34 +22,38 @@ use crate::driver::state::NodeState;
 use crate::driver::telemetry::metrics;
 use crate::settings::Settings;
 
-/// The disk is measured this often, and earlier if clients use up half of their budget.
+/// The interval between measurements. The disk is measured earlier if clients use up half of their budget.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The default of `disk_kept_free` is this fraction of the disk, up to this many bytes.
+/// The default of `disk_kept_free` is the disk size divided by this, up to `DEFAULT_MIN_FREE_BYTES_MAX`.
 const MIN_FREE_DIVISOR: u64 = 20;
 const DEFAULT_MIN_FREE_BYTES_MAX: u64 = 256 << 20;
-/// If `disk_kept_free` is set, the engine's headroom is limited to this, which covers the merges that fjall starts on its own.
+/// The cap on the engine's headroom if `disk_kept_free` is set. It covers the compactions that fjall starts
+/// on its own.
 const HEADROOM_BYTES_MAX: u64 = 4 << 30;
-/// After a refusal, this fraction of `disk_kept_free` must be free in addition before clients may write again.
+/// Once the disk is low, client writes resume only when free space exceeds the threshold by `disk_kept_free`
+/// divided by this.
 const HYSTERESIS_DIVISOR: u64 = 10;
-/// A value takes up to this multiple of its size for a while: in the log, in its page or table, and as headroom.
+/// A value temporarily needs up to this multiple of its size: in the log, in its page or table, and as
+/// headroom.
 const WRITE_AMPLIFICATION: u64 = 4;
-/// The approximate size of a record and its index rows, apart from key and value.
+/// The approximate size of a record and its index rows, excluding the key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 128;
 
-/// Values from other members leave this much free, in addition to half of the engine's headroom.
+/// Writes from other members must leave this many bytes free, in addition to half of the engine's headroom.
 const PEER_FLOOR_BYTES: u64 = 4 << 20;
 
-/// Admits or refuses clients' values, based on the last measurement of the disk.
+/// Admits or rejects client writes based on the last measurement of the disk.
 #[derive(Debug)]
 pub struct DiskSpace {
     free: AtomicU64,
     threshold: AtomicU64,
     is_low: AtomicBool,
-    /// The bytes that clients may write until the next measurement. A fast client could fill a small disk between two of them.
+    /// The bytes that clients may write before the next measurement. Without it, a fast client could fill a
+    /// small disk between two measurements.
     budget: AtomicU64,
     spent: AtomicU64,
-    /// A write did not fit into the budget. Compaction is then as urgent as on a low disk.
+    /// True if a write exceeded the budget. Compaction is then as urgent as when the disk is low.
     was_over_budget: AtomicBool,
     measure_now: Notify,
 }
@@ -65,7 +72,7 @@ impl Default for DiskSpace {
     }
 }
 
-/// The disk and the engine at one moment, in bytes.
+/// The free space and size of the disk and the engine's usage of it, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct DiskMeasurement {
     free: u64,
@@ -76,12 +83,13 @@ struct DiskMeasurement {
 impl DiskMeasurement {
     fn measure(engine_dir: &Path, store: Option<&Store>) -> Option<Self> {
         let engine = store.map(Store::disk_usage).unwrap_or_default();
-        // The engine's folder may be on a disk of its own, and does not exist before the first opening.
+        // The engine directory may be on a separate disk. Its parent is measured if it does not exist yet.
         let (free, size) = engine_dir.ancestors().take(2).find_map(metrics::free_and_total_bytes)?;
         Some(Self { free, size, engine })
     }
 
-    /// The bytes that other members may store until the next measurement, given the setting `disk_kept_free`.
+    /// Returns the bytes that other members may write before the next measurement. `configured_min_free` is
+    /// the `disk_kept_free` setting.
     fn peer_budget(self, configured_min_free: Option<u64>) -> u64 {
         if configured_min_free == Some(0) {
             return u64::MAX;
@@ -92,7 +100,8 @@ impl DiskMeasurement {
     }
 }
 
-/// Limits what other members may write to a store that has just been opened. [`spawn_monitor`] renews the limit.
+/// Sets the initial limit on writes from other members for a newly opened store. [`spawn_monitor`] then keeps
+/// it up to date.
 pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: Option<u64>) {
     if let Some(measurement) = DiskMeasurement::measure(engine_dir, Some(store)) {
         store.set_peer_budget(measurement.peer_budget(configured_min_free));
@@ -100,12 +109,12 @@ pub fn init_peer_budget(store: &Store, engine_dir: &Path, configured_min_free: O
 }
 
 impl DiskSpace {
-    /// Whether clients may write values.
+    /// Returns an error if the disk is too full for clients to write values.
     pub fn check_available(&self) -> Result<(), ServiceError> {
         if self.is_low.load(Ordering::Relaxed) { Err(self.disk_full_error()) } else { Ok(()) }
     }
 
-    /// Admits a client's write of this many bytes.
+    /// Charges a client write of `bytes` to the budget, or returns an error if it does not fit.
     pub fn admit(&self, bytes: usize) -> Result<(), ServiceError> {
         self.check_available()?;
         let cost = (bytes as u64).saturating_add(RECORD_OVERHEAD_BYTES).saturating_mul(WRITE_AMPLIFICATION);
@@ -122,12 +131,13 @@ impl DiskSpace {
     }
 
     fn disk_full_error(&self) -> ServiceError {
-        let (free_bytes, kept_bytes) =
+        let (free_bytes, reserved_bytes) =
             (self.free.load(Ordering::Relaxed), self.threshold.load(Ordering::Relaxed));
-        ServiceError::DiskNearlyFull { free_bytes, reserved_bytes: kept_bytes }
+        ServiceError::DiskNearlyFull { free_bytes, reserved_bytes }
     }
 
-    /// Applies a measurement, given the setting `disk_kept_free`. Returns whether clients are now treated differently.
+    /// Applies a measurement and returns true if `is_low` changed. `configured_min_free` is the
+    /// `disk_kept_free` setting.
     fn update(
         &self,
         DiskMeasurement { free, size, engine }: DiskMeasurement,
@@ -139,12 +149,14 @@ impl DiskSpace {
             None => ((size / MIN_FREE_DIVISOR).min(DEFAULT_MIN_FREE_BYTES_MAX), engine.headroom),
         };
         let threshold = min_free.saturating_add(headroom);
-        // The reusable space is an estimate, so it counts only while a part of the kept space is really free.
+        // The reusable space is only an estimate, so it counts only while a quarter of `min_free` is actually
+        // free.
         let usable = if free >= min_free / 4 { free.saturating_add(engine.reusable) } else { free };
         let was_low = self.is_low.load(Ordering::Relaxed);
         let is_low =
             usable < threshold.saturating_add(if was_low { min_free / HYSTERESIS_DIVISOR } else { 0 });
-        // The budget reaches below the threshold, so that ordinary writes are refused only after a measurement.
+        // The budget extends below the threshold, so that ordinary writes are rejected only after a
+        // measurement confirms low space.
         let budget = usable.saturating_sub(threshold).saturating_add(min_free / 2).min(free);
         self.free.store(free, Ordering::Relaxed);
         self.threshold.store(threshold, Ordering::Relaxed);
@@ -155,8 +167,9 @@ impl DiskSpace {
     }
 }
 
-/// Measures the disk and has the engine reclaim space, until the node stops. Call it before the store is opened, because it releases
-/// the reserve file on a full disk.
+/// Spawns a task that measures the disk until `stop` is cancelled, and a thread that runs compaction. Call
+/// this before opening the store, because it releases the reserve file (preallocated emergency space) if the
+/// disk is full.
 pub fn spawn_monitor(
     node_state: &Arc<NodeState>,
     settings: &Settings,
@@ -182,18 +195,19 @@ pub fn spawn_monitor(
         .name("reclaim".into())
         .spawn(move || run_reclaim_loop(&weak, &measured_rx))
     {
-        tracing::error!(%error, "no thread for compaction: the space of deleted values is not reclaimed");
+        tracing::error!(%error, "cannot start the compaction thread: the space of deleted values is not reclaimed");
     }
     tokio::spawn(async move {
         let space = &monitor.node_state.disk_space;
         loop {
-            // A disk that hangs blocks this one thread.
+            // Each measurement is awaited, so a hung disk ties up only one blocking thread.
             let task_monitor = Arc::clone(&monitor);
             if let Ok(Some(measurement)) = tokio::task::spawn_blocking(move || task_monitor.measure()).await {
                 if space.update(measurement, configured_min_free) {
                     log_change(space);
                 }
-                // A full channel means that the thread is busy. It reads a later state when it is done.
+                // A full channel means that the compaction thread is busy. It will read the latest state when
+                // it finishes.
                 let _ = measured_tx.try_send(());
             }
             let next = tokio::time::timeout(MEASURE_INTERVAL, space.measure_now.notified());
@@ -204,11 +218,11 @@ pub fn spawn_monitor(
     });
 }
 
-/// The part of the work that may wait for the disk.
+/// The part of disk monitoring that may block on the disk.
 struct DiskMonitor {
     node_state: Arc<NodeState>,
     engine_dir: PathBuf,
-    /// The same folder under the configured path, for messages.
+    /// The engine directory under the configured data path, for use in messages.
     display_dir: PathBuf,
     reserve: Option<Arc<Reserve>>,
     configured_min_free: Option<u64>,
@@ -246,7 +260,7 @@ fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
         let is_low = space.was_over_budget.swap(false, Ordering::Relaxed) || space.check_available().is_err();
         let disk = DiskState { free: space.free.load(Ordering::Relaxed), is_low };
         let bytes_before = store.disk_usage().stored;
-        // A store that fails reports that itself.
+        // Errors are ignored here, because the store reports its own failures.
         if let Ok(true) = reclaimer.step(&store, disk) {
             tracing::info!(
                 bytes_before = bytes_before,
@@ -261,12 +275,12 @@ fn run_reclaim_loop(node_state: &Weak<NodeState>, measurements: &Receiver<()>) {
 fn log_change(space: &DiskSpace) {
     let (free, threshold) = (space.free.load(Ordering::Relaxed), space.threshold.load(Ordering::Relaxed));
     if space.check_available().is_ok() {
-        tracing::info!(free, kept = threshold, "the disk has room again: clients' writes are taken");
+        tracing::info!(free, threshold, "the disk has free space again: client writes are accepted");
     } else {
         tracing::error!(
             free,
-            kept = threshold,
-            "the disk is nearly full: clients' writes are refused, deletes and repair go on; delete keys, free space, or lower disk_kept_free"
+            threshold,
+            "the disk is nearly full: client writes are refused, deletes and repair continue; delete keys, free space, or lower disk_kept_free"
         );
     }
 }

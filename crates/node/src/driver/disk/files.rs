@@ -1,4 +1,4 @@
-//! What a node keeps in its data directory apart from the data.
+//! Reads and writes the files in the data directory other than the store.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,30 +13,35 @@ use crate::driver::runtime::clock::SharedClock;
 use crate::exit::FatalError;
 
 const FILE_VERSION: u32 = 1;
-/// The file with the node's id: every data directory that was used has it.
+/// The file that holds the node ID. It exists in every data directory that has been used.
 pub(crate) const NODE_FILE: &str = "node";
 const MEMBER_FILE: &str = "member";
 const DAMAGED_FILE: &str = "damaged";
 
-/// The data directory and the small files in it.
+/// The locked data directory and the files in it.
 ///
-/// `node` holds the node's id from its first start on, `member` the durable record of a member, `clock` the clock's
-/// reservation, `engine/` the data, `quarantine` values that only this node still had, `damaged` the bytes of damaged
-/// records.
+/// | file | contents |
+/// |---|---|
+/// | `node` | the node ID, from the first start on |
+/// | `member` | the member's metadata (`Meta`) |
+/// | `clock` | the clock's reservation, an upper bound on the timestamps issued |
+/// | `engine/` | the store |
+/// | `quarantine` | values that only this node still had after it was removed or restored |
+/// | `damaged` | the raw bytes of damaged records |
 #[derive(Debug)]
 pub struct NodeFiles {
     dir: DataDir,
-    /// Held while the record is written.
+    /// Serializes writes to the `member` file.
     save_lock: Mutex<()>,
-    /// Open once something has come into it.
+    /// The writer of the quarantine file, which is opened on first use.
     quarantine: Mutex<Option<QuarantineWriter>>,
 }
 
 impl NodeFiles {
-    /// Takes the data directory for this process.
+    /// Locks the data directory for this process.
     ///
     /// # Errors
-    /// It is in use, or cannot be written.
+    /// Returns an error if the directory is in use, belongs to another user, or is not writable.
     pub fn open(path: &Path) -> Result<Self, FatalError> {
         let dir = DataDir::lock(path).map_err(|error| match error {
             DataDirError::InUse { path, .. } => FatalError::DataDirInUse { path },
@@ -49,10 +54,7 @@ impl NodeFiles {
         Ok(Self { dir, save_lock: Mutex::new(()), quarantine: Mutex::new(None) })
     }
 
-    /// Checks, without creating anything, that `path` holds a member and its store.
-    ///
-    /// # Errors
-    /// One of them is missing.
+    /// Checks that `path` contains both a `member` file and a store. Creates nothing.
     pub fn require_data(path: &Path) -> Result<(), FatalError> {
         match path.join(MEMBER_FILE).try_exists() {
             Ok(true) if EngineKind::detect(&path.join("engine")).is_some() => Ok(()),
@@ -65,10 +67,8 @@ impl NodeFiles {
         }
     }
 
-    /// Checks that no store is left from an earlier cluster. A new cluster has a new digest key, which would not match its records.
-    ///
-    /// # Errors
-    /// There is such a store.
+    /// Checks that no store remains from an earlier cluster. A new cluster has a new digest key, which would
+    /// not match that store's records.
     pub fn check_can_found_cluster(&self) -> Result<(), FatalError> {
         if self.has_engine_data() {
             let reason = "the file `member` is missing, and a new cluster could not read the store".into();
@@ -77,17 +77,16 @@ impl NodeFiles {
         Ok(())
     }
 
-    /// The locked directory.
     pub fn dir(&self) -> &DataDir {
         &self.dir
     }
 
-    /// The disk refuses what the node cannot do without.
+    /// Returns the permanent error for an essential file operation that failed.
     pub fn unusable_error(&self, reason: impl ToString) -> FatalError {
         FatalError::DataDirUnusable { path: self.path(), reason: reason.to_string(), is_transient: false }
     }
 
-    /// A small file that cannot be read, or is not as it was saved.
+    /// Converts the error for a file that is unreadable or damaged.
     fn read_error(&self, error: SmallFileError) -> FatalError {
         match error {
             SmallFileError::Damaged { .. } => self.damaged_error(error),
@@ -95,16 +94,16 @@ impl NodeFiles {
         }
     }
 
-    /// What lies in the data directory is not what the node wrote.
+    /// Returns the error for a data directory whose contents are corrupt.
     pub fn damaged_error(&self, reason: impl ToString) -> FatalError {
         FatalError::DataDirCorrupt { path: self.path(), reason: reason.to_string() }
     }
 
-    /// This node's id, made at its first start here. A member goes on under the id of its record, also where the id's own
-    /// file has gone.
+    /// Returns this node's ID, generating and saving one at the first start. If the node is a member, the ID
+    /// in its metadata takes precedence, even if the `node` file is missing.
     ///
     /// # Errors
-    /// The file cannot be read or written, or is damaged.
+    /// Returns an error if the file cannot be read or written, or is damaged.
     pub fn load_or_create_node_id(&self, member: Option<&Meta>) -> Result<NodeId, FatalError> {
         let path = self.dir.file_path(NODE_FILE);
         let damaged = || self.damaged_error(format!("{} is damaged", self.path().join(NODE_FILE).display()));
@@ -118,8 +117,8 @@ impl NodeFiles {
         Ok(node)
     }
 
-    /// Leaves a marker beside the data directory, by which a later start recognizes an unmounted volume. If that fails, the first
-    /// start logs a warning, unless `require_data` gives the same protection.
+    /// Writes a marker beside the data directory, which lets a later start detect an unmounted volume. If
+    /// that fails, the first start logs a warning, unless `require_data` provides the same protection.
     pub fn write_volume_marker(&self, require_data: bool) {
         let Err(error) = storage::write_location_markers(self.dir.path(), NODE_FILE) else { return };
         if require_data || self.dir.file_path(MEMBER_FILE).exists() {
@@ -133,10 +132,10 @@ impl NodeFiles {
         }
     }
 
-    /// The record of a member, if this node has been one.
+    /// Loads the member's metadata, or returns `None` if this node is not a member of a cluster.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged.
+    /// Returns an error if the file is unreadable or damaged.
     pub fn load_meta(&self) -> Result<Option<Meta>, FatalError> {
         let path = self.dir.file_path(MEMBER_FILE);
         let saved = small_file::load(&path).map_err(|error| self.read_error(error))?;
@@ -145,18 +144,18 @@ impl NodeFiles {
         })
     }
 
-    /// The clock, and its reservation.
+    /// Opens the clock from its saved reservation.
     ///
     /// # Errors
-    /// The file cannot be read, or is damaged.
+    /// Returns an error if the file is unreadable or damaged.
     pub fn open_clock(&self) -> Result<Arc<SharedClock>, FatalError> {
         SharedClock::open(self.dir.file_path("clock")).map_err(|error| self.read_error(error))
     }
 
-    /// Puts the record on disk.
+    /// Durably saves the member's metadata.
     ///
     /// # Errors
-    /// The disk refuses; the former record stays.
+    /// Returns an error if the write fails. The previous metadata then remains on disk.
     pub fn save_meta(&self, meta: &Meta) -> Result<(), SmallFileError> {
         let _guard = self.save_lock.lock();
         small_file::save(&self.dir.file_path(MEMBER_FILE), FILE_VERSION, &meta.encode())
@@ -165,7 +164,7 @@ impl NodeFiles {
     /// Appends values that only this node still had to the quarantine file. They are durable when this returns.
     ///
     /// # Errors
-    /// The disk refuses; the file may hold a part.
+    /// Returns an error if the write fails. The file may then contain some of the entries.
     pub fn append_to_quarantine(
         &self,
         cluster: ClusterId,
@@ -173,7 +172,8 @@ impl NodeFiles {
         entries: &[(Key, Entry)],
     ) -> Result<(), QuarantineError> {
         let mut open_file = self.quarantine.lock().unwrap_or_else(PoisonError::into_inner);
-        // What a failed try has left in the file is looked at by the next opening.
+        // After a failed append the writer is dropped, so that the next call reopens the file and checks for
+        // a partial write.
         let mut file = match open_file.take().filter(QuarantineWriter::is_in_place) {
             Some(file) => file,
             None => QuarantineWriter::open(&self.dir.file_path("quarantine"), cluster)?,
@@ -183,15 +183,16 @@ impl NodeFiles {
         Ok(())
     }
 
-    /// How many bytes of values are in the quarantine file.
+    /// Returns the number of bytes of values in the quarantine file.
     pub fn quarantine_bytes(&self) -> u64 {
         storage::quarantine_bytes(&self.dir.file_path("quarantine"))
     }
 
-    /// Appends the bytes of damaged records to their file, durably, and returns the file's path for messages.
+    /// Durably appends the raw bytes of `records` to the `damaged` file, and returns the file's path for use
+    /// in messages.
     ///
     /// # Errors
-    /// The file cannot be written. The text names it.
+    /// Returns a message that includes the path if the file cannot be written.
     pub fn save_damaged_records(
         &self,
         timestamp: &str,
@@ -204,25 +205,23 @@ impl NodeFiles {
         }
     }
 
-    /// The path of the engine's folder, for file operations only: see [`DataDir::engine_path`].
+    /// Returns the path of the engine directory, for file operations only. See [`DataDir::engine_path`].
     pub fn engine_dir(&self) -> PathBuf {
         self.dir.engine_path()
     }
 
-    /// Whether there is an engine's folder with anything in it.
+    /// Returns true if the engine directory exists and contains data.
     pub fn has_engine_data(&self) -> bool {
         EngineKind::has_data(&self.dir.engine_path())
     }
 
-    /// The path of the data directory, for messages only: see [`DataDir::path`].
+    /// Returns the path of the data directory, for messages only. See [`DataDir::path`].
     pub fn path(&self) -> PathBuf {
         self.dir.path().to_owned()
     }
 
-    /// Forgets a cluster of one without keys, which gives way to another. The node id stays.
-    ///
-    /// # Errors
-    /// The files cannot be removed.
+    /// Deletes the metadata and the store of an empty single-node cluster, so that the node can join another
+    /// cluster. The node ID is retained.
     pub fn remove_cluster_data(&self) -> Result<(), FatalError> {
         let ignore_not_found = |result: std::io::Result<()>| match result {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(self.unusable_error(error)),
@@ -230,7 +229,7 @@ impl NodeFiles {
         };
         ignore_not_found(std::fs::remove_file(self.dir.file_path(MEMBER_FILE)))?;
         self.dir.unwatch_engine();
-        // The folder itself stays, because it may be a link or a mount point.
+        // The directory itself is not removed, because it may be a symbolic link or a mount point.
         let entries = std::fs::read_dir(self.dir.engine_path());
         ignore_not_found(entries.and_then(|mut entries| {
             entries.try_for_each(|entry| {

@@ -1,6 +1,8 @@
-//! Detects a disk that hangs: an operation that neither returns nor fails, as on a lost network volume.
+//! Detects a hung disk: an operation that neither returns nor fails, for example on a disconnected network
+//! volume.
 //!
-//! The node cannot cancel such an operation. It refuses writes and reports that it is not ready until the operation returns.
+//! The node cannot cancel such an operation. It rejects writes and reports that it is not ready until the
+//! operation returns.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,10 +13,11 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// An operation hangs once so many checks in a row have seen it. Counting checks ignores time in which the process was suspended.
+/// An operation counts as hung once this many consecutive checks have found it still running. Counting checks
+/// rather than elapsed time ignores periods in which the process was suspended.
 const HANG_THRESHOLD_CHECKS: u32 = 10;
 
-/// What the node waits for at its disk.
+/// The kinds of disk operation that the watchdog monitors.
 #[derive(Clone, Copy, Debug)]
 pub enum DiskOperation {
     Flush,
@@ -29,14 +32,14 @@ impl DiskOperation {
     fn description(self) -> &'static str {
         match self {
             Self::Flush => "a sync of the store",
-            Self::Reservation => "a write of the file clock",
+            Self::Reservation => "a write to the clock file",
             Self::Protocol => "a read or write for replication",
             Self::Startup => "the opening of the data directory",
         }
     }
 }
 
-/// Counts the operations of one kind that have begun and ended.
+/// Counts the started and finished operations of one kind.
 #[derive(Clone, Debug, Default)]
 pub struct OperationTracker(Arc<OperationCounters>);
 
@@ -63,31 +66,33 @@ impl OperationTracker {
         result
     }
 
-    /// The number of ended operations, if one is running. It stays the same for as long as that one hangs.
+    /// Identifies the running operation, if any, by the number of finished operations. The ID stays the same
+    /// while that operation hangs.
     fn running_id(&self) -> Option<u64> {
         let finished = self.0.finished.load(Ordering::SeqCst);
         (self.0.started.load(Ordering::SeqCst) > finished).then_some(finished)
     }
 }
 
-/// Watches the node's disk operations.
+/// Monitors the node's disk operations for hangs.
 #[derive(Debug, Default)]
 pub struct Watchdog {
     trackers: [OperationTracker; DiskOperation::ALL.len()],
-    /// Why the disk counts as hung, while it does.
+    /// A description of the hung operation, or `None` while the disk is responsive.
     hang_reason: watch::Sender<Option<String>>,
 }
 
-/// For each kind of operation: the one that the last check saw, and how many checks have seen it since the first.
+/// For each kind of operation, the ID seen by the last check and the number of consecutive checks that have
+/// seen it again.
 type Observations = [(Option<u64>, u32); DiskOperation::ALL.len()];
 
 impl Watchdog {
-    /// The tracker for operations of this kind.
-    pub fn tracker(&self, tracker: DiskOperation) -> OperationTracker {
-        self.trackers.get(tracker as usize).cloned().unwrap_or_default()
+    /// Returns the tracker for operations of the given kind.
+    pub fn tracker(&self, operation: DiskOperation) -> OperationTracker {
+        self.trackers.get(operation as usize).cloned().unwrap_or_default()
     }
 
-    /// Names the disk and the operation while the disk hangs.
+    /// Returns a description of the hung operation, or `None` if the disk is responsive.
     pub fn hang_reason(&self) -> Option<String> {
         self.hang_reason.borrow().clone()
     }
@@ -99,7 +104,8 @@ impl Watchdog {
         receiver.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
-    /// Checks the operations on the disk of `data_dir` until the result is dropped.
+    /// Spawns a task that checks for hangs until the returned guard is dropped. `data_dir` is used only in
+    /// messages.
     pub fn start(self: &Arc<Self>, data_dir: &Path) -> DropGuard {
         let (watchdog, stop) = (Arc::clone(self), CancellationToken::new());
         let data_dir = crate::settings::values::absolute_path(data_dir);

@@ -1,5 +1,8 @@
-//! The node's hybrid logical clock: shared by the coordinators of client writes and the protocol, its
-//! reservation kept on disk ahead of use.
+//! The node's hybrid logical clock, shared by client writes and the protocol thread.
+//!
+//! The clock issues timestamps only up to its *reservation*, an upper bound that is saved on disk. A
+//! restarted node begins above that bound, so it never reuses a timestamp. A background thread extends the
+//! reservation ahead of use.
 
 use std::ops::Deref;
 use std::path::PathBuf;
@@ -15,61 +18,64 @@ use model::Hlc;
 use storage::small_file::{self, SmallFileError};
 use tokio::time::Instant;
 
-/// The version of the reservation's file.
+/// The format version of the reservation file.
 const FILE_VERSION: u32 = 1;
-/// How often the reservation is looked after while the clock is in use.
+/// The interval at which the reservation is checked for renewal while the clock is in use.
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
-/// How often the log is told of a failure that lasts.
+/// The minimum interval between two log lines about a persistent failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Milliseconds since 1970 by this machine's clock; 0 for a clock before that.
+/// Returns the wall-clock time in milliseconds since the Unix epoch, or 0 if the system clock is set before
+/// the epoch.
 pub fn wall_ms() -> u64 {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The protocol's time: an instant that was zero.
+/// Converts between `Instant` and the protocol's monotonic time, which is a `Duration` since a fixed origin.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeline {
     origin: Instant,
 }
 
 impl Timeline {
-    /// Zero is now.
+    /// Creates a timeline whose origin is the current instant.
     pub fn start() -> Self {
         Self { origin: Instant::now() }
     }
 
-    /// This instant.
+    /// Returns the current monotonic and wall-clock time.
     pub fn now(&self) -> Now {
         Now { mono: self.origin.elapsed(), wall_ms: wall_ms() }
     }
 
-    /// The instant of a time on the line.
+    /// Returns the instant that is `offset` after the origin.
     pub fn to_instant(&self, offset: Duration) -> Instant {
         self.origin + offset
     }
 }
 
-/// The clock and the file of its reservation.
+/// A thread-safe hybrid logical clock that saves its reservation in a file.
 #[derive(Debug)]
 pub struct SharedClock {
     clock: Mutex<Clock>,
-    /// Held while the file is written, so that reservations reach the disk in order.
+    /// The path of the reservation file. The lock is held during a write, so that reservations reach the disk
+    /// in order.
     file: Mutex<PathBuf>,
+    /// True if the clock has been used since the renewal thread last checked.
     used: AtomicBool,
-    /// Looks after the reservation, and sleeps while the clock is not used.
+    /// The thread that renews the reservation. It is parked while the clock is idle.
     renewal_thread: OnceLock<Thread>,
-    /// Why the last reservation could not be written.
+    /// The error of the last attempt to save a reservation, if that attempt failed.
     failure: Mutex<Option<String>>,
 }
 
 impl SharedClock {
-    /// The clock of the node whose reservation is kept in `file`; all it issues lies above what was ever
-    /// reserved there. A file that is missing is a first start.
+    /// Opens the clock whose reservation is stored in `file`. All of its timestamps are greater than any
+    /// earlier reservation. A missing file means that this is the node's first start.
     ///
     /// # Errors
-    /// A file that cannot be read. Nothing is changed.
+    /// Returns an error if the file cannot be read. The file is left unchanged.
     pub fn open(file: PathBuf) -> Result<Arc<Self>, SmallFileError> {
         let saved = small_file::load(&file)?;
         let bits =
@@ -82,12 +88,12 @@ impl SharedClock {
             failure: Mutex::default(),
         });
         let weak = Arc::downgrade(&clock);
-        // Without the thread each write would wait for its own reservation: slower, nothing worse.
+        // A failure to spawn only costs latency: writes then have to save reservations themselves.
         let _ = thread::Builder::new().name("clock".into()).spawn(move || run_renewal_loop(&weak));
         Ok(clock)
     }
 
-    /// The first use after a while wakes the thread that renews the reservation.
+    /// Marks the clock as used, and wakes the renewal thread if the clock was idle.
     fn mark_used(&self) {
         if !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::AcqRel) {
             self.wake_renewal_thread();
@@ -104,10 +110,11 @@ impl SharedClock {
         self.clock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A new timestamp, above `seen` unless that lies too far ahead of this machine's clock.
+    /// Returns a new timestamp. It is greater than `observed`, unless `observed` is too far ahead of the wall
+    /// clock.
     ///
     /// # Errors
-    /// No reservation is left: call [`SharedClock::reserve`] and try again.
+    /// Returns an error if the reservation is exhausted. Call [`SharedClock::reserve`] and try again.
     pub fn stamp(&self, observed: Hlc) -> Result<Hlc, ReservationRequired> {
         let now = wall_ms();
         self.mark_used();
@@ -116,10 +123,10 @@ impl SharedClock {
         clock.tick(now)
     }
 
-    /// Puts a reservation on disk that covers at least `at_least`. Blocks for as long as the disk takes.
+    /// Saves a reservation that covers `at_least`. This blocks until the reservation is durable.
     ///
     /// # Errors
-    /// The file cannot be written; no timestamp is issued above the former reservation.
+    /// Returns an error if the file cannot be written. The previous reservation then remains the limit.
     pub fn reserve(&self, at_least: Hlc) -> Result<(), SmallFileError> {
         let file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let clock = self.lock();
@@ -136,12 +143,13 @@ impl SharedClock {
         Ok(())
     }
 
-    /// Why no reservation can be written at the moment, if that is so: then no write is taken. It is tried again.
+    /// Returns the error if the last attempt to save a reservation failed. Writes are rejected until a retry
+    /// succeeds.
     pub fn failure(&self) -> Option<String> {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A new timestamp, once a reservation for it is on disk; none where it cannot be.
+    /// Returns a new timestamp, saving a new reservation first if necessary. Returns `None` if that fails.
     pub fn tick(&self) -> Option<Hlc> {
         loop {
             match self.stamp(Hlc::ZERO) {
@@ -151,7 +159,8 @@ impl SharedClock {
         }
     }
 
-    /// Makes all later timestamps lie above one that an earlier incarnation of this node may have published.
+    /// Makes all future timestamps greater than `timestamp`, which an earlier incarnation of this node may
+    /// have published.
     pub fn start_above(&self, timestamp: Hlc) {
         self.lock().start_above(timestamp);
     }
@@ -162,7 +171,8 @@ impl SharedClock {
     }
 }
 
-/// The clock during one incarnation in one cluster: by what values expire there is of no other one.
+/// The shared clock combined with an expiry clock, which decides when values expire. The expiry clock is
+/// valid only for one incarnation in one cluster.
 #[derive(Debug)]
 pub struct IncarnationClock {
     clock: Arc<SharedClock>,
@@ -170,7 +180,7 @@ pub struct IncarnationClock {
 }
 
 impl IncarnationClock {
-    /// An incarnation begins.
+    /// Creates the clock for a new incarnation.
     pub fn new(clock: &Arc<SharedClock>) -> Self {
         Self { clock: Arc::clone(clock), expiry: Mutex::default() }
     }
@@ -212,7 +222,7 @@ impl Drop for SharedClock {
     }
 }
 
-/// Renews the reservation ahead of use, for as long as the clock lives and is used.
+/// Renews the reservation ahead of use until the clock is dropped. Parks the thread while the clock is idle.
 fn run_renewal_loop(clock: &Weak<SharedClock>) {
     if let Some(clock) = clock.upgrade() {
         clock.renewal_thread.get_or_init(thread::current);
@@ -224,11 +234,11 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
         if used {
             match clock.renew() {
                 Err(error) if last_logged.is_none_or(|logged_at| logged_at.elapsed() >= LOG_INTERVAL) => {
-                    tracing::error!(%error, "the clock's reservation cannot be written: no write is taken until it can");
+                    tracing::error!(%error, "the clock's reservation cannot be written: writes are rejected until it can");
                     last_logged = Some(Instant::now());
                 }
                 Ok(()) if last_logged.take().is_some() => {
-                    tracing::info!("the clock's reservation is written again")
+                    tracing::info!("the clock's reservation can be written again")
                 }
                 _ => {}
             }
@@ -237,7 +247,8 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
         if used {
             thread::sleep(RENEWAL_INTERVAL);
         } else {
-            // A use or the clock's end since then has left word: this returns at once.
+            // No wakeup is lost: if the clock was used or dropped since the check, `park` returns
+            // immediately.
             thread::park();
         }
     }
@@ -247,7 +258,8 @@ fn run_renewal_loop(clock: &Weak<SharedClock>) {
 mod tests {
     use super::*;
 
-    /// The keeper sleeps once the clock is not used, and the next use wakes it before the reservation is used up.
+    /// The renewal thread parks while the clock is idle, and the next use wakes it before the reservation is
+    /// exhausted.
     #[test]
     fn renews_reservation_when_used_after_idle_period() {
         let dir = tempfile::tempdir().unwrap();
@@ -256,7 +268,7 @@ mod tests {
         clock.reserve(Hlc::new(wall_ms(), 0)).unwrap();
         let initial_reservation = clock.lock().reservation();
         thread::sleep(3 * RENEWAL_INTERVAL);
-        assert!(!clock.used.load(Ordering::Relaxed), "it rests");
+        assert!(!clock.used.load(Ordering::Relaxed), "the clock should be idle");
         let start = std::time::Instant::now();
         while clock.lock().reservation() <= initial_reservation {
             assert!(start.elapsed() < Duration::from_secs(30), "never renewed");
@@ -264,7 +276,7 @@ mod tests {
             thread::sleep(Duration::from_millis(20));
         }
         drop(clock);
-        // Nothing but the keeper could hold it, for a moment.
+        // Only the renewal thread can still hold a reference, and only briefly.
         while weak.strong_count() > 0 {
             thread::yield_now();
         }

@@ -1,5 +1,7 @@
-//! What the transport brings, with its frames decoded. Other threads decode and unpack the large ones while the protocol's thread
-//! handles those in front of them. The order stays; heartbeats overtake, as they do in the inbox.
+//! Receives messages from the transport and decodes their frames.
+//!
+//! Large frames are decoded and unpacked on other threads while the protocol thread handles earlier messages.
+//! Order is preserved, except that heartbeats overtake other messages, as they do in the inbox.
 
 use std::ops::RangeInclusive;
 
@@ -10,21 +12,23 @@ use gossip::wire::{self, Frame, WireError};
 use model::{NodeId, WriterId};
 use transport::{Inbox, TransportEvent};
 
-/// Frames for another thread. A smaller one is unpacked sooner than a thread wakes; a larger one is left to its session.
+/// The sizes of frames that are decoded on another thread. Decoding a smaller frame is faster than waking a
+/// thread, and a larger frame is unpacked only once its session has accepted it.
 const OFFLOADED_FRAME_BYTES: RangeInclusive<usize> = 32 << 10..=wire::EAGER_UNPACK_BYTES_MAX;
-/// Arrivals that are out of the inbox and not handled yet. Unpacked, a frame takes more memory than the inbox has counted for it.
+/// The maximum number of messages that have left the inbox but are not handled yet. It is small because an
+/// unpacked frame uses more memory than the inbox accounted for.
 const READ_AHEAD_MAX: usize = 3;
 
-/// One thing that has come.
+/// A transport event whose frame, if it has one, has been decoded.
 #[derive(Debug)]
 pub enum InboundMessage {
-    /// A frame, or why its bytes are none.
+    /// A decoded frame, or the decoding error.
     Frame { peer: NodeId, incarnation: WriterId, frame: Result<Frame, WireError> },
-    /// Anything but a frame.
+    /// Any event other than a frame.
     Other(TransportEvent),
 }
 
-/// An inbox, and what was taken out of it ahead of time.
+/// Wraps the transport's inbox and decodes a few messages ahead of the consumer.
 pub struct InboundDecoder {
     inbox: Inbox,
     read_ahead: FuturesOrdered<BoxFuture<'static, Result<InboundMessage, String>>>,
@@ -35,17 +39,18 @@ impl InboundDecoder {
         Self { inbox, read_ahead: FuturesOrdered::new() }
     }
 
-    /// The next one. May be dropped at any time: nothing is lost.
+    /// Returns the next message. This method is cancel safe.
     ///
     /// # Errors
-    /// The transport has ended, or a thread has panicked: the node must not go on.
+    /// Returns an error if the transport has stopped or a decoding thread has panicked. The node must then
+    /// exit.
     pub async fn next(&mut self) -> Result<InboundMessage, String> {
         loop {
             let incoming = tokio::select! {
                 Some(message) = self.read_ahead.next() => return message,
                 incoming = self.inbox.recv(), if self.read_ahead.len() < READ_AHEAD_MAX => incoming,
             };
-            let incoming = incoming.ok_or("the transport ended")?;
+            let incoming = incoming.ok_or("the transport stopped")?;
             if matches!(&incoming, TransportEvent::Frame { bytes, .. } if OFFLOADED_FRAME_BYTES.contains(&bytes.len()))
             {
                 let decoding = tokio::task::spawn_blocking(|| InboundMessage::decode(incoming));
@@ -59,7 +64,8 @@ impl InboundDecoder {
         }
     }
 
-    /// For a member that ends. What was taken ahead was meant for it, and ends with it.
+    /// Returns the inbox at the end of an incarnation. Messages that were read ahead are dropped, because
+    /// they were addressed to that incarnation.
     pub fn into_inbox(self) -> Inbox {
         self.inbox
     }

@@ -1,5 +1,7 @@
-//! The threads that merge a session's entries while the protocol's thread takes the next frames. [`gossip::policy::merges`] says what
-//! must wait for them.
+//! A thread pool that merges a repair session's entries into the store while the protocol thread handles the
+//! next frames.
+//!
+//! [`gossip::policy::merges`] defines which events and actions must wait for these merges.
 
 use std::io;
 use std::sync::Arc;
@@ -11,16 +13,18 @@ use model::{Entry, Key};
 use storage::Store;
 use tokio::sync::mpsc::UnboundedSender;
 
-/// More would wait for the store's lock: tree, sketch and names change under it.
+/// More threads would only contend for the store's lock, which guards the Merkle tree, the sketch and the key
+/// index.
 const THREADS_MAX: usize = 2;
-/// Merges that one thread has at a time, so that the next is there when one ends. A heartbeat may have to wait for all of them.
+/// The maximum number of merges queued or running per worker. Two keep the worker busy, and more would add
+/// latency because a heartbeat may have to wait for all of them.
 const IN_FLIGHT_MAX: usize = 2;
-/// Fewer entries are merged sooner than a thread wakes.
+/// Smaller batches are merged on the calling thread, which is faster than waking a worker.
 const OFFLOAD_ENTRIES_MIN: usize = 128;
 
 type Entries = Vec<(Key, Entry)>;
 
-/// Merges into one store. Dropping it waits for those under way.
+/// A pool of threads that merge entries into one store. Dropping it waits for the merges in progress.
 pub struct MergePool {
     merger: Merger,
     workers: Vec<Worker>,
@@ -34,14 +38,16 @@ struct Merger {
 
 struct Worker {
     jobs: Sender<(u64, Entries)>,
-    /// Entries come back: the thread that allocated them frees them fastest.
+    /// Returns merged entries to the calling thread, because memory is freed fastest by the thread that
+    /// allocated it.
     done: Receiver<Entries>,
     in_flight: usize,
     thread: JoinHandle<()>,
 }
 
 impl MergePool {
-    /// With a thread for each further core, as far as the system gives them. `tell` hears how each merge ended.
+    /// Starts one worker per core beyond the first, up to `THREADS_MAX`, skipping any that cannot be spawned.
+    /// The result of each merge is sent to `completion_tx`.
     pub fn start(store: Arc<Store>, completion_tx: UnboundedSender<Event>, cores: usize) -> MergePool {
         let merger = Merger { store, completion_tx };
         let workers =
@@ -49,10 +55,11 @@ impl MergePool {
         MergePool { merger, workers }
     }
 
-    /// Merges entries: on another thread if they are `concurrent` and many.
+    /// Merges `entries`, on a worker if `concurrent` is true and the batch is large, and otherwise on the
+    /// calling thread.
     ///
     /// # Errors
-    /// A thread has panicked: the node must not go on.
+    /// Returns an error if a worker has panicked. The node must then exit.
     pub fn merge(&mut self, op: u64, entries: Entries, concurrent: bool) -> Result<(), String> {
         let Some(worker) =
             self.workers.first_mut().filter(|_| concurrent && entries.len() >= OFFLOAD_ENTRIES_MIN)
@@ -67,10 +74,10 @@ impl MergePool {
         Ok(())
     }
 
-    /// Returns once no merge is under way.
+    /// Blocks until all merges have finished.
     ///
     /// # Errors
-    /// As [`MergePool::merge`].
+    /// Fails under the same conditions as [`MergePool::merge`].
     pub fn wait(&mut self) -> Result<(), String> {
         self.workers.iter_mut().try_for_each(|worker| worker.wait_until_at_most(0))
     }
@@ -120,7 +127,7 @@ impl Worker {
 }
 
 fn worker_exited_error<E>(_: E) -> String {
-    "a thread that merges has ended".to_owned()
+    "a merge thread exited".to_owned()
 }
 
 #[cfg(test)]
@@ -157,7 +164,7 @@ mod tests {
             ops.sort_unstable();
             assert!(ops.into_iter().eq(0..20));
             drop(pool);
-            Arc::into_inner(store).expect("a thread still has the store").root()
+            Arc::into_inner(store).expect("a worker still holds a reference to the store").root()
         });
         assert_eq!(roots, [roots[0]; 3]);
     }

@@ -1,5 +1,6 @@
-//! Requests that wait for the protocol's answer: of operators, that a member leaves or another is removed; of clients, that
-//! several members take part.
+//! Matches requests sent to the protocol thread with their responses.
+//!
+//! The requests are leave and evict commands from operators, and quorum reads and writes from clients.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,26 +11,27 @@ use gossip::core::{CoreResponse, Event, ReplyId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-/// Requests that may wait at a time, more than the HTTP API takes; one more is refused.
+/// The maximum number of pending requests, above which new ones are rejected. It exceeds the HTTP API's
+/// default request limit.
 const PENDING_MAX: usize = 2_048;
 
-/// Why there is no answer.
+/// The reason why a request received no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoResponseError {
-    /// The protocol was not asked: nothing has changed.
+    /// The request never reached the protocol thread, so it had no effect.
     NotSubmitted,
-    /// It was, and may still do what was asked for.
+    /// The request may have been submitted, and may still take effect.
     TimedOut,
 }
 
-/// Requests that wait for the protocol's answer.
+/// The reply channels of the requests that are waiting for the protocol thread.
 #[derive(Debug, Default)]
 pub struct PendingRequests {
     id_counter: AtomicU64,
     senders: Mutex<BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>>,
 }
 
-/// A request that waits. Dropped before its answer has come, it tells the protocol that nobody waits any more.
+/// A guard that cancels its request in the protocol if it is dropped before the response arrives.
 struct CancelOnDrop<'a> {
     pending: &'a PendingRequests,
     events: &'a mpsc::Sender<Event>,
@@ -37,13 +39,13 @@ struct CancelOnDrop<'a> {
 }
 
 impl PendingRequests {
-    /// One that no other request has.
+    /// Returns an ID that no other request has.
     pub fn next_id(&self) -> ReplyId {
         ReplyId(self.id_counter.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Hands a request to the protocol, made of the number under which it answers, and waits for the answer, no longer than
-    /// `within`.
+    /// Sends the event that `build_event` creates from a new reply ID to the protocol thread, and waits up to
+    /// `time_limit` for the response.
     pub async fn request(
         &self,
         events: &mpsc::Sender<Event>,
@@ -67,16 +69,16 @@ impl PendingRequests {
         response.await.unwrap_or(Err(NoResponseError::TimedOut))
     }
 
-    /// The protocol has answered. Whoever has gone away meanwhile is not told.
-    pub fn complete(&self, reply_id: ReplyId, complete: CoreResponse) {
+    /// Delivers a response. It is discarded if the requester is no longer waiting.
+    pub fn complete(&self, reply_id: ReplyId, response: CoreResponse) {
         let reply_tx = self.lock().remove(&reply_id);
         if let Some(reply_tx) = reply_tx {
-            let _ = reply_tx.send(complete);
+            let _ = reply_tx.send(response);
         }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ReplyId, oneshot::Sender<CoreResponse>>> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no critical section can leave the map in an inconsistent state.
         self.senders.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -84,7 +86,7 @@ impl PendingRequests {
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
         if self.pending.lock().remove(&self.reply_id).is_some() {
-            // Where there is no room for it the protocol gives up by itself, a little later.
+            // If the channel is full, the protocol times the request out on its own a little later.
             let _ = self.events.try_send(Event::Cancel { reply: self.reply_id });
         }
     }

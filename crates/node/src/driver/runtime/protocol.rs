@@ -1,7 +1,8 @@
-//! The protocol's thread: hands events to the core, one at a time, and does what it returns, in order. Only a session's merges overlap.
+//! The event loop of the protocol thread. It passes events to the protocol state machine (`Core`) one at a
+//! time and executes the resulting actions in order. Only the merges of a repair session run concurrently.
 //!
-//! A thread of its own, since the core reads the store and merges into it, which may wait for a disk:
-//! clients' requests go on meanwhile.
+//! The protocol has a dedicated thread because `Core` reads from and merges into the store, which may block
+//! on the disk. Client requests are served in the meantime.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,49 +35,45 @@ use crate::driver::telemetry::connectivity::ConnectivityLogger;
 use crate::driver::telemetry::latency::LATENCY_WINDOW;
 use crate::driver::telemetry::traces::ReplicaSpans;
 
-/// The protocol of a running member.
+/// Connects the protocol state machine to the transport, the store and the request handlers.
 pub struct ProtocolDriver {
-    /// The state machine.
     pub core: Core,
-    /// The member it belongs to.
     pub member: Arc<ActiveMember>,
-    /// The node.
     pub node_state: Arc<NodeState>,
-    /// Moves frames.
     pub transport: Transport,
-    /// Keeps the durable record.
     pub files: Arc<NodeFiles>,
-    /// Where people's view goes.
+    /// Publishes the status that operators see.
     pub status: watch::Sender<Status>,
-    /// Requests to join that wait for an answer.
+    /// The reply channels of join requests that are waiting for a response.
     pub join_replies: BTreeMap<ReplyId, JoinReply>,
-    /// Members' questions whose clients are traced.
+    /// The open spans of peers' requests that belong to a traced client request.
     pub replica_spans: ReplicaSpans,
-    /// Whether this node has left its cluster.
     pub has_left: bool,
 }
 
-/// What remains of a protocol that has ended.
+/// The result of a protocol thread that exited without an error.
 pub struct ProtocolOutput {
-    /// What the transport brings.
+    /// The transport's inbox, which is returned so that the next incarnation can use it.
     pub inbox: Inbox,
-    /// Whether this node has left its cluster.
     pub has_left: bool,
 }
 
-/// What goes on beside the protocol, and how the core hears what came of it.
+/// The work that runs off the protocol thread, and the channel on which its completion is reported to `Core`.
 struct BackgroundWork {
     merge_pool: MergePool,
     completion_tx: mpsc::UnboundedSender<Event>,
-    /// A turn of the protocol blocks on nothing but the disk.
+    /// Lets the watchdog time each step of the protocol. A step blocks only on the disk, so a step that hangs
+    /// indicates a hung disk.
     tracker: OperationTracker,
 }
 
 impl ProtocolDriver {
-    /// Runs until `stop`, or until this node has left its cluster; then says goodbye. Gives the inbox back.
+    /// Runs the event loop until `stop` is cancelled or this node has left its cluster, then notifies the
+    /// peers.
     ///
     /// # Errors
-    /// The durable record cannot be written: the node must not go on.
+    /// Returns an error if the member's metadata cannot be saved, the transport has stopped, or a worker
+    /// thread has panicked. The node must then exit.
     pub async fn run(
         mut self,
         initial_actions: Vec<Action>,
@@ -100,7 +97,7 @@ impl ProtocolDriver {
         let mut connectivity_logger = ConnectivityLogger::default();
         while !self.has_left {
             let deadline = self.core.next_deadline().map(|wake_at| self.member.timeline.to_instant(wake_at));
-            // None of the sources may starve another: one that is ready is taken at random.
+            // `select!` picks a ready branch at random, so no event source can starve another.
             let event = tokio::select! {
                 () = stop.cancelled() => break,
                 Some(event) = completion_rx.recv() => event,
@@ -113,7 +110,7 @@ impl ProtocolDriver {
                 () = sleep_until(window_deadline) => {
                     connectivity_logger.poll(&self.node_state);
                     let window = self.node_state.latency.finish_window();
-                    // Without clients and repair there is nothing to be quick about.
+                    // An idle node, with no requests and no repair, can measure its load less often.
                     let is_active = window.requests > 0 || self.core.is_repairing();
                     window_deadline = Instant::now() + if is_active { LATENCY_WINDOW } else { 4 * LATENCY_WINDOW };
                     Event::ForegroundLoad(window)
@@ -123,7 +120,8 @@ impl ProtocolDriver {
                     None => continue,
                 },
             };
-            // Where a request to join waits the core wakes soon.
+            // Polling for abandoned join requests is enough, because `Core` sets a short deadline while one
+            // is pending.
             let abandoned = self.join_replies.iter().filter(|(_, join_reply)| join_reply.is_abandoned());
             for reply_id in abandoned.map(|(reply_id, _)| *reply_id).collect::<Vec<_>>() {
                 self.join_replies.remove(&reply_id);
@@ -156,7 +154,7 @@ impl ProtocolDriver {
         actions.into_iter().try_for_each(|action| runtime::execute(&mut node_runtime, action))
     }
 
-    /// What the transport tells, in the core's terms.
+    /// Converts a message from the transport into an event for `Core`, if it needs one.
     fn to_event(&mut self, message: InboundMessage) -> Option<Event> {
         match message {
             InboundMessage::Frame { peer, incarnation, frame: Ok(frame) } => {
@@ -188,11 +186,11 @@ impl ProtocolDriver {
                     supports_gc: wire >= WIRE_VERSION_MEMBER_GC,
                 })
             }
-            // It comes as an arrival of its own.
+            // `InboundDecoder` delivers frames as `InboundMessage::Frame`, so they never reach this arm.
             TransportEvent::Frame { .. } => None,
             TransportEvent::PartialFrame { peer, bytes } => Some(Event::PartialFrame { peer, bytes }),
             TransportEvent::Disconnected { peer, direction, reason, .. } => {
-                tracing::debug!(%peer, way = ?direction, why = %reason, "connection ended");
+                tracing::debug!(%peer, ?direction, %reason, "connection ended");
                 Some(Event::Disconnected { peer, dialed: direction == Direction::Outbound })
             }
             TransportEvent::Refused { peer, refusal } => {
@@ -216,7 +214,7 @@ impl ProtocolDriver {
     }
 }
 
-/// The threads, sockets and files on which a protocol's actions are done.
+/// Executes the actions of `Core` using real threads, sockets and files.
 struct NodeRuntime<'a> {
     driver: &'a mut ProtocolDriver,
     background: &'a mut BackgroundWork,
@@ -231,7 +229,8 @@ impl Runtime for NodeRuntime<'_> {
         self.background.merge_pool.merge(op, entries, concurrent)
     }
 
-    /// Into the file first, durably.
+    /// Appends the entries to the quarantine file, and removes them from the store only once they are durable
+    /// there.
     fn quarantine(&mut self, op: u64, entries: &[(Key, Entry)]) {
         let ProtocolDriver { member, files, .. } = &self.driver;
         let event = match files.append_to_quarantine(member.cluster, member.timeline.now().wall_ms, entries) {
@@ -303,7 +302,8 @@ impl Runtime for NodeRuntime<'_> {
         self.driver.status.send_replace(status);
     }
 
-    /// What clients write now is answered 503; those that came before are waited for.
+    /// Rejects new client writes with 503, and sends `Event::WritesClosed` once the in-flight writes have
+    /// finished.
     fn close_writes(&mut self) {
         let (member, completion_tx) =
             (Arc::clone(&self.driver.member), self.background.completion_tx.clone());
@@ -318,7 +318,7 @@ impl Runtime for NodeRuntime<'_> {
     }
 }
 
-/// What clients have written, from an instant on.
+/// Returns the next batch of keys written by clients, no earlier than `not_before`.
 async fn next_written_keys(member: &ActiveMember, not_before: Instant) -> Vec<Key> {
     sleep_until(not_before).await;
     member.written_keys.next_batch().await

@@ -1,4 +1,5 @@
-//! [`WrittenKeys`] between the threads that answer clients and the protocol's.
+//! A thread-safe wrapper around [`WrittenKeys`], which passes written keys from request handlers to the
+//! protocol thread.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -6,7 +7,7 @@ use gossip::policy::written_keys::WrittenKeys;
 use model::Key;
 use tokio::sync::Notify;
 
-/// The keys that clients have written, until the protocol fetches them.
+/// A queue of the keys that clients have written and that the protocol has yet to send as rumors.
 #[derive(Debug, Default)]
 pub struct WrittenKeyQueue {
     keys: Mutex<WrittenKeys>,
@@ -14,7 +15,7 @@ pub struct WrittenKeyQueue {
 }
 
 impl WrittenKeyQueue {
-    /// See [`WrittenKeys::push`].
+    /// Appends a key and wakes the protocol thread. See [`WrittenKeys::push`].
     pub fn push(&self, key: Key) {
         let is_first = self.lock().push(key);
         if is_first {
@@ -22,7 +23,7 @@ impl WrittenKeyQueue {
         }
     }
 
-    /// Waits until there is something and gives it, oldest first. May be dropped at any time: nothing is lost.
+    /// Waits until the queue is not empty and removes a batch of its oldest keys. This method is cancel safe.
     pub async fn next_batch(&self) -> Vec<Key> {
         loop {
             self.notify.notified().await;
@@ -37,13 +38,13 @@ impl WrittenKeyQueue {
         }
     }
 
-    /// See [`WrittenKeys::take_newest`].
+    /// Removes the final batch to send at shutdown. See [`WrittenKeys::take_newest`].
     pub fn take_last(&self) -> Vec<Key> {
         self.lock().take_newest()
     }
 
     fn lock(&self) -> MutexGuard<'_, WrittenKeys> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no critical section can leave the queue in an inconsistent state.
         self.keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

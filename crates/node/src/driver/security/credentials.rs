@@ -1,5 +1,5 @@
-//! What proves the node to the others: read at the start, and looked at again while the node runs, so that secrets and
-//! certificates change without a restart.
+//! Loads the cluster secrets and certificates that authenticate this node to its peers, and reloads them when
+//! their files change so that they can be rotated without a restart.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -13,25 +13,25 @@ use crate::exit::FatalError;
 use crate::secret::Secrets;
 use crate::settings::{Settings, read_small_file};
 
-/// Of a file's mode: what everybody on the machine may do with it.
+/// The permission bits of a file that apply to all other users.
 const OTHERS_MODE_MASK: u32 = 0o007;
 
-/// Where proofs come from, and what was found there.
+/// Reloads the credentials when their files change.
 pub struct CredentialReloader {
     source: CredentialSource,
-    /// What is in use.
+    /// The credentials that are in use.
     current: Credentials,
 }
 
 struct CredentialSource {
     node: NodeId,
-    /// Where others reach the node.
+    /// The advertised gossip address.
     address: String,
     secrets: SecretSource,
     certificates: Option<TlsFiles>,
 }
 
-/// The operator's own certificates, as PEM files.
+/// The paths of the PEM files for certificates that the operator supplies.
 struct TlsFiles {
     cert: PathBuf,
     key: PathBuf,
@@ -39,7 +39,7 @@ struct TlsFiles {
 }
 
 enum SecretSource {
-    /// Said by a variable: it stays as it is.
+    /// Secrets from an environment variable, which cannot change.
     Inline(Secrets),
     File(PathBuf),
 }
@@ -51,10 +51,10 @@ pub(crate) struct Credentials {
 }
 
 impl CredentialReloader {
-    /// Reads what the settings name; `None` where they name no secret.
+    /// Loads the configured credentials. Returns `None` if no cluster secret is configured.
     ///
     /// # Errors
-    /// What they name cannot be read or used.
+    /// Returns an error if a configured file is unreadable or invalid.
     pub async fn load(settings: &Settings, node: NodeId) -> Result<Option<(Self, ClusterKeys)>, FatalError> {
         let secrets = match (&settings.secret, &settings.secret_file) {
             (Some(secrets), _) => SecretSource::Inline(secrets.clone()),
@@ -67,22 +67,23 @@ impl CredentialReloader {
             }
             _ => None,
         };
-        // Port 0 becomes another one; the host is all that counts here.
+        // The port may still be 0 here, which is harmless because only the host is used.
         let address = settings.advertised_gossip_address(settings.gossip);
         let source = CredentialSource { node, address, secrets, certificates };
         let loaded = reload::load(|| source.read(), |credentials| source.build_keys(credentials)).await;
         let (current, keys) = loaded.map_err(FatalError::InvalidSettings)?;
-        // Better than none: its day may come, or another one in its place.
+        // The node starts despite an invalid certificate, because the certificate may become valid or be
+        // replaced.
         if let Some(reason) = keys.validity_error() {
             tracing::error!(
-                "the certificate of tls_cert {reason}: until that changes other nodes refuse this one"
+                "the certificate of tls_cert {reason}: other nodes refuse this node until that changes"
             );
         }
-        source.log_in_use(&current, "members prove themselves by the cluster secret");
+        source.log_in_use(&current, "members authenticate with the cluster secret");
         Ok(Some((Self { source, current }, keys)))
     }
 
-    /// Looks again and again, and hands on what has changed.
+    /// Polls the files and passes changed credentials to the transport.
     pub async fn run(self, transport: Transport) {
         let Self { source, current } = self;
         let apply = |credentials: &Credentials| {
@@ -99,7 +100,7 @@ impl CredentialReloader {
                 current,
                 || source.read(),
                 apply,
-                "the node goes on with what it had before",
+                "the node keeps its previous credentials",
             )
             .await;
         }
@@ -118,7 +119,7 @@ impl CredentialSource {
                 let invalid_file = |reason: String| {
                     let path = path.display();
                     format!(
-                        "secret_file {path} cannot be used: {reason}; make one with: mangrove secret new FILE"
+                        "secret_file {path} cannot be used: {reason}; create one with: mangrove secret new FILE"
                     )
                 };
                 let text = decode_text(read_setting_file("secret_file", path)?)
@@ -147,7 +148,7 @@ impl CredentialSource {
         keys.map_err(|error| error.to_string())
     }
 
-    /// Says what is in use now. Ids of secrets tell nothing of them.
+    /// Logs the credentials in use. Secrets are identified by IDs, which reveal nothing about them.
     fn log_in_use(&self, Credentials { secrets, certificates }: &Credentials, message: &str) {
         let accepted: Vec<String> = secrets.accepted().map(|secret| secret.id().to_string()).collect();
         let own_certificates = certificates.is_some();
@@ -155,7 +156,8 @@ impl CredentialSource {
         self.warn_on_loose_permissions();
     }
 
-    /// A group may be let in: that is how orchestrators hand out files.
+    /// Warns about secret files that all users can access. Group access is allowed, because orchestrators use
+    /// it to share mounted files.
     fn warn_on_loose_permissions(&self) {
         let secret = match &self.secrets {
             SecretSource::File(path) => Some(("secret_file", path)),
@@ -166,15 +168,16 @@ impl CredentialSource {
     }
 }
 
-/// Warns of a secret that everybody on the machine may read.
+/// Logs a warning if all users of the machine can access the file.
 pub(crate) fn warn_if_world_accessible(setting: &str, path: &Path) {
     if path.metadata().is_ok_and(|metadata| metadata.permissions().mode() & OTHERS_MODE_MASK != 0) {
         let path = path.display();
-        tracing::warn!("{setting} {path} is open to everybody on this machine: chmod o= {path}");
+        tracing::warn!("{setting} {path} is accessible to all users of this machine; run: chmod o= {path}");
     }
 }
 
-/// Reads a text file that a setting names, whichever way it was saved. The error says which.
+/// Reads the text file that `setting` names and converts it to UTF-8. The error message includes the setting
+/// and the path.
 pub(crate) fn read_setting_file(setting: &str, path: &Path) -> Result<Vec<u8>, String> {
     let bytes = read_small_file(path);
     bytes

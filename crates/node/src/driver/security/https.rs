@@ -1,5 +1,5 @@
-//! The certificate by which clients know this node: read at the start, and looked at again while the node runs, since they are
-//! renewed every few weeks.
+//! Loads the certificate of the HTTPS server, and reloads it when its files change, because certificates are
+//! typically renewed every few weeks.
 
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -23,18 +23,18 @@ struct CertificatePaths {
     key: PathBuf,
 }
 
-/// The files as they were read.
+/// The unparsed contents of the certificate and key files.
 #[derive(PartialEq, Eq)]
 pub(crate) struct CertificatePem {
     cert: Vec<u8>,
     key: Vec<u8>,
 }
 
-/// What is shown to whoever connects.
+/// Supplies the current certificate to each TLS handshake.
 #[derive(Debug)]
 pub struct CertificateResolver {
     current: RwLock<Arc<CertifiedKey>>,
-    /// By which others are told this node.
+    /// The host in this node's advertised HTTP address.
     host: String,
 }
 
@@ -52,44 +52,46 @@ impl CertificateResolver {
         }
         self.warn_on_host_mismatch(&certified_key);
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = certified_key;
-        tracing::info!("http_cert was read anew: clients are shown it from now on");
+        tracing::info!("http_cert was reloaded: new connections use the new certificate");
         Ok(())
     }
 
-    /// Clients may well reach the node by the name that is there; other members and `mangrove status` do not.
+    /// Warns if the certificate does not cover the advertised host. Clients may still connect by a name that
+    /// it does cover, but other members and `mangrove status` use the advertised host.
     fn warn_on_host_mismatch(&self, certified_key: &CertifiedKey) {
         if !certified_key.cert.first().is_some_and(|leaf| certificate::is_valid_for_host(leaf, &self.host)) {
             let host = &self.host;
             tracing::warn!(
-                "the certificate of http_cert does not name {host}, by which others are told this node: see http_names"
+                "the certificate of http_cert does not name {host}, the host that this node advertises: see http_names"
             );
         }
     }
 
-    /// When the certificate ends that is shown now, in seconds since 1970.
+    /// Returns the expiry time of the current certificate, in seconds since the Unix epoch.
     pub fn expires_at(&self) -> Option<u64> {
         let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
         certificate::expires_at(current.cert.first()?)
     }
 }
 
-/// How HTTPS is served, and what is shown there.
+/// The TLS configuration of the HTTPS server, and its certificate resolver.
 pub struct HttpsConfig {
     pub config: Arc<ServerConfig>,
     pub resolver: Arc<CertificateResolver>,
 }
 
-/// Begins to look after the certificate, until `stop`; `None` where the settings name none.
+/// Loads the certificate and spawns a task that reloads it until `stop` is cancelled. Returns `None` if no
+/// certificate is configured.
 ///
 /// # Errors
-/// What they name cannot be read or used.
+/// Returns an error if the certificate or key is unreadable or invalid.
 pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Option<HttpsConfig>, FatalError> {
     let (Some(cert), Some(key)) = (&settings.http_cert, &settings.http_key) else { return Ok(None) };
     let paths = CertificatePaths { cert: cert.clone(), key: key.clone() };
     let loaded = reload::load(|| paths.read(), CertificatePem::to_certified_key).await;
     let (pem, certified_key) = loaded.map_err(FatalError::InvalidSettings)?;
     warn_if_world_accessible("http_key", &paths.key);
-    // Better than none: who knows that may go on.
+    // The node starts despite an invalid certificate, because a client can choose to accept it.
     if let Some(reason) = certified_key.cert.first().and_then(certificate::validity_error) {
         tracing::error!("the certificate of http_cert {reason}: clients refuse it");
     }
@@ -105,7 +107,7 @@ pub async fn start(settings: &Settings, stop: &CancellationToken) -> Result<Opti
         .with_cert_resolver(Arc::clone(&resolver) as Arc<dyn ResolvesServerCert>);
     let reloading_resolver = Arc::clone(&resolver);
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move {
-        let fallback_note = "clients are shown the certificate from before";
+        let fallback_note = "the node keeps serving the previous certificate";
         reload::poll_for_changes(pem, || paths.read(), |pem| reloading_resolver.replace(pem), fallback_note)
             .await;
     }));
@@ -125,11 +127,11 @@ impl CertificatePem {
     fn to_certified_key(&self) -> Result<Arc<CertifiedKey>, String> {
         let chain: Result<Vec<CertificateDer<'static>>, _> =
             CertificateDer::pem_slice_iter(&self.cert).collect();
-        let chain = chain.map_err(|error| format!("http_cert is no PEM: {error}"))?;
+        let chain = chain.map_err(|error| format!("http_cert is not valid PEM: {error}"))?;
         if chain.is_empty() {
-            return Err("http_cert has no certificate in PEM: give it the node's own, and then those between it and its authority".into());
+            return Err("http_cert contains no PEM certificate: it must contain the node's certificate, followed by any intermediate certificates".into());
         }
-        // Only the first is looked into by what serves it; clients look into all.
+        // rustls parses only the first certificate, but clients parse the whole chain.
         if let Some(index) = chain.iter().position(|cert| !certificate::is_well_formed(cert)) {
             return Err(format!("certificate {} in http_cert is damaged", index + 1));
         }

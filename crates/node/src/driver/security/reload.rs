@@ -1,24 +1,25 @@
-//! Files that may change while the node runs: secrets, and certificates, which are renewed every few weeks.
+//! Loads and reloads files that may change while the node runs, such as secrets and certificates.
 //!
-//! They are looked at every second, without a signal: SIGHUP is also what a closed terminal sends. And a file that is read while
-//! `cat old new > secret` writes it would, for a moment, have only one of the two secrets.
+//! The files are polled every second instead of being reloaded on SIGHUP, because a closed terminal also
+//! sends that signal. A read may see a partial write: during `cat old new > secret`, the file briefly
+//! contains only one of the two secrets.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// How often the files are looked at. What they say counts once it was the same twice, so that nothing is taken which is still being
-/// written, nor a certificate with the key of another one.
+/// The interval between two reads. A change takes effect only once two consecutive reads agree, which avoids
+/// loading a partially written file or a certificate with the wrong key.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// So often files are looked at that change all the time, before a start gives up.
+/// The maximum number of reads at startup if the files are invalid and keep changing.
 const LOAD_ATTEMPTS_MAX: usize = 10;
 
-/// Reads for the first time, and makes something of it. Files that are just being replaced do not fit together for a moment: so
-/// what cannot be used is looked at again, and refused once it was the same twice.
+/// Reads and parses the files at startup. Files that are being replaced may be inconsistent for a moment, so
+/// a failure is retried.
 ///
 /// # Errors
-/// Why it cannot be used.
+/// Returns the read or parse error once two consecutive reads agree, or after `LOAD_ATTEMPTS_MAX` reads.
 pub async fn load<F: PartialEq, T>(
     read: impl Fn() -> Result<F, String>,
     parse: impl Fn(&F) -> Result<T, String>,
@@ -39,8 +40,10 @@ pub async fn load<F: PartialEq, T>(
     }
 }
 
-/// Reads again and again, for ever, and hands on what has changed. What cannot be read or taken changes nothing, and is told once,
-/// with what holds `instead`; it is tried on, for a certificate may only be good later.
+/// Polls the files forever and calls `apply` when their contents change.
+///
+/// If reading or applying fails, the current value stays in use and the error is logged once, followed by
+/// `fallback_note`. Rejected contents are retried, because a certificate may become valid later.
 pub async fn poll_for_changes<T: PartialEq>(
     mut current: T,
     read: impl Fn() -> Result<T, String>,
@@ -119,7 +122,7 @@ mod tests {
                 sleep(3 * POLL_INTERVAL).await;
             };
             set_and_wait(Ok(1)).await;
-            assert_eq!(*applied.borrow(), [0; 0], "it was in use already");
+            assert_eq!(*applied.borrow(), [0; 0], "unchanged contents must not be applied");
             set_and_wait(Ok(2)).await;
             set_and_wait(Err("gone".into())).await;
             set_and_wait(Ok(2)).await;
@@ -130,13 +133,13 @@ mod tests {
             }
             is_valid.set(false);
             set_and_wait(Ok(8)).await;
-            assert_eq!(*applied.borrow(), [2], "nothing of what was being written");
+            assert_eq!(*applied.borrow(), [2], "partially written contents must not be applied");
             is_valid.set(true);
             set_and_wait(Ok(8)).await;
             assert_eq!(*applied.borrow(), [2, 8]);
         };
         tokio::select! {
-            () = poll_for_changes(1, || contents.borrow().clone(), apply, "the one before holds") => {}
+            () = poll_for_changes(1, || contents.borrow().clone(), apply, "keeping the previous value") => {}
             () = steps => {}
         }
     }

@@ -1,4 +1,7 @@
-//! Asking the seeds. A node without a cluster looks for one there, as [`gossip::bootstrap`] says; a member checks that they are of its own.
+//! Queries the seeds (the addresses in `--join`).
+//!
+//! A node without a cluster uses them to join or found one, driven by the state machine in
+//! [`gossip::bootstrap`]. A member uses them to check that they belong to its own cluster.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -28,13 +31,16 @@ use crate::driver::telemetry::connectivity::join_truncated;
 use crate::exit::FatalError;
 use crate::settings::FoundingPolicy;
 
-/// Nodes that start together find each other within this time. Until then the log is told nothing of seeds that are not there yet.
+/// Seed statuses are not logged during this initial period, because nodes that start together need that long
+/// to find each other.
 const SEED_LOG_DELAY: Duration = Duration::from_secs(2);
 
-/// Looks until the node has founded a cluster or was let into one; then the record of the new member.
+/// Queries the seeds until the node has founded or joined a cluster, and returns the metadata of the new
+/// member.
 ///
 /// # Errors
-/// The clock cannot be used.
+/// Returns an error if founding fails, because the clock cannot issue a timestamp or the store of an earlier
+/// cluster still exists.
 pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalError> {
     let timeline = Timeline::start();
     let settings = BootstrapSettings {
@@ -75,7 +81,7 @@ pub async fn find_cluster(node: &Node, inbox: &mut Inbox) -> Result<Meta, FatalE
     }
 }
 
-/// Says what is waited for, to clients always and to the log when it changes.
+/// Updates the startup status that clients see, and logs each seed's status when it changes.
 fn report_progress(
     bootstrap: &Bootstrap,
     timeline: &Timeline,
@@ -91,7 +97,8 @@ fn report_progress(
     }
 }
 
-/// Of what seeds have said, so long after the beginning, that which the log was not told yet. That is told then.
+/// Returns the seed statuses that differ from those in `logged`, and adds them to `logged`. Returns nothing
+/// while `elapsed` is below `SEED_LOG_DELAY`.
 fn unlogged_statuses(
     seeds: Vec<(String, String)>,
     elapsed: Duration,
@@ -112,7 +119,7 @@ pub(crate) async fn query_seed(transport: &Transport, seed: &str, request: Bytes
     }
 }
 
-/// Another node asks this one, which has no cluster either.
+/// Responds to another node's join request while this node has no cluster either.
 fn handle_join_request(incoming: Option<TransportEvent>, bootstrap: &mut Bootstrap, timeline: &Timeline) {
     let Some(TransportEvent::JoinRequest { request, reply, .. }) = incoming else { return };
     let response =
@@ -132,7 +139,8 @@ fn found_cluster(node: &Node, cluster: ClusterId, digest_key: DigestKey) -> Resu
     Ok(meta)
 }
 
-// A member asks its seeds whether they are of its cluster, as [`gossip::policy::seeds`] says.
+// The rest of this file lets a member check that its seeds belong to its cluster. The decisions are in
+// `gossip::policy::seeds`.
 
 impl Node {
     fn seed_request(&self, cluster: ClusterId) -> Bytes {
@@ -153,18 +161,18 @@ impl Node {
     }
 }
 
-/// The seeds that answered for another cluster when they were last asked, each with that cluster.
+/// The seeds that reported a different cluster when they were last queried, with the ID of that cluster.
 #[derive(Debug, Default)]
 pub struct ForeignSeeds(Mutex<BTreeMap<String, ClusterId>>);
 
 impl ForeignSeeds {
-    /// Stores the result of a round, and returns that of the round before.
+    /// Stores the foreign seeds of a round and returns those of the previous round.
     fn replace(&self, seeds: &[(String, ClusterSummary)]) -> BTreeMap<String, ClusterId> {
         let seeds = seeds.iter().map(|(seed, remote)| (seed.clone(), remote.cluster)).collect();
         std::mem::replace(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner), seeds)
     }
 
-    /// The warning for operators, if there is such a seed.
+    /// Returns a warning for operators if any seed belongs to another cluster.
     pub fn warning(&self) -> Option<Warning> {
         let seeds = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let seeds: Vec<String> =
@@ -177,28 +185,30 @@ impl ForeignSeeds {
     }
 }
 
-fn local_cluster_facts(member: &ActiveMember) -> ClusterSummary {
+fn local_cluster_summary(member: &ActiveMember) -> ClusterSummary {
     let member_count = member.status.borrow().members.len();
     member.blocking.run_now(|| ClusterSummary::from_store(member.cluster, member_count, &member.store))
 }
 
-/// Asks the seeds for as long as the node lives; returns when the node's cluster has given way to theirs (H16): it then takes no
-/// more writes. `with_data` is whether the node started on the record of a former incarnation.
+/// Polls the seeds, and returns only if this node must dissolve its cluster (one member, no keys) in order to
+/// join theirs (`Rule::RandomClusterId`). Client writes are then already blocked. `is_restart` is true if the
+/// process started with an existing `member` file.
 ///
 /// # Errors
-/// [`FatalError::ClusterMismatch`], by the first round only.
+/// Returns [`FatalError::ClusterMismatch`] if the first round after a restart finds that the seeds belong to
+/// another cluster.
 pub(crate) async fn wait_until_dissolved(
     node: &Node,
     member: &Arc<ActiveMember>,
     is_restart: bool,
 ) -> Result<(), FatalError> {
     let mut just_restarted = is_restart;
-    // Before the protocol has spoken it is not known how many members there are.
+    // The member count is unknown until the protocol thread publishes its first status.
     if member.status.clone().wait_for(|status| !status.members.is_empty()).await.is_err() {
         return std::future::pending().await;
     }
     loop {
-        // A foreign seed is asked again, so that the warning ends once the seed is corrected.
+        // A foreign seed is queried again, so that the warning clears once the seed is corrected.
         if just_restarted
             || member.foreign_seeds.warning().is_some()
             || should_poll_seeds(&member.status.borrow())
@@ -216,7 +226,7 @@ pub(crate) async fn wait_until_dissolved(
     }
 }
 
-/// Takes in what the seeds have answered; whether the node's cluster has given way.
+/// Acts on one round of seed responses. Returns true if this node's cluster is dissolved.
 async fn handle_seed_round(
     node: &Node,
     member: &ActiveMember,
@@ -226,8 +236,9 @@ async fn handle_seed_round(
     let local_cluster = member.cluster;
     match decide(member, &round, just_restarted).await {
         SeedDecision::Dissolve(remote) => {
-            tracing::warn!(ours = %local_cluster, theirs = %remote.cluster, "this cluster of one without keys gives way to the seed's");
-            node.node_state.set_starting("giving way to the cluster of the seeds".into());
+            tracing::warn!(ours = %local_cluster, theirs = %remote.cluster, "dissolving this empty single-node cluster to join the seed's cluster");
+            node.node_state
+                .set_starting("dissolving this node's empty cluster to join the cluster of its seeds".into());
             Ok(true)
         }
         SeedDecision::Exit(remote) => Err(FatalError::ClusterMismatch {
@@ -252,14 +263,15 @@ async fn handle_seed_round(
     }
 }
 
-/// A cluster gives way only if it still must once clients cannot write any more. Then they never can again.
+/// Decides how to react to a round. A decision to dissolve is checked again with client writes blocked,
+/// because a write may have arrived in between. If the decision holds, writes stay blocked.
 async fn decide(member: &ActiveMember, round: &SeedRound, just_restarted: bool) -> SeedDecision {
-    // The facts take the store's lock, and only count beside those of another cluster.
+    // The local summary takes the store's lock, and is needed only for comparison with another cluster.
     if round.foreign_seeds.is_empty() {
         return SeedDecision::Continue;
     }
     let evaluate = || {
-        let local = local_cluster_facts(member);
+        let local = local_cluster_summary(member);
         round.decide(local, &member.status.borrow().members, just_restarted)
     };
     let initial = evaluate();

@@ -1,5 +1,6 @@
-//! How many connections are kept, by how many files this process may have open: the store and the members come
-//! first, and a store that cannot open a file stops for good.
+//! Derives the limits on client connections from the settings and the process's limit on open files.
+//!
+//! The store and peer connections take priority, because a store that cannot open a file stops permanently.
 
 use std::fs;
 
@@ -7,26 +8,25 @@ use http_api::ServeOptions;
 
 use crate::settings::Settings;
 
-/// Files that are left to the store, to members and to everything else.
+/// The file descriptors reserved for the store, peer connections and all other uses.
 const RESERVED_FILES: usize = 256;
 
-/// How much clients may open at once.
+/// The maximum numbers of concurrent client connections and watches.
 pub struct ConnectionLimits {
-    /// Connections.
     pub connections: usize,
-    /// Connections from one address.
     pub connections_per_address: usize,
-    /// Watches, and reads that wait.
+    /// The limit on watches and waiting reads combined.
     pub watches: usize,
 }
 
-/// What the settings say, within this process's limit of open files.
+/// Returns the configured limits, with the number of connections capped by the limit on open files.
 pub fn from_settings(settings: &Settings) -> ConnectionLimits {
     let limits = fs::read_to_string("/proc/self/limits").unwrap_or_default();
     compute_limits(settings, parse_open_files_limit(&limits))
 }
 
-/// Half of the connections are left to requests that end, and a quarter to other addresses.
+/// Computes the limits. By default, watches may use half of the connections, which leaves the rest for short
+/// requests, and one address may use three quarters.
 fn compute_limits(settings: &Settings, file_limit: Option<usize>) -> ConnectionLimits {
     let configured = settings.connections_max.unwrap_or(ServeOptions::default().connections_max);
     let connections = file_limit.map_or(configured, |file_limit| cap_connections(file_limit, configured));
@@ -42,7 +42,7 @@ fn cap_connections(file_limit: usize, configured: usize) -> usize {
     configured.min((file_limit / 2).min(file_limit.saturating_sub(RESERVED_FILES)).max(8))
 }
 
-/// The soft limit of open files, as Linux tells it.
+/// Parses the soft limit on open files from the contents of `/proc/self/limits`.
 pub fn parse_open_files_limit(limits: &str) -> Option<usize> {
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()

@@ -1,4 +1,5 @@
-//! Another process that runs as this node, as from a copied data directory or a cloned machine: one of the two ends.
+//! Detects a second process with this node's identity, for example from a copied data directory or a cloned
+//! machine. One of the two processes exits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +14,16 @@ use crate::driver::Node;
 use crate::driver::state::ActiveMember;
 use crate::exit::FatalError;
 
-/// Clients' writes that are under way may take so long.
+/// The time allowed for in-flight client writes to finish before the process exits.
 const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Says who this node is from now on. Where its record is one from an earlier start members are asked first, before this
-    /// process says or takes anything, whether they have another one in its place.
+    /// Sets the identity that the transport presents to peers. After a restart, it first asks the other
+    /// members whether another process is already running as this node, before it sends or accepts any data.
     ///
     /// # Errors
-    /// They have; or the settings cannot be told.
+    /// Returns an error if a member reports a duplicate node, or if the transport rejects the identity as
+    /// invalid.
     pub(crate) async fn set_identity(
         &self,
         meta: &Meta,
@@ -49,7 +51,8 @@ impl Node {
         self.transport.set_identity(identity).map_err(|error| FatalError::InvalidSettings(error.to_string()))
     }
 
-    /// Waits until it turns out that this process is to give way to another one, mostly for ever. From then on it is silent.
+    /// Waits until a member confirms that another process is running as this node, which normally never
+    /// happens. When this returns, the transport is isolated from all peers and the process must exit.
     pub(crate) async fn wait_until_duplicate_detected(&self, member: &Arc<ActiveMember>) -> FatalError {
         let refusal = loop {
             let reporter = member.peer_refusals.wait_for_duplicate_report().await;
@@ -57,10 +60,10 @@ impl Node {
                 break refusal;
             }
             tracing::warn!(
-                "a member had another process in this one's place, and did not say so again: going on"
+                "a member reported another process running as this node, but did not confirm it; continuing"
             );
         };
-        // Nobody would count on this disk.
+        // Client writes must stop, because the cluster will not replicate anything from this data directory.
         let _ = timeout(WRITE_DRAIN_TIMEOUT, member.write_gate.close()).await;
         self.duplicate_error(refusal.reason)
     }

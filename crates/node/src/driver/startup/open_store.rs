@@ -1,5 +1,7 @@
-//! Opening a member's store, whatever has become of it: what is damaged is put beside and never deleted, and a node that
-//! has lost something notes that it is behind before it goes on without it.
+//! Opens a member's store and recovers from any damage found in it.
+//!
+//! Damaged data is moved aside and never deleted. Before a node continues without lost data, it durably
+//! records that it is behind: it may lack data, and answers 503 until it has caught up with another member.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -25,32 +27,35 @@ use crate::driver::wall_ms;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// A store, and the record of the member that it belongs to, which may have been changed on disk by opening it.
+/// An open store and its member's metadata, which is updated on disk if opening found data loss.
 pub struct OpenedStore {
     pub store: Arc<Store>,
     pub meta: Meta,
-    /// When opening it began, in milliseconds since 1970.
+    /// The time at which opening started, in milliseconds since the Unix epoch.
     pub open_started_ms: u64,
 }
 
-/// What opening needs, on a thread that may wait for the disk.
+/// The state needed to open the store on a blocking thread.
 struct StoreOpener {
     files: Arc<NodeFiles>,
     node_state: Arc<NodeState>,
     meta: Meta,
     cache_bytes: u64,
-    /// The engine that was asked for.
+    /// The value of the `engine` setting.
     requested_engine: Option<EngineKind>,
 }
 
 impl Node {
-    /// Opens the store, saying how far it is; in this engine if it was given up by a store that met damaged records. What the
-    /// system refuses is tried again for a while. None if the node is told to stop meanwhile. The thread that opens it then ends
-    /// with the process, wherever it is, as by a kill: the engine reads its log for as long as that takes, and what it has written
-    /// by then the next start can use.
+    /// Opens the store and reports progress in the startup status. Transient errors are retried for up to
+    /// `start_wait`. If `engine` is given, it was released by a store that found damaged records, and is
+    /// reused.
+    ///
+    /// Returns `None` if shutdown is requested first. The opening thread is then abandoned and dies with the
+    /// process, as in a crash. The engine's log replay cannot be interrupted, and the next start can use
+    /// anything that it has written so far.
     ///
     /// # Errors
-    /// The data directory cannot be used.
+    /// Returns an error if the data directory cannot be used.
     pub(crate) async fn open_store(
         &self,
         meta: Meta,
@@ -81,7 +86,9 @@ impl Node {
             Ok(OpenedStore { store: Arc::new(store), meta: opener.meta, open_started_ms })
         });
         let Some(result) = shutdown.run_until_cancelled(task).await else {
-            tracing::info!("told to stop before the store was open; the next start begins with that again");
+            tracing::info!(
+                "shutdown was requested before the store was open; the next start will open it again"
+            );
             return Ok(None);
         };
         result
@@ -91,7 +98,8 @@ impl Node {
 }
 
 impl StoreOpener {
-    /// The system refuses something for now, as where a disk is full: the data directory itself could be taken.
+    /// Returns a transient error. The data directory was locked successfully, so the cause is likely to be
+    /// temporary, such as a full disk.
     fn unusable_error(&self, reason: impl ToString) -> FatalError {
         unusable_error(&self.files, reason)
     }
@@ -107,8 +115,9 @@ impl StoreOpener {
         record_data_loss(&self.files, &mut self.meta)
     }
 
-    /// Opens the engine's folder. Where it cannot be read through, what can be read of it takes its place, or else an empty one,
-    /// to be filled by the others; if there are none it stays, and the store takes no writes.
+    /// Opens the store in the engine directory. An unreadable directory is replaced by a copy of its readable
+    /// records or, if that fails, by an empty one, which the other members then refill. If there are no other
+    /// members, the directory is left in place and the store rejects writes.
     fn open(&mut self) -> Result<Store, FatalError> {
         self.files.dir().unwatch_engine();
         let dir = self.files.engine_dir();
@@ -117,11 +126,13 @@ impl StoreOpener {
         }
         let kind = self.engine_kind()?;
         tracing::info!(engine = %kind.name(), "opening the store");
-        // Noted before the engine makes its folder again: a node killed in between must not forget that it is behind.
+        // The loss is recorded before the engine recreates its directory, so that a node killed in between
+        // still knows that it is behind.
         if !self.files.has_engine_data() {
-            // Who has just joined, or founded, had none.
+            // A node that has just joined or founded a cluster never had an engine directory, so it reports
+            // no loss.
             if self.meta.caught_up && self.meta.should_record_data_loss() {
-                self.node_state.damage.record_bulk_loss("the engine's folder was gone");
+                self.node_state.damage.record_bulk_loss("the engine directory was missing");
             }
             self.record_data_loss()?;
         }
@@ -130,9 +141,11 @@ impl StoreOpener {
             let Some(reason) = unreadable_reason(&store).filter(|_| self.meta.has_other_members()) else {
                 break;
             };
-            // Where the engine reads all that it holds, and records are damaged, a copy would hold the same.
+            // Salvaging helps only after a read failure. If the engine can read everything, a copy would
+            // contain the same damaged records.
             let salvage = may_salvage && store.open_report().read_failure.is_some();
-            // Its threads and files must be gone before the folder is; an engine in that state may panic on its way.
+            // The engine must stop its threads and close its files before the directory is moved. A damaged
+            // engine may panic while it does so.
             if catch_unwind(AssertUnwindSafe(|| drop(store))).is_err() {
                 tracing::warn!("the engine panicked as it was closed");
             }
@@ -144,7 +157,8 @@ impl StoreOpener {
         Ok(store)
     }
 
-    /// The engine that made the folder. A new one is made by that which was asked for.
+    /// Returns the kind of the engine that created the directory, or the requested kind if the directory is
+    /// new.
     fn engine_kind(&self) -> Result<EngineKind, FatalError> {
         match (EngineKind::detect(&self.files.engine_dir()), self.requested_engine) {
             (Some(existing), Some(requested)) if existing != requested => {
@@ -155,7 +169,8 @@ impl StoreOpener {
         }
     }
 
-    /// Only where others can fill it an empty engine may take the place of one that holds something.
+    /// Returns the engine options. An engine with data may be replaced by an empty one only if other members
+    /// can refill it.
     fn engine_options(&self) -> EngineOptions {
         EngineOptions {
             cache_bytes: self.cache_bytes,
@@ -166,7 +181,8 @@ impl StoreOpener {
     fn open_directory(&mut self, kind: EngineKind) -> Result<Store, FatalError> {
         let dir = self.files.engine_dir();
         let opened = kind.open(&dir, &self.engine_options()).map_err(|error| self.engine_error(error))?;
-        // Only now can a full disk stop the start: the engine has removed what an interrupted merge left behind.
+        // The write probe runs only after the engine has opened, because opening frees the space left by an
+        // interrupted compaction.
         self.files.dir().probe().map_err(|error| self.unusable_error(error))?;
         let OpenedEngine { engine, losses, created } = opened;
         if let Some(losses) = &losses {
@@ -179,7 +195,7 @@ impl StoreOpener {
         self.open_with_engine(engine)
     }
 
-    /// Opens the store in an engine, without the records that are damaged.
+    /// Opens the store in `engine`, removing any damaged records.
     fn open_with_engine(&mut self, engine: Arc<dyn Engine>) -> Result<Store, FatalError> {
         let (node_state, files) = (&self.node_state, &self.files);
         let mut on_progress = |entries: u64| {
@@ -212,7 +228,7 @@ fn unusable_error(files: &NodeFiles, reason: impl ToString) -> FatalError {
     FatalError::DataDirUnusable { path: files.path(), reason: reason.to_string(), is_transient: true }
 }
 
-/// Notes, durably, that records are lost.
+/// Durably records in the member's metadata that data was lost.
 fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError> {
     if meta.should_record_data_loss() && meta.caught_up && meta.has_other_members() {
         tracing::warn!(
@@ -223,7 +239,7 @@ fn record_data_loss(files: &NodeFiles, meta: &mut Meta) -> Result<(), FatalError
     saved.map_err(|error| unusable_error(files, error))
 }
 
-/// Why the engine of this store cannot be read, if what is on disk is at fault.
+/// Returns the reason why the store is unreadable, if the cause is damaged data on disk.
 fn unreadable_reason(store: &Store) -> Option<String> {
     let report = store.open_report();
     match &report.read_failure {
@@ -233,20 +249,20 @@ fn unreadable_reason(store: &Store) -> Option<String> {
     }
 }
 
-// A start before the disk with the data is there: an empty folder in its place is left alone.
-
 const DATA_DIR_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits while the data directory is empty and its data elsewhere. Whether to go on: not where the node is told to stop.
+/// Waits while the data directory is empty and a marker file shows that its data is elsewhere, for example on
+/// a volume that is not mounted yet. Returns false if shutdown is requested first.
 ///
-/// A folder that was moved away counts where nobody could fill a new one. Where there are seeds it is how a node is replaced.
+/// A directory that was moved away causes a wait only if the node has no seeds to refill a new one. With
+/// seeds, moving the directory is the normal way to replace a node.
 pub(crate) async fn wait_for_data_dir(settings: &Settings, shutdown: &CancellationToken) -> bool {
     let (dir, mut warned) = (&settings.data_dir, false);
     while let Some(marker) = find_missing_data_marker(dir, NODE_FILE, settings.join.is_empty()) {
         if !std::mem::replace(&mut warned, true) {
             let message = format!(
                 "the data directory {} is empty, and what it held was not deleted: its disk is not mounted, or it was moved. \
-                 This node waits for it. To begin with an empty one delete {}",
+                 This node waits for it. To start with an empty directory, delete {}",
                 dir.display(),
                 marker.display()
             );

@@ -1,5 +1,7 @@
-//! What a node needs for itself before it is one: its data directory, its ports and the transport's thread. Another process may
-//! still have directory and ports.
+//! Acquires the resources that a node needs before it can start: its data directory, its ports and the
+//! transport thread.
+//!
+//! Acquisition is retried, because another process may still hold the directory or the ports.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -19,12 +21,12 @@ use crate::driver::state::NodeState;
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// All of it, taken.
+/// The exclusive resources of a node.
 pub struct NodeResources {
     pub files: Arc<NodeFiles>,
     pub meta: Option<Meta>,
     pub node: NodeId,
-    /// Carries the transport.
+    /// The runtime on which the transport runs.
     pub runtime: TransportRuntime,
     pub http: TcpListener,
     pub transport: Transport,
@@ -32,10 +34,8 @@ pub struct NodeResources {
 }
 
 impl NodeResources {
-    /// Takes the data directory, and then the ports. What may pass is waited for, as long as the settings say.
-    ///
-    /// # Errors
-    /// Why there is no node.
+    /// Locks the data directory and then binds the ports. Transient errors are retried for up to
+    /// `start_wait`.
     pub async fn acquire(settings: &Settings, gate: DurabilityGate) -> Result<Self, FatalError> {
         let mut retry = Retry::new(settings.start_wait);
         let watchdog = Arc::<Watchdog>::default();
@@ -51,7 +51,8 @@ impl NodeResources {
         let node = files.load_or_create_node_id(meta.as_ref())?;
         let (reloader, keys) = CredentialReloader::load(settings, node).await?.unzip();
         let runtime = TransportRuntime::new()?;
-        // All or none: clients would wait at a port behind which there is no node yet.
+        // Both ports are bound or neither is. Otherwise clients would hang on an open HTTP port that nothing
+        // serves yet.
         let bind_ports = async || {
             let http = TcpListener::bind(settings.http).await;
             let http =
@@ -67,14 +68,16 @@ impl NodeResources {
     }
 }
 
-/// How often the node checks that the path of its data directory still leads to the directory that it locked.
+/// The interval at which the node checks that the data directory's path still refers to the directory that it
+/// locked.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs `node` with a token that is cancelled by `shutdown`, or when the path of the data directory leads elsewhere. What the node
-/// writes from then on would be invisible to its next start.
+/// Calls `run_node` with a cancellation token that fires on `shutdown`, or when the data directory's path no
+/// longer refers to the locked directory. Anything written after such a change would be invisible to the next
+/// start.
 ///
 /// # Errors
-/// The path leads elsewhere, or `node` failed.
+/// Returns an error if the path's target changed or `run_node` failed.
 pub async fn run_with_data_dir_check(
     files: &Arc<NodeFiles>,
     shutdown: &CancellationToken,
@@ -86,12 +89,13 @@ pub async fn run_with_data_dir_check(
     stop.cancel();
     let Ok(Some(reason)) = watcher.await else { return result };
     Err(FatalError::Failed(format!(
-        "{reason}. The node stopped. What it wrote is in the directory that it started with; start it again once the path leads to \
+        "{reason}. The node stopped. Its data is in the directory that it started with; start it again once the path leads to \
          the right data"
     )))
 }
 
-/// Cancels `stop` and returns the cause if the path leads elsewhere. Returns `None` if something else cancels `stop` first.
+/// Cancels `stop` and returns the reason if the path's target changes. Returns `None` if `stop` is cancelled
+/// first.
 async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<String> {
     let path_changed = async {
         loop {
@@ -110,10 +114,8 @@ async fn watch_path(files: Arc<NodeFiles>, stop: CancellationToken) -> Option<St
     Some(reason)
 }
 
-// The transport's own thread, so that a client's request which waits for a disk never keeps a heartbeat or
-// a frame waiting.
-
-/// A runtime for the transport; it ends with this.
+/// A dedicated runtime for the transport, so that a client request that blocks on the disk never delays a
+/// heartbeat or a frame. Dropping this value shuts the runtime down.
 pub struct TransportRuntime {
     runtime: Option<Runtime>,
     shutdown: CancellationToken,
@@ -121,39 +123,33 @@ pub struct TransportRuntime {
 }
 
 impl TransportRuntime {
-    /// Starts the thread.
-    ///
-    /// # Errors
-    /// The operating system gives none.
+    /// Starts the runtime's worker thread.
     pub fn new() -> Result<Self, FatalError> {
         let runtime =
             Builder::new_multi_thread().worker_threads(1).thread_name("transport").enable_all().build();
-        let runtime =
-            runtime.map_err(|error| FatalError::Failed(format!("no thread for the transport: {error}")))?;
+        let runtime = runtime
+            .map_err(|error| FatalError::Failed(format!("cannot start the transport thread: {error}")))?;
         let shutdown = CancellationToken::new();
         Ok(Self { runtime: Some(runtime), _shutdown_guard: shutdown.clone().drop_guard(), shutdown })
     }
 
-    /// Binds the gossip port and begins to listen.
-    ///
-    /// # Errors
-    /// The port cannot be bound.
+    /// Binds the gossip port and starts listening on it.
     pub async fn start(
         &self,
         settings: &Settings,
         gate: DurabilityGate,
         keys: Option<ClusterKeys>,
     ) -> Result<(Transport, Inbox), FatalError> {
-        let thread_exited = || FatalError::Failed("the transport's thread ended".into());
+        let thread_exited = || FatalError::Failed("the transport thread exited".into());
         let runtime = self.runtime.as_ref().ok_or_else(thread_exited)?;
         let limits = Limits { send_delay: settings.transport_delay, ..Default::default() };
         let started = runtime.spawn(Transport::start(settings.gossip, limits, gate, keys)).await;
         started.map_err(|_| thread_exited())?.map_err(bind_error)
     }
 
-    /// Looks at what proves the node again and again, as long as this lives.
+    /// Spawns a task that reloads the cluster secrets and certificates until `self` is dropped.
     pub fn spawn_reloader(&self, reloader: CredentialReloader, transport: &Transport) {
-        // Not on the transport's thread: it reads files.
+        // The task blocks on file reads, so it runs on the caller's runtime rather than the transport's.
         tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(reloader.run(transport.clone())));
     }
 }
@@ -161,13 +157,14 @@ impl TransportRuntime {
 impl Drop for TransportRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
-            // A runtime must not be waited for inside another one.
+            // Dropping a runtime blocks, which is not allowed inside another runtime.
             runtime.shutdown_background();
         }
     }
 }
 
-/// Lets nothing out before it is durable, in the store that the node has at that time.
+/// Returns the gate that holds back an outgoing frame until the writes that it depends on are durable in the
+/// node's current store.
 pub fn durable_gate(node_state_cell: Arc<OnceLock<Arc<NodeState>>>) -> DurabilityGate {
     DurabilityGate::new(move |seq| {
         let member = node_state_cell.get().and_then(|node_state| node_state.member());

@@ -1,5 +1,7 @@
-//! Patience at a start: what is in its way may pass. A process that still stops holds the data directory or a port, an address
-//! comes a moment after the machine, somebody makes room on a disk.
+//! Retries startup steps that fail for a transient reason.
+//!
+//! For example, the previous process may still hold the data directory or a port, a network address may be
+//! assigned shortly after boot, or an operator may free disk space.
 
 use std::time::Duration;
 
@@ -8,33 +10,33 @@ use tokio::time::{Instant, sleep};
 use super::systemd;
 use crate::exit::FatalError;
 
-/// Between two tries lies as much time as the last one took, within these bounds.
+/// The backoff equals the duration of the last attempt, clamped to these bounds.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
-/// How often the log is told of one cause.
+/// The minimum interval between two log lines about the same error.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// For how long a start goes on trying, from its first failure on.
+/// The state of a retry loop. Its timeout starts at the first failure and is shared by all operations that it
+/// runs.
 #[derive(Debug)]
 pub struct Retry {
     timeout: Duration,
     first_failure_at: Option<Instant>,
-    /// When the try began that runs now.
+    /// The start time of the current attempt.
     attempt_started_at: Instant,
     last_logged: Option<(String, Instant)>,
 }
 
 impl Retry {
-    /// For this long at most.
     pub fn new(timeout: Duration) -> Self {
         Self { timeout, first_failure_at: None, attempt_started_at: Instant::now(), last_logged: None }
     }
 
-    /// Tries until it is done.
+    /// Calls `attempt` until it succeeds.
     ///
     /// # Errors
-    /// The last failure, if it does not pass by itself, or patience has run out.
+    /// Returns the last error if it is not transient or the timeout has expired.
     pub async fn run<T>(
         &mut self,
         mut attempt: impl AsyncFnMut() -> Result<T, FatalError>,
@@ -47,10 +49,10 @@ impl Retry {
         }
     }
 
-    /// How long to wait after this failure, before the next try. Says what is waited for.
+    /// Logs the failure and returns the delay before the next attempt.
     ///
     /// # Errors
-    /// As [`Retry::run`].
+    /// Returns `error` under the same conditions as [`Retry::run`].
     pub fn next_backoff(&mut self, error: FatalError) -> Result<Duration, FatalError> {
         let now = Instant::now();
         let remaining = self.timeout.saturating_sub(now - *self.first_failure_at.get_or_insert(now));
@@ -94,7 +96,7 @@ mod tests {
         assert_eq!(retry.run(attempt).await.unwrap(), 7);
         let error = retry.run(async || Err::<(), _>(in_use_error())).await.unwrap_err();
         assert!(matches!(error, FatalError::DataDirInUse { .. }));
-        assert_eq!(start.elapsed(), Duration::from_secs(15), "all that is in the way together");
+        assert_eq!(start.elapsed(), Duration::from_secs(15), "both runs share one timeout");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! What a service manager is told, where there is one: that the node has started, whether it serves, and that it stops.
+//! Reports startup, status and shutdown to a service manager such as systemd, if the node runs under one.
 
 use std::ffi::OsStr;
 use std::io;
@@ -10,21 +10,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::driver::state::NodeState;
 
-/// The variable that names the manager's socket. The protocol is described in sd_notify(3).
+/// The environment variable that names the service manager's socket. See sd_notify(3) for the protocol.
 const SOCKET_ENV_VAR: &str = "NOTIFY_SOCKET";
-/// A manager that does not read its socket must not hold up the node.
+/// A service manager that does not read its socket must not block the node.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the node looks at itself for the manager.
+/// The interval at which the node checks its status for changes to report.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// While it stops the manager is told that it goes on, and to wait for so much longer than it would.
+/// During shutdown, the node asks the service manager at this interval to extend its stop timeout.
 const EXTEND_TIMEOUT_INTERVAL: Duration = Duration::from_secs(5);
 const EXTEND_TIMEOUT_US: u32 = 30_000_000;
-/// So often: a disk that hangs must not hold up the machine for ever.
+/// The number of extensions is limited, so that a hung disk cannot block the machine's shutdown forever.
 const TIMEOUT_EXTENSIONS_MAX: u32 = 60;
 
-/// Tells it until `draining`. The node counts as started once its ports are open: one that waits for others would be
-/// ended after a while, and those that wait for it would go on waiting.
+/// Spawns a task that reports the node's status until `draining` is cancelled, and then reports the shutdown.
+///
+/// The node reports `READY=1` as soon as its ports are open. If it first waited for its peers, the service
+/// manager could kill it after the start timeout, and the peers that wait for this node would never start.
 pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) {
     if std::env::var_os(SOCKET_ENV_VAR).is_none() {
         return;
@@ -47,7 +49,7 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
         }
         notify("STOPPING=1");
         drop(node_state);
-        // Until the process ends.
+        // The exit of the process normally ends this loop.
         for _ in 0..TIMEOUT_EXTENSIONS_MAX {
             notify(&format!("EXTEND_TIMEOUT_USEC={EXTEND_TIMEOUT_US}"));
             tokio::time::sleep(EXTEND_TIMEOUT_INTERVAL).await;
@@ -55,7 +57,7 @@ pub fn spawn_notifier(node_state: &Arc<NodeState>, draining: CancellationToken) 
     });
 }
 
-/// Tells it what the node does or waits for, in one line.
+/// Sends a one-line description of the node's current state to the service manager.
 pub fn notify_status(state: &str) {
     notify(&format!("STATUS={}", state.replace('\n', " ")));
 }
@@ -71,7 +73,7 @@ fn serving_status(has_free_space: bool) -> &'static str {
 fn notify(state: &str) {
     let Some(socket) = std::env::var_os(SOCKET_ENV_VAR) else { return };
     if let Err(error) = send(&socket, state) {
-        tracing::debug!(%error, "the service manager was not told");
+        tracing::debug!(%error, "failed to notify the service manager");
     }
 }
 
@@ -81,7 +83,8 @@ fn send(socket_name: &OsStr, state: &str) -> io::Result<()> {
     socket.send_to_addr(format!("{state}\n").as_bytes(), &socket_address(socket_name)?).map(drop)
 }
 
-/// A name that begins with `@` is in Linux's abstract namespace. Any other is a path.
+/// Parses a socket name. A name that starts with `@` is in Linux's abstract namespace, and any other name is
+/// a path.
 fn socket_address(name: &OsStr) -> io::Result<SocketAddr> {
     #[cfg(target_os = "linux")]
     if let Some(name) = name.as_encoded_bytes().strip_prefix(b"@") {
