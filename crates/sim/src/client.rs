@@ -1,5 +1,8 @@
-//! Clients that write, at any node, with and without context tokens, as the API lets them; and what all clients ask for. Those
-//! that read are in `reading`.
+//! Simulated client writes, and the request and result types that all clients use. Reads are in the `reads`
+//! module.
+//!
+//! A client can write at any node, with or without a context token (a signed record of the writes to a key
+//! that the client has seen).
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -23,80 +26,81 @@ use crate::ledger::{AckedDelete, LedgerWrite};
 use crate::reads::{PendingRead, mint_token};
 use crate::world::{SimEvent, World};
 
-/// Tokens that clients remember: the latest.
+/// The number of recent context tokens that the simulated clients retain.
 const CONTEXT_TOKENS_MAX: usize = 16;
-/// Of a value that is told of in words: its last bytes.
+/// The log shows only this many trailing bytes of a value.
 const VALUE_SUFFIX_BYTES: usize = 12;
 
-/// A request.
+/// A client request in a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Op {
-    /// At which node.
+    /// The host that receives the request.
     pub host: HostId,
-    /// Of which key; one with a token takes the token's.
+    /// The number of the key. A request with a context token uses the token's key instead.
     pub key: u16,
-    /// What.
+    /// The operation to perform.
     pub kind: OpKind,
-    /// Which of the tokens that clients remember it carries, counted from the latest. A read that has no options leaves it out.
+    /// Selects one of the retained context tokens, where 0 is the most recent. A read without options does
+    /// not send the token.
     pub token_index: Option<u8>,
-    /// What else it says; none: nothing, so that the node that is asked answers by itself.
+    /// The quorum, timeout and condition. With `None`, the node responds without waiting for other members.
     pub options: Option<RequestOptions>,
 }
 
-/// What is asked for.
+/// The operation of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
-    /// A value: this one, as digits.
+    /// Writes the number in decimal.
     Put(u64),
-    /// The same, which expires after so long.
+    /// Like `Put`, with a time to live.
     PutWithTtl(u64, Duration),
-    /// The same, and so many zeros before it.
+    /// Like `Put`, with the given number of leading zeros.
     PutLarge(u64, u32),
-    /// A deletion.
+    /// Deletes the key.
     Delete,
-    /// The value of the greatest dot.
+    /// Reads the sibling with the greatest dot.
     Get,
-    /// All siblings.
+    /// Reads all siblings.
     GetAll,
 }
 
-/// What a client carries from a read to a write.
+/// A context token that a client has received, together with a record of the response that carried it.
 #[derive(Clone, Debug)]
 pub struct ClientToken {
     pub(crate) key: Key,
     pub(crate) encoded: String,
     pub(crate) cluster: ClusterId,
-    /// What its holder was shown.
+    /// The dots of the siblings in the response.
     pub(crate) returned_dots: BTreeSet<Dot>,
-    /// ... by entity tags.
+    /// The entity tags of those siblings.
     pub(crate) etags: Vec<String>,
 }
 
-/// What a request is about.
+/// The parameters that reads and writes have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct OpRequest<'a> {
-    /// At which node.
+    /// The host that receives the request.
     pub host: HostId,
-    /// Of which key.
+    /// The key to read or write.
     pub key: &'a Key,
-    /// What the client has seen of it.
+    /// The client's context token for the key.
     pub token: Option<&'a ClientToken>,
-    /// What else it says.
+    /// The quorum, timeout and condition.
     pub options: Option<RequestOptions>,
 }
 
-/// What a client was answered.
+/// The result of a client request.
 #[derive(Clone, Debug)]
 pub enum OpResult {
-    /// 503, 409, 413 or 400: why.
+    /// The request was refused for the given reason (HTTP 400, 409, 413 or 503).
     Refused(String),
-    /// A read: the values shown, and the token that came with them.
+    /// The values that a read returned, and the context token that came with them.
     Read(Vec<Bytes>, Option<ClientToken>),
-    /// A write: the dot that it made, if it made one. It is acknowledged once that is durable.
+    /// The write was applied, and created this dot, if any. It is acknowledged once it is durable.
     Written(Option<Dot>),
-    /// 503 or 412: too few members answer, or a condition does not hold. Nothing is stored.
+    /// Too few members are available (HTTP 503), or a precondition failed (HTTP 412). Nothing was stored.
     RequirementUnmet(String),
-    /// A read that waits for other members.
+    /// The read is waiting for other members.
     Pending,
 }
 
@@ -116,19 +120,19 @@ impl fmt::Display for OpResult {
             }
             Self::Written(Some(dot)) => write!(f, "written {dot}"),
             Self::Written(None) => write!(f, "nothing to write"),
-            Self::Pending => write!(f, "others are asked"),
+            Self::Pending => write!(f, "waiting for other members"),
         }
     }
 }
 
-/// The key of a number.
+/// Returns the key `k{number}`.
 pub fn key(number: u16) -> Key {
-    // Short and not empty, so it is a key.
-    Key::new(format!("k{number}")).unwrap_or_else(|_| unreachable!("k and digits are a key"))
+    // The string is short and not empty, so it is always a valid key.
+    Key::new(format!("k{number}")).unwrap_or_else(|_| unreachable!("`k` followed by digits is a valid key"))
 }
 
 impl World {
-    /// A planned request.
+    /// Executes a request from the plan.
     pub(crate) fn execute_op(&mut self, op: Op) {
         let token_count = self.context_tokens.len();
         let token = op
@@ -168,28 +172,28 @@ impl World {
         }
     }
 
-    /// Why a node answers no client, if so. As the program's service says it.
+    /// Returns the reason why the node refuses client requests, if it does. Mirrors the production service.
     pub(crate) fn refusal_reason(&self, host: HostId, is_write: bool) -> Option<String> {
         let responsive_host = self.hosts.get(&host).filter(|h| h.paused_until <= self.now);
         let Some(member) = responsive_host.and_then(|h| h.member()) else {
-            return Some("no member runs there".into());
+            return Some("no member is running on the host".into());
         };
         let intent = if is_write { AccessKind::Write } else { AccessKind::Read };
         match &member.status {
             None => Some("starting".into()),
-            // The member would take it, and its store refuse.
+            // A real node would accept the request, and its store would then reject the write.
             Some(Status { serving: ServingState::Stopped(reason), .. }) if is_write => Some(reason.clone()),
             Some(status) if serving_snapshot(status, intent, self.config.rules).is_some() => None,
             Some(Status { serving, .. }) => Some(format!("{serving:?}")),
         }
     }
 
-    /// A write of a value.
+    /// Writes a value.
     pub fn put(&mut self, host: HostId, key: &Key, value: Bytes, token: Option<&ClientToken>) -> OpResult {
         self.put_with_ttl(host, key, value, None, token)
     }
 
-    /// A write of a value that expires, if it is to.
+    /// Writes a value with an optional time to live.
     pub fn put_with_ttl(
         &mut self,
         host: HostId,
@@ -201,7 +205,7 @@ impl World {
         self.put_with_options(OpRequest { host, key, token, options: None }, value, ttl)
     }
 
-    /// A write of a value with a client's options.
+    /// Writes a value with request options.
     pub fn put_with_options(
         &mut self,
         request: OpRequest<'_>,
@@ -216,12 +220,12 @@ impl World {
         result
     }
 
-    /// A deletion.
+    /// Deletes a key.
     pub fn delete(&mut self, host: HostId, key: &Key, token: Option<&ClientToken>) -> OpResult {
         self.delete_with_options(OpRequest { host, key, token, options: None })
     }
 
-    /// A deletion with a client's options.
+    /// Deletes a key with request options.
     pub fn delete_with_options(&mut self, request: OpRequest<'_>) -> OpResult {
         self.check_caught_up(request.host, request.key);
         self.coordinate_write(request, &WriteOp::Delete)
@@ -252,7 +256,8 @@ impl World {
             Ok(outcome) => outcome,
             Err(rejection) => return *rejection,
         };
-        // Who has just written is given a token where it knows every sibling there is: its own alone, or none.
+        // The client gets a context token only if it knows every sibling: its own value after a put, or none
+        // after a delete.
         let entry = &updated.entry;
         if self.keep_write_tokens && entry.siblings().len() == usize::from(is_put) && !entry.is_blank() {
             let own_dots = entry.siblings().iter().map(Sibling::dot).collect();
@@ -289,7 +294,8 @@ impl World {
         OpResult::Written(dot)
     }
 
-    /// The write in the store's critical section: what came of it, and what was held before.
+    /// Applies a write to the store. Returns the outcome and the dots of the siblings that were stored before
+    /// the write.
     fn apply_write(
         &mut self,
         (host, key): (HostId, &Key),
@@ -319,7 +325,7 @@ impl World {
                     return refuse(refusal.to_string());
                 }
                 Err(UpdateError::Rejected(WriteRejection::ConditionFailed(_))) => {
-                    return Err(Box::new(OpResult::RequirementUnmet("a condition does not hold".into())));
+                    return Err(Box::new(OpResult::RequirementUnmet("precondition failed".into())));
                 }
                 Err(UpdateError::Store(error)) => {
                     self.handle_disk_failure(host, &error.to_string());
@@ -327,14 +333,15 @@ impl World {
                 }
                 Err(UpdateError::Rejected(WriteRejection::NeedsReservation(needed))) => {
                     if !clock.reserve(needed.at_least, now.wall_ms) {
-                        return refuse("the clock's reservation cannot be written".into());
+                        return refuse("cannot write the clock reservation".into());
                     }
                 }
             }
         }
     }
 
-    /// Deletes, and values that have expired, of which a client knows that is shown nothing of them.
+    /// Returns the dots of the deletes and expired values that the client's context covers. The client knows
+    /// of these writes although no read returned them.
     fn covered_valueless_dots(
         &self,
         cluster: ClusterId,
@@ -349,7 +356,7 @@ impl World {
         writes.filter(|(dot, write)| has_no_live_value(write) && covers(*dot)).map(|(dot, _)| dot).collect()
     }
 
-    /// Takes a write into the ledger and has it looked at.
+    /// Records a write in the ledger and runs the checks for it.
     fn record_write(
         &mut self,
         host: HostId,
@@ -391,7 +398,7 @@ impl World {
         self.check_root(host);
     }
 
-    /// A write is durable: its client is told.
+    /// Acknowledges a durable write to its client.
     pub(crate) fn acknowledge(&mut self, host: HostId, write_id: u64, dot: Option<Dot>) {
         self.trace.hash_number(self.now, host, "acknowledged", write_id);
         self.stats.acknowledged += 1;
@@ -409,84 +416,82 @@ impl World {
 }
 
 pub(crate) fn no_member_running() -> OpResult {
-    OpResult::Refused("no member runs there".into())
+    OpResult::Refused("no member is running on the host".into())
 }
 
-// What clients want beside a key and a value: that several members take part, or that a condition holds. What the program's
-// driver does for them around [`gossip::quorum`].
+// The rest of this file implements quorums and preconditions. It mirrors the production driver's use of
+// [`gossip::quorum`].
 
-/// What a request says beside its key, its value and its token.
+/// The optional parameters of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestOptions {
-    /// `w` of a write, `r` of a read.
+    /// The quorum: `w` for a write, `r` for a read.
     pub members: HowMany,
-    /// How long it waits for them.
+    /// The maximum time to wait for the quorum.
     pub timeout: Duration,
-    /// What must hold for a write to be done.
+    /// The precondition of a write.
     pub condition: Option<Condition>,
 }
 
 impl RequestOptions {
-    /// So many members, and the time that requests have where they do not say.
+    /// Creates options with the given quorum, the API's default timeout and no precondition.
     pub fn new(members: HowMany) -> Self {
         Self { members, timeout: Duration::from_secs(5), condition: None }
     }
 }
 
-/// A condition of a write.
+/// The precondition of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
-    /// `If-None-Match: *`: there is no value.
+    /// `If-None-Match: *`, which requires that the key has no value.
     IfNoneMatch,
-    /// `If-Match`, with the tags that came with the token: what its holder was shown is still there, and nothing else. Where
-    /// there is no token, `*`.
+    /// `If-Match` with the entity tags that came with the context token, which requires that the key has
+    /// exactly the siblings that the client read. Without a token, the client sends `If-Match: *`.
     IfMatch {
-        /// Whether the token is sent, too.
+        /// Whether the client also sends the context token.
         with_token: bool,
     },
 }
 
-/// What a write wants of other members once it is durable.
+/// The replication that a write requires once it is durable at its coordinator.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicationTarget {
-    /// How many are to have it, the coordinator counted in.
+    /// The number of members that must store the write, including the coordinator.
     pub(crate) members: HowMany,
     pub(crate) deadline: Duration,
     pub(crate) entry: Entry,
-    /// How often a disk or a record had been lost when it was written.
+    /// The value of `Ledger::data_loss_count` at the time of the write.
     pub(crate) data_loss_count: u64,
 }
 
-/// A write that other members are to store, too.
+/// A write that is waiting for other members to store it.
 #[derive(Debug)]
 pub(crate) struct PendingWrite {
     key: Key,
     expectation: Option<ReplicationExpectation>,
-    /// What its client gets with the answer.
+    /// The context token that the client receives if the write succeeds.
     token: Option<ClientToken>,
 }
 
-/// A client that waits for other members.
+/// A client request that is waiting for other members.
 #[derive(Debug)]
 pub(crate) enum PendingOp {
-    /// Until they store its write.
     Write(Box<PendingWrite>),
-    /// Until they have said what they hold.
     Read(Box<PendingRead>),
 }
 
-/// How long a request waits for other members.
+/// Returns how long a request waits for other members.
 pub(crate) fn request_timeout(options: Option<RequestOptions>) -> Duration {
     options.map_or(Duration::ZERO, |options| options.timeout)
 }
 
-/// What must hold for a write to be done.
+/// Converts a request's `Condition` to the preconditions that the coordinator evaluates.
 pub(crate) fn request_conditions(request: OpRequest<'_>) -> Preconditions {
     match request.options.and_then(|options| options.condition) {
         None => Preconditions::default(),
         Some(Condition::IfNoneMatch) => Preconditions { if_match: None, if_none_match: Some(Tags::Any) },
         Some(Condition::IfMatch { .. }) => {
-            // Who was shown nothing has no tag to send.
+            // A client whose read returned no value has no entity tags to send.
             let etags = request.token.map(|token| token.etags.clone()).filter(|etags| !etags.is_empty());
             Preconditions { if_match: Some(etags.map_or(Tags::Any, Tags::These)), if_none_match: None }
         }
@@ -494,7 +499,7 @@ pub(crate) fn request_conditions(request: OpRequest<'_>) -> Preconditions {
 }
 
 impl<'a> OpRequest<'a> {
-    /// The token that goes with a write.
+    /// Returns the context token that the client sends with a write.
     pub(crate) fn sent_token(&self) -> Option<&'a ClientToken> {
         let condition = self.options.and_then(|options| options.condition);
         self.token.filter(|_| condition != Some(Condition::IfMatch { with_token: false }))
@@ -502,7 +507,8 @@ impl<'a> OpRequest<'a> {
 }
 
 impl World {
-    /// How many members a request wants, as its node counts them; or why as many will not answer.
+    /// Returns the number of members that the request needs according to the node's membership, or an error
+    /// if too few are available.
     pub(crate) fn required_members(
         &self,
         host: HostId,
@@ -513,21 +519,23 @@ impl World {
         status.map_or(Ok(1), |status| required_members(status, how_many))
     }
 
-    /// The number under which a client is answered.
-    pub(crate) fn register_pending_op(&mut self, question: PendingOp) -> ReplyId {
+    /// Registers a waiting request and returns the id that the core's response will carry.
+    pub(crate) fn register_pending_op(&mut self, op: PendingOp) -> ReplyId {
         self.last_reply_id += 1;
         let reply = ReplyId(self.last_reply_id);
-        self.pending_ops.insert(reply, question);
+        self.pending_ops.insert(reply, op);
         reply
     }
 
-    /// Hands an event to a host's core after what happens now.
+    /// Queues an event for the host's core. It is delivered after the current event, at the same simulated
+    /// time.
     pub(crate) fn schedule_core_event(&mut self, host: HostId, event: Event) {
         let (now, epoch) = (self.now, self.epoch_of(host));
         self.event_queue.push(now, SimEvent::CoreEvent { host, epoch, event: Box::new(event) });
     }
 
-    /// A write is durable at its coordinator, and other members are to store it, too. They are told of it by that.
+    /// Starts to replicate a write that is durable at its coordinator. The replication requests also announce
+    /// the write, so no rumor is queued.
     pub(crate) fn start_replication(
         &mut self,
         host: HostId,
@@ -548,7 +556,7 @@ impl World {
         self.schedule_core_event(host, Event::QuorumWrite(Box::new(request)));
     }
 
-    /// A core has answered a client, or an operator, whom nobody waits for here.
+    /// Completes the client request that waits for this response. Responses to operator requests are ignored.
     pub(crate) fn handle_core_response(&mut self, host: HostId, reply: ReplyId, response: CoreResponse) {
         match (self.pending_ops.remove(&reply), response) {
             (Some(PendingOp::Write(pending)), CoreResponse::Write(result)) => {
@@ -556,7 +564,7 @@ impl World {
                 match result {
                     Ok(()) => token.into_iter().for_each(|token| self.remember_token(token)),
                     Err(QuorumError::TooFewResponses(_)) => {}
-                    // Nobody may have been told of it yet.
+                    // The write may not have been sent to any member, so it must be spread as a rumor.
                     Err(_) => self.queue_write_notification(host, key.clone()),
                 }
                 if let Some(expectation) = expectation {

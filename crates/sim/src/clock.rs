@@ -1,4 +1,7 @@
-//! Clocks: what a machine takes for the time, and the hybrid clock of the node on it with its reservation on disk.
+//! Simulated clocks: a host's wall clock, and a node's hybrid logical clock.
+//!
+//! The hybrid logical clock issues timestamps only up to a bound that it has persisted, its reservation. A
+//! restarted node starts above that bound, so it never reuses a timestamp.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,20 +14,20 @@ use model::Hlc;
 
 use crate::disk::SmallFiles;
 
-/// The true time at the beginning of every run, milliseconds since 1970.
+/// The true time at the start of every run, in milliseconds since the Unix epoch.
 const START_MS: i64 = 1_700_000_000_000;
 
-/// A machine's clock: off by something, too fast or too slow.
+/// A host's wall clock, which can have an offset from the true time and can drift.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WallClock {
     offset_ms: i64,
     drift_ppm: i64,
-    /// Since when it drifts so.
+    /// The time at which `drift_ppm` was last set.
     drift_since: Duration,
 }
 
 impl WallClock {
-    /// What it shows, milliseconds since 1970.
+    /// Returns the clock's reading in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self, now: Duration) -> u64 {
         let reading = START_MS + to_millis(now) + self.offset_at(now);
         u64::try_from(reading).unwrap_or(0)
@@ -34,12 +37,12 @@ impl WallClock {
         self.offset_ms + to_millis(now.saturating_sub(self.drift_since)) * self.drift_ppm / 1_000_000
     }
 
-    /// Sets it by so much, forwards or back.
+    /// Steps the clock forwards or backwards.
     pub(crate) fn jump(&mut self, delta_ms: i64) {
         self.offset_ms += delta_ms;
     }
 
-    /// From now on it gains (or loses) so many millionths.
+    /// Makes the clock gain (or lose) `ppm` parts per million from `now` on.
     pub(crate) fn set_drift(&mut self, now: Duration, ppm: i64) {
         *self = Self { offset_ms: self.offset_at(now), drift_ppm: ppm, drift_since: now };
     }
@@ -49,7 +52,7 @@ fn to_millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The hybrid clock of a running node: shared by its core and by the coordinators of its clients' writes.
+/// The hybrid logical clock of a running node, shared by its core and its write coordinators.
 #[derive(Debug)]
 pub(crate) struct NodeClock {
     clock: RefCell<Clock>,
@@ -58,13 +61,13 @@ pub(crate) struct NodeClock {
 }
 
 impl NodeClock {
-    /// The clock of a node that starts: above the reservation that it finds.
+    /// Creates a clock that starts above the reservation on the disk.
     pub(crate) fn start(files: Rc<RefCell<SmallFiles>>) -> Self {
         let reservation = files.borrow().clock_reservation;
         Self { clock: RefCell::new(Clock::new(reservation)), expiry: RefCell::default(), files }
     }
 
-    /// Puts a reservation on disk; says whether the disk took it.
+    /// Persists a new reservation. Returns `false` if the disk is full.
     pub(crate) fn reserve(&self, at_least: Hlc, wall_ms: u64) -> bool {
         let mut clock = self.clock.borrow_mut();
         let reserved_until = clock.next_reservation(wall_ms).unwrap_or(at_least).max(at_least);
@@ -77,7 +80,7 @@ impl NodeClock {
         true
     }
 
-    /// The timestamp that would come next, without taking it.
+    /// Returns the next timestamp without advancing the clock.
     pub(crate) fn peek_next(&self, wall_ms: u64) -> Option<Hlc> {
         let mut clock = self.clock.borrow().clone();
         clock.confirm_reservation(Hlc::MAX);

@@ -1,4 +1,4 @@
-//! A machine's disk: the engine, and the small files beside it.
+//! A simulated disk: an in-memory storage engine plus the node's small state files.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,22 +14,23 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use storage::{Engine, EngineError, MemoryEngine, Space, ValuePart, read_all};
 
-/// The small files: each is replaced whole, and durable once that is done.
+/// The state files in the data directory. Each is replaced atomically and is durable as soon as it is
+/// written.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SmallFiles {
-    /// The node's id.
     pub(crate) node: Option<NodeId>,
-    /// The member's record.
+    /// The member metadata.
     pub(crate) meta: Option<MetaFile>,
-    /// The clock's reservation.
+    /// The persisted upper bound of the hybrid logical clock.
     pub(crate) clock_reservation: Hlc,
-    /// Kept by no node: for a run in which an incarnation is no new writer.
+    /// The writer id that all incarnations share if `Rule::NoDotReuse` is disabled. A real node has no such
+    /// file.
     pub(crate) writer: Option<WriterId>,
-    /// Nothing more can be written.
+    /// Whether the disk is full, so that writes fail.
     pub(crate) is_full: bool,
 }
 
-/// A member's record as it lies on the disk, and what it says. Its bytes are made when they are looked at.
+/// The member metadata file. To save time, the metadata is encoded only when a node reads the file.
 #[derive(Clone, Debug)]
 pub(crate) struct MetaFile {
     meta: Rc<Meta>,
@@ -40,38 +41,38 @@ impl MetaFile {
         Self { meta }
     }
 
-    /// What it says, for who looks on.
+    /// Returns the metadata without encoding it. The checks use this.
     pub(crate) fn meta(&self) -> Rc<Meta> {
         Rc::clone(&self.meta)
     }
 
-    /// Reads it, as a node does that starts.
+    /// Returns the metadata after a round trip through its encoding, as a starting node would read it.
     pub(crate) fn decode(&self) -> Option<Meta> {
         Meta::decode(&self.meta.encode()).ok()
     }
 }
 
-/// The disk of one machine.
+/// The disk of one host.
 #[derive(Debug, Default)]
 pub(crate) struct Disk {
-    /// None while there is no engine's folder.
+    /// `None` if the engine's directory does not exist.
     pub(crate) engine: Option<Arc<MemoryEngine>>,
     pub(crate) files: Rc<RefCell<SmallFiles>>,
-    /// The next flush fails.
     pub(crate) fail_next_flush: bool,
-    /// How many times longer than usual a flush takes; 0 counts as 1.
+    /// The factor by which flushes are slower than usual. Zero is treated as 1.
     pub(crate) slowdown: u32,
     /// No sync returns before this time.
     pub(crate) hangs_until: Duration,
-    /// Records that were damaged at rest: their place, and their bytes since. A backup may bring one back.
+    /// The storage keys and the bytes of all records that were corrupted. They are retained because restoring
+    /// a backup can bring a corrupted record back.
     corrupted: BTreeSet<(Box<[u8]>, Bytes)>,
-    /// Records that a checker has read, by their place. While one is held here, no other lies at its address.
+    /// The records that the checks have decoded, by storage key. Records are compared by pointer, which is
+    /// sound because the cache keeps their memory allocated.
     decode_cache: RefCell<BTreeMap<Box<[u8]>, DecodedRecord>>,
-    /// What an operator has put aside.
     backup: Option<Backup>,
 }
 
-/// A record, and what it says.
+/// A record's bytes and the entry decoded from them.
 type DecodedRecord = (Bytes, Entry);
 
 #[derive(Debug)]
@@ -80,28 +81,28 @@ struct Backup {
     files: SmallFiles,
 }
 
-/// What a crash leaves of the writes that were not flushed.
+/// Selects the unflushed writes that survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SurvivingWrites {
-    /// None.
+    /// No unflushed write survives.
     Nothing,
-    /// The first so many thousandths.
+    /// The oldest writes survive. The value is their share in thousandths.
     Prefix(u16),
-    /// Each or not, by the draws of this seed: as a disk may that writes in an order of its own.
+    /// A random subset, chosen with this seed, survives. This models a disk that reorders writes.
     Torn(u64),
 }
 
-/// Where the record of a key lies among the entries.
+/// Returns the engine key under which the record of `key` is stored.
 pub(crate) fn storage_key(key: &Key) -> Box<[u8]> {
     [&key.token().0.to_be_bytes()[..], key.as_bytes()].concat().into()
 }
 
-/// Whose record lies there.
+/// The inverse of `storage_key`.
 pub(crate) fn parse_storage_key(storage_key: &[u8]) -> Option<Key> {
     Key::new(storage_key.get(8..)?.to_vec()).ok()
 }
 
-/// Where records lie among the entries, in order.
+/// Returns the storage keys of all records in ascending order.
 pub(crate) fn list_storage_keys(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>, EngineError> {
     let mut storage_keys = Vec::new();
     let mut visit = |raw_key: &[u8], _: &[u8]| {
@@ -113,7 +114,7 @@ pub(crate) fn list_storage_keys(engine: &MemoryEngine) -> Result<Vec<Box<[u8]>>,
 }
 
 impl Disk {
-    /// The process or the machine stopped without a warning.
+    /// Simulates a crash by discarding the unflushed writes that do not survive.
     pub(crate) fn crash(&mut self, surviving: SurvivingWrites) {
         let Some(engine) = &self.engine else { return };
         match surviving {
@@ -128,20 +129,21 @@ impl Disk {
         }
     }
 
-    /// Puts aside what is on the disk, as a backup that is taken of a running machine sees it.
+    /// Takes a backup of the durable state, like a disk snapshot of a running machine.
     pub(crate) fn back_up(&mut self) {
         let engine = self.engine.as_ref().map(|engine| engine.durable_copy());
         self.backup = Some(Backup { engine, files: self.files.borrow().clone() });
     }
 
-    /// Replaces everything by the backup, if there is one.
+    /// Replaces the disk's contents with the backup, if there is one.
     pub(crate) fn restore(&mut self) {
         let Some(Backup { engine, files }) = &self.backup else { return };
         self.engine = engine.as_ref().map(|engine| Arc::new(engine.durable_copy()));
         *self.files.borrow_mut() = files.clone();
     }
 
-    /// The place of a record, counted in thousandths of all, and its key; none where there is no record.
+    /// Returns the storage key and the key of the record that is `permille` thousandths of the way through
+    /// all records, or `None` if there are no records.
     pub(crate) fn pick_record(&self, permille: u16) -> Option<(Box<[u8]>, Key)> {
         let storage_keys = list_storage_keys(self.engine.as_ref()?).ok()?;
         let raw_key = storage_keys.get(storage_keys.len() * usize::from(permille.min(999)) / 1_000)?.clone();
@@ -149,7 +151,7 @@ impl Disk {
         Some((raw_key, key))
     }
 
-    /// One bit of a record is another from now on.
+    /// Corrupts a record by flipping one of its bits.
     pub(crate) fn flip_bit(&mut self, raw_key: &[u8], bit: u32) {
         let Some(engine) = &self.engine else { return };
         let Ok(Some(record)) = engine.get(Space::Entries, raw_key) else { return };
@@ -163,7 +165,7 @@ impl Disk {
         self.corrupted.insert((raw_key.into(), bytes));
     }
 
-    /// Which damaged records are in this engine still.
+    /// Returns the storage keys of the corrupted records that `engine` still contains.
     pub(crate) fn corrupted_keys_in(&self, engine: &MemoryEngine) -> Vec<Box<[u8]>> {
         let is_present = |raw_key: &[u8], bytes: &Bytes| {
             engine.get(Space::Entries, raw_key).is_ok_and(|stored| stored.as_ref() == Some(bytes))
@@ -172,7 +174,7 @@ impl Disk {
         present.map(|(raw_key, _)| raw_key.clone()).collect()
     }
 
-    /// Reads a record for a checker: once, as long as it stays the same.
+    /// Decodes a record for a check. The result is cached until the record changes.
     pub(crate) fn decode_record(
         &self,
         raw_key: &[u8],
@@ -192,8 +194,8 @@ impl Disk {
         Ok(entry)
     }
 
-    /// The record under a key that a crash now would leave. One that is damaged counts as none, also where only the next flush
-    /// puts it in the place of a sound one.
+    /// Returns the record of `key` that would survive a crash now. Returns `None` if that record is
+    /// corrupted, or if the next flush would replace it with a corrupted record.
     pub(crate) fn intact_durable_record(&self, key: &Key) -> Option<Bytes> {
         let (engine, raw_key) = (self.engine.as_ref()?, storage_key(key));
         let record = engine.durable_value(Space::Entries, &raw_key)?;
@@ -204,7 +206,7 @@ impl Disk {
         is_intact.then_some(record)
     }
 
-    /// Nothing is on it any more.
+    /// Erases the engine and all state files.
     pub(crate) fn wipe(&mut self) {
         self.engine = None;
         *self.files.borrow_mut() = SmallFiles::default();

@@ -1,4 +1,5 @@
-//! What runs a host's core, in virtual time: its timers, its merges and its flushes.
+//! Drives a host's protocol core in virtual time: delivers events, executes the resulting actions, and
+//! simulates timers, merges and flushes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,16 +21,16 @@ use crate::disk::MetaFile;
 use crate::host::{HostId, HostState, Member, OutboundPeer, ScheduledCrash, Waiter};
 use crate::world::{SimEvent, World};
 
-/// Microseconds until a record is on a disk that is well.
+/// The time that a healthy disk takes to write the member metadata.
 const META_WRITE_MICROS: std::ops::Range<u64> = 200..3_000;
-/// Microseconds until a merge ends that runs beside the core.
+/// The duration of a merge that runs concurrently with the core.
 const MERGE_MICROS: std::ops::Range<u64> = 1..3_000;
-/// However slow a disk is.
+/// The longest time that a metadata write takes on a slow disk.
 const META_WRITE_TIME_MAX: Duration = Duration::from_secs(3);
-/// The shortest time between a timer that is overdue and its next look.
+/// The minimum delay of a timer, even if its deadline has already passed.
 const TIMER_DELAY_MIN: Duration = Duration::from_micros(20);
 
-/// The world as one host's core has it.
+/// The `Runtime` that executes the actions of one host's core against the simulated world.
 struct HostRuntime<'a> {
     world: &'a mut World,
     id: HostId,
@@ -106,7 +107,7 @@ impl Runtime for HostRuntime<'_> {
 
     fn respond(&mut self, reply: ReplyId, response: CoreResponse) {
         let Self { world, id } = self;
-        world.trace.log(world.now, || format!("{id} answers {response:?}"));
+        world.trace.log(world.now, || format!("{id} responds with {response:?}"));
         world.handle_core_response(*id, reply, response);
     }
 
@@ -116,7 +117,8 @@ impl Runtime for HostRuntime<'_> {
         }
     }
 
-    /// Its clients learn from the status, which comes with the same actions; their writes are at once.
+    /// Reports immediately that writes are closed. Simulated writes are applied instantly, so none is in
+    /// progress, and clients see the new status from the same batch of actions.
     fn close_writes(&mut self) {
         let (host, epoch) = (self.id, self.world.epoch_of(self.id));
         self.world
@@ -130,7 +132,8 @@ impl Runtime for HostRuntime<'_> {
 }
 
 impl World {
-    /// Hands an event to a host's core, if there is one.
+    /// Delivers an event to the host's core and executes the resulting actions. Does nothing if no member is
+    /// running.
     pub(crate) fn handle_core_event(&mut self, id: HostId, event: Event) {
         if event_waits_for_merges(&event) {
             self.finish_all_merges(id);
@@ -149,7 +152,6 @@ impl World {
         self.reset_timer(id);
     }
 
-    /// A timer of a host is due.
     pub(crate) fn handle_timer(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
@@ -170,7 +172,7 @@ impl World {
         }
     }
 
-    /// Sets a host's timer again.
+    /// Schedules a timer event for the node's next deadline, unless an earlier one is already pending.
     pub(crate) fn reset_timer(&mut self, id: HostId) {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return };
@@ -216,7 +218,8 @@ impl World {
         }
     }
 
-    /// Whether the process is killed before what it would do next.
+    /// Counts one action towards a scheduled crash. Returns `true` if the process crashed and must not
+    /// execute the action.
     fn crash_if_scheduled(&mut self, id: HostId) -> bool {
         let Some(host) = self.hosts.get_mut(&id) else { return false };
         let Some(ScheduledCrash { surviving, downtime, .. }) =
@@ -232,7 +235,7 @@ impl World {
         true
     }
 
-    /// Puts a member's record on its disk; says whether the disk took it.
+    /// Writes the member metadata to the host's disk. Returns `false` if the disk is full.
     pub(crate) fn persist_meta(&mut self, id: HostId, meta: Rc<Meta>) -> bool {
         let now = self.now;
         let Some(host) = self.hosts.get_mut(&id) else { return false };
@@ -254,7 +257,7 @@ impl World {
 
     fn start_merge(&mut self, id: HostId, op: u64, entries: Vec<(Key, Entry)>) {
         let epoch = self.epoch_of(id);
-        // Numbers of its own, so that the disk's are the same with and without it.
+        // A separate generator keeps merges from shifting the random disk latencies.
         let mut rng = self.rng_source.derive("merge", (u64::from(id.0), op));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         member.pending_merges.insert(rng.random_range(0..=member.pending_merges.len()), (op, entries));
@@ -262,7 +265,7 @@ impl World {
         self.event_queue.push(self.now + duration, SimEvent::MergeCompleted { host: id, epoch, op });
     }
 
-    /// A merge ends by itself, unless somebody has waited for it before.
+    /// Completes a concurrent merge, unless `finish_all_merges` has already done so.
     pub(crate) fn finish_merge(&mut self, id: HostId, op: u64) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         let Some(index) = member.pending_merges.iter().position(|(other, _)| *other == op) else { return };
@@ -270,7 +273,7 @@ impl World {
         self.merge(id, op, &entries);
     }
 
-    /// All merges under way end, in the order that chance has given them.
+    /// Completes all pending merges, in the random order that `start_merge` chose.
     fn finish_all_merges(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         for (op, entries) in std::mem::take(&mut member.pending_merges) {
@@ -291,7 +294,7 @@ impl World {
         self.schedule_background_flush(id);
     }
 
-    /// Takes a step of forgetting, or of upkeep. The checkers look at what it changed.
+    /// Runs one step of garbage collection or store maintenance, and checks its effects.
     fn step(&mut self, id: HostId, step: impl FnOnce(&Store) -> Option<Event>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get(&id).and_then(|h| h.member()) else { return };
@@ -301,7 +304,8 @@ impl World {
         self.event_queue.push(now, SimEvent::CoreEvent { host: id, epoch, event: Box::new(event) });
     }
 
-    /// Takes siblings out of the store that this node alone holds. The file that they go to is durable before.
+    /// Removes quarantined siblings, which only this node has, from the store. The quarantine file is assumed
+    /// to be durable already.
     fn quarantine(&mut self, id: HostId, op: u64, entries: &[(Key, Entry)]) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -313,7 +317,7 @@ impl World {
         self.schedule_background_flush(id);
     }
 
-    /// Somebody waits until a write is durable.
+    /// Wakes `waiter` once all writes up to `seq` are durable, and requests a flush if necessary.
     pub(crate) fn await_durable(&mut self, id: HostId, seq: Seq, waiter: Waiter) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
         if let Some(reason) = member.store.stop_reason() {
@@ -362,7 +366,7 @@ impl World {
         }
     }
 
-    /// The core learns of clients' writes.
+    /// Passes the next batch of written keys to the core, which spreads them as rumors.
     pub(crate) fn notify_writes(&mut self, id: HostId, take_keys: fn(&mut WrittenKeys) -> Vec<Key>) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -375,7 +379,7 @@ impl World {
         self.handle_core_event(id, Event::LocalWrites { keys });
     }
 
-    /// Something must become durable: the flush under way does it, or one is begun.
+    /// Requests that all writes up to `seq` become durable. Starts a flush unless one is already running.
     pub(crate) fn request_flush(&mut self, id: HostId, seq: Seq) {
         let (now, epoch) = (self.now, self.epoch_of(id));
         let Some(host) = self.hosts.get_mut(&id) else { return };
@@ -409,7 +413,7 @@ impl World {
         self.request_flush(id, written_seq);
     }
 
-    /// A flush has ended, well or not.
+    /// Completes the running flush, or fails it if a flush failure was injected.
     pub(crate) fn handle_flush_completed(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let should_fail = std::mem::take(&mut host.disk.fail_next_flush);
@@ -419,7 +423,7 @@ impl World {
             member.engine.fail_next_flush();
             let reason = match member.store.flush() {
                 Err(error) => error.to_string(),
-                // Nothing was left to flush: nothing failed.
+                // There was nothing to flush, so the injected failure had no effect.
                 Ok(_) => return,
             };
             return self.handle_disk_failure(id, &reason);
@@ -434,7 +438,8 @@ impl World {
         self.request_flush(id, requested_seq);
     }
 
-    /// The store has stopped: whoever waits is told, and what rests on what will never be durable never leaves.
+    /// Handles a stopped store. Drops all waiters, notifies the core, and disconnects the peers whose queued
+    /// frames depend on writes that will never be durable.
     pub(crate) fn handle_disk_failure(&mut self, id: HostId, reason: &str) {
         self.trace.log(self.now, || format!("{id} store stopped: {reason}"));
         let Some(member) = self.hosts.get_mut(&id).and_then(|h| h.member_mut()) else { return };
@@ -454,6 +459,8 @@ impl World {
     }
 }
 
+/// Returns the event's label in the trace hash. Changing a label changes the hash of every run that has the
+/// event.
 fn event_kind(event: &Event) -> &'static str {
     match event {
         Event::Wake => "wake",

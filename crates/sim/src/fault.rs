@@ -1,4 +1,5 @@
-//! What can go wrong on purpose: machines, disks, clocks, the network.
+//! The faults that the simulator can inject into processes, disks, clocks and the network, and the code that
+//! applies them.
 
 use std::fmt;
 use std::time::Duration;
@@ -14,245 +15,249 @@ use crate::network::ConnectionId;
 use crate::throttle::ThrottledLink;
 use crate::world::{SimEvent, World};
 
-/// A fault.
+/// A fault or an operator action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// A process is killed, or its machine loses power, and starts again later.
+    /// A process is killed, or its machine loses power. The node restarts later.
     Crash {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// What the disk keeps of what was not flushed.
+        /// The unflushed writes that survive.
         surviving: SurvivingWrites,
-        /// Whether the machine goes, too: then nobody is told that connections ended.
+        /// Whether the whole machine goes down, so that peers are not notified that connections closed.
         power_loss: bool,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
-        /// Whether it comes back at another address.
+        /// Whether the node restarts at a new address.
         new_address: bool,
     },
-    /// A process is killed in the middle of what it does: its record may be on the disk, and what was to follow not done.
+    /// A process is killed between two of the core's actions, for example after it saved its metadata but
+    /// before it sent the frames that follow.
     CrashMidStep {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How many things it does before that.
+        /// The number of actions that the node executes before the crash.
         after_actions: u16,
-        /// What the disk keeps of what was not flushed.
+        /// The unflushed writes that survive.
         surviving: SurvivingWrites,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
     },
-    /// A process is asked to stop, and started again later.
+    /// A process shuts down gracefully and restarts later.
     Restart {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
-        /// Whether it comes back at another address.
+        /// Whether the node restarts at a new address.
         new_address: bool,
     },
-    /// Everything on a disk is gone; the node comes back under its name.
+    /// A disk is erased. The node restarts with the same name.
     WipeDisk {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
     },
-    /// The engine's folder is gone, the member's record is still there.
+    /// The engine's directory is lost, but the member metadata survives.
     LoseEngine {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
     },
-    /// A backup is taken.
+    /// A backup of a disk is taken.
     BackUp {
-        /// Where.
+        /// The affected host.
         host: HostId,
     },
-    /// The disk is put back to the last backup.
+    /// A disk is restored from its last backup.
     Restore {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
     },
-    /// A process does nothing for a while and then goes on.
+    /// A process is suspended and later resumes.
     Pause {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Nothing passes between two groups, or only in one direction.
+    /// A network partition separates a group of hosts from all other hosts.
     Partition {
-        /// One group; the other is everyone else.
+        /// The hosts on one side of the partition.
         group: Vec<HostId>,
-        /// Whether only what the group sends is lost.
+        /// Whether only the traffic that the group sends is dropped.
         one_way: bool,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Nothing passes between two machines.
+    /// All traffic between two hosts is dropped.
     PartitionPair {
-        /// One.
+        /// One of the two hosts.
         a: HostId,
-        /// The other.
+        /// The other host.
         b: HostId,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Everything between two machines takes longer.
+    /// The latency between two hosts increases.
     SlowNetwork {
-        /// One.
+        /// One of the two hosts.
         a: HostId,
-        /// The other.
+        /// The other host.
         b: HostId,
-        /// How many times.
+        /// The factor by which delays are multiplied.
         factor: u32,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// The link between two machines has little bandwidth. Frames queue up, and datagrams wait behind them or are dropped.
+    /// The link between two hosts has low bandwidth. Frames queue up, and datagrams are delayed by them or
+    /// dropped.
     Throttle {
-        /// One.
+        /// One of the two hosts.
         a: HostId,
-        /// The other.
+        /// The other host.
         b: HostId,
         /// The properties of the link.
         link: ThrottledLink,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Connections between two machines stall at the first long frame, as with a wrong MTU. Datagrams and handshakes pass.
+    /// Connections between two hosts stall at the first large frame, as with a wrong MTU. Datagrams and
+    /// handshakes still get through.
     StallConnections {
-        /// One.
+        /// One of the two hosts.
         a: HostId,
-        /// The other.
+        /// The other host.
         b: HostId,
-        /// The longest frame that passes.
+        /// The size of the largest frame that gets through.
         max_frame_bytes: usize,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// No sync returns. The process stops at its next write of the member record.
+    /// Disk syncs hang. The process blocks the next time it writes its member metadata.
     HungDisk {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// The disk is so full that the running process takes only deletes from other members.
+    /// The disk is so full that the running process accepts only deletes from other members.
     NoSpaceForPeers {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Datagrams are lost and doubled, everywhere.
+    /// Datagrams are dropped and duplicated on all links.
     LossyNetwork {
-        /// Lost, in thousandths.
+        /// The loss rate, in thousandths.
         loss_permille: u32,
-        /// Doubled, in thousandths.
+        /// The duplication rate, in thousandths.
         duplicate_permille: u32,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// Datagrams are lost where connections stand. Goes on after all other faults have ended.
+    /// Datagrams are dropped while connections keep working. This fault stays active when the simulator ends
+    /// all other faults.
     DropDatagrams {
-        /// Whose.
+        /// The affected hosts.
         hosts: Vec<HostId>,
-        /// Whether those that they send are.
+        /// Whether the datagrams that these hosts send are dropped.
         outgoing: bool,
-        /// Whether those that are for them are.
+        /// Whether the datagrams addressed to these hosts are dropped.
         incoming: bool,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// All connections between two machines break, perhaps in the middle of a frame.
+    /// All connections between two hosts are reset, possibly with frames in flight.
     ResetConnections {
-        /// One.
+        /// One of the two hosts.
         a: HostId,
-        /// The other.
+        /// The other host.
         b: HostId,
     },
-    /// A bit of a record changes on the disk. Somebody reads it sooner or later, or the search for damage does.
+    /// One bit of a record flips on the disk. A later read or a scrub detects the corruption.
     BitRot {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// Which record, in thousandths of all, in token order.
+        /// The position of the record among all records in token order, in thousandths.
         record_permille: u16,
-        /// Which of its bits.
+        /// The index of the bit, modulo the size of the record.
         bit: u32,
-        /// When the search comes to it.
+        /// The delay until a scrub runs.
         detected_after: Duration,
     },
-    /// A process is asked to stop, and another version of the program is started.
+    /// A process shuts down gracefully and restarts with a different version of the binary.
     Upgrade {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How long it is off.
+        /// The time until the restart.
         downtime: Duration,
-        /// The oldest wire version that it speaks.
+        /// The oldest wire version that the new binary supports.
         oldest: u8,
-        /// The newest.
+        /// The newest wire version that the new binary supports.
         newest: u8,
     },
-    /// The next flush fails: the store stops until the node is started again.
+    /// The next flush fails, which stops the store until the node is restarted.
     FlushFailure {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// When somebody starts it again.
+        /// The time until an operator restarts the node.
         downtime: Duration,
     },
-    /// Nothing more can be written.
+    /// The disk is full, so all writes fail.
     DiskFull {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// Until there is room again, and somebody starts the node again.
+        /// The time until an operator frees space and restarts the node.
         duration: Duration,
     },
-    /// Flushes take longer, and a process does nothing else while it puts its record on the disk.
+    /// Flushes take longer, and the process blocks while it writes its member metadata.
     SlowDisk {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// How many times.
+        /// The factor by which disk latencies are multiplied.
         factor: u32,
-        /// For how long.
+        /// The duration of the fault.
         duration: Duration,
     },
-    /// A machine's clock is set.
+    /// A host's wall clock jumps forwards or backwards.
     ClockJump {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// By so many milliseconds.
+        /// The size of the jump in milliseconds.
         delta_ms: i64,
     },
-    /// A machine's clock gains or loses from now on.
+    /// A host's wall clock starts to run fast or slow.
     ClockDrift {
-        /// Where.
+        /// The affected host.
         host: HostId,
-        /// Millionths.
+        /// The drift in parts per million.
         ppm: i64,
     },
-    /// A machine that was off until now is switched on.
+    /// A host that has been powered off so far is started.
     Join {
-        /// Where.
+        /// The host to start.
         host: HostId,
     },
-    /// An operator wants a node to leave its cluster.
+    /// An operator asks a node to leave its cluster.
     Leave {
-        /// Where.
+        /// The host whose node leaves.
         host: HostId,
-        /// Whether it is to hand nothing over.
+        /// Whether the node leaves without handing off its data.
         force: bool,
     },
-    /// An operator wants a member to be removed.
+    /// An operator evicts a member.
     Evict {
-        /// Who is asked.
+        /// The host that receives the request.
         host: HostId,
-        /// Whose node is to go.
+        /// The host whose node is evicted.
         target: HostId,
-        /// Whether nobody is to be asked.
+        /// Whether to evict the node without the other members' promises.
         force: bool,
     },
 }
@@ -264,7 +269,7 @@ impl fmt::Display for Fault {
 }
 
 impl World {
-    /// Makes a fault happen now.
+    /// Injects a fault at the current simulated time.
     pub fn inject(&mut self, fault: &Fault) {
         self.stats.faults += 1;
         self.trace.hash_number(self.now, HostId(0), "fault", self.stats.faults);
@@ -339,7 +344,8 @@ impl World {
         }
     }
 
-    /// Where no member runs there is nobody to ask.
+    /// Asks the member on host `id` to evict the node on `target`, or to leave if both hosts are the same.
+    /// Does nothing if no member is running on `id`.
     fn request_removal(&mut self, id: HostId, target: HostId, force: bool) {
         let node_of = |id: HostId| self.hosts.get(&id)?.stored_meta().map(|meta| meta.node);
         let is_running = self.hosts.get(&id).is_some_and(|host| host.member().is_some());
@@ -407,7 +413,7 @@ impl World {
         }
     }
 
-    /// What a cut blocks.
+    /// Returns the directed paths that a partition blocks.
     fn blocked_paths(&self, fault: &Fault) -> Vec<(HostId, HostId)> {
         match fault {
             Fault::Partition { group, one_way, .. } => {
@@ -430,7 +436,7 @@ impl World {
         self.event_queue.push(self.now + duration, SimEvent::FaultEnd(fault.clone()));
     }
 
-    /// A fault that lasts is over.
+    /// Ends a fault whose duration has elapsed.
     pub(crate) fn end_fault(&mut self, fault: &Fault) {
         self.trace.log(self.now, || format!("fault ends: {fault}"));
         match fault {
@@ -469,7 +475,8 @@ impl World {
         self.event_queue.push(self.now + downtime, SimEvent::Start { host: id });
     }
 
-    /// A rolling change of version comes to its end.
+    /// Completes a rolling upgrade by restarting the host with the newest version in use, unless it already
+    /// runs that version.
     fn finish_upgrade(&mut self, id: HostId) {
         let newest = self.hosts.values().map(|host| host.wire_versions.newest).max().unwrap_or(WIRE_VERSION);
         let final_versions = WireVersions { oldest: newest.saturating_sub(1).max(WIRE_VERSION), newest };
@@ -481,8 +488,8 @@ impl World {
         self.schedule_restart(id, Duration::from_millis(500), false);
     }
 
-    /// Nothing goes wrong any more: networks and disks are well, everyone is switched on. Clocks stay as they are: skew
-    /// stops nobody.
+    /// Repairs the network and all disks, and restarts the hosts that are down. Clocks are not corrected,
+    /// because the cluster must converge despite clock skew.
     pub(crate) fn end_all_faults(&mut self) {
         self.trace.log(self.now, || "no more faults".to_owned());
         self.end_all_slowdowns();
@@ -502,7 +509,7 @@ impl World {
     }
 }
 
-// What goes wrong with disks: full, failing, lost, put back, or not what was written.
+// Disk faults.
 
 impl World {
     pub(crate) fn inject_disk_failure(&mut self, id: HostId, duration: Duration, fault: &Fault) {
@@ -535,7 +542,8 @@ impl World {
         self.schedule_fault_end(duration, fault);
     }
 
-    /// Somebody has looked: there is room, and a node whose store has stopped, or that ended by itself, is started again.
+    /// Acts as an operator who repairs the disk and restarts the node if its store has stopped or its process
+    /// has exited.
     pub(crate) fn fix_disk(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.disk.fail_next_flush = false;
@@ -566,7 +574,7 @@ impl World {
         self.schedule_fault_end(detected_after, fault);
     }
 
-    /// The record of this key rots, wherever it stands.
+    /// Flips a bit in the record of `key`.
     pub(crate) fn corrupt_key(&mut self, id: HostId, key: &Key) {
         self.corrupt_record(id, (&storage_key(key), 300), key);
     }
@@ -575,7 +583,7 @@ impl World {
         if self.has_corruption(id, Some(key)) {
             return;
         }
-        self.trace.log(self.now, || format!("{id} the record of {key} rots"));
+        self.trace.log(self.now, || format!("the record of {key} is corrupted on {id}"));
         self.record_entry_loss(id, key);
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.flip_bit(raw_key, bit);
@@ -583,10 +591,10 @@ impl World {
         self.check_acknowledged();
     }
 
-    /// The search for damage reads everything.
+    /// Scrubs the host's whole store to detect corrupted records.
     pub(crate) fn scrub(&mut self, id: HostId) {
         let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) else { return };
-        // What it finds stops the store, and that is looked at where stores stop.
+        // A corrupted record stops the store, and `recover_corrupted_stores` handles that.
         let _ = member.store.scrub(None, u64::MAX);
     }
 
@@ -595,10 +603,11 @@ impl World {
         self.record_disk_loss(id);
         if let Some(host) = self.hosts.get_mut(&id) {
             damage(&mut host.disk);
-            // What it holds now is from before it left, and counts.
+            // A disk restored to before the node left counts as a copy of the data again.
             host.handed_off &= host.stored_meta().is_some_and(|meta| meta.has_left());
         }
-        // A process that ended after a failed flush had left it in the disk's cache.
+        // A process that exited after a failed flush may have left unflushed writes in the disk's cache, and
+        // these are now lost.
         self.record_unflushed_loss(id);
         self.check_acknowledged();
         self.schedule_restart(id, downtime, false);

@@ -1,4 +1,4 @@
-//! A machine and the node on it.
+//! The state of a simulated machine (a host) and of the node that runs on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -21,7 +21,7 @@ use crate::clock::{NodeClock, WallClock};
 use crate::disk::{Disk, MetaFile, SurvivingWrites};
 use crate::network::ConnectionId;
 
-/// A machine, by its number from 1 on.
+/// Identifies a host. Numbering starts at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostId(pub u16);
 
@@ -37,28 +37,28 @@ impl fmt::Display for HostId {
     }
 }
 
-/// What a node is told on its command line.
+/// The command-line settings of a simulated node.
 #[derive(Clone, Debug)]
 pub struct HostSettings {
     /// The node's name.
     pub name: String,
-    /// Whom it asks to be let in: addresses, or names that are resolved each time.
+    /// The seeds through which the node joins: addresses, or host names that are resolved on every attempt.
     pub seeds: Vec<String>,
-    /// Whether it may found a cluster although it has seeds.
+    /// Whether the node may found a new cluster even though it has seeds.
     pub can_found: bool,
 }
 
-/// A process is to be killed.
+/// A crash that will interrupt the node while it executes the core's actions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ScheduledCrash {
-    /// How many things it does before.
+    /// The number of actions that the node executes before the crash.
     pub(crate) actions_remaining: u16,
     pub(crate) surviving: SurvivingWrites,
-    /// How long it is off then.
+    /// The time between the crash and the restart.
     pub(crate) downtime: Duration,
 }
 
-/// A machine.
+/// A simulated machine. Its disk and wall clock outlive the node's process.
 pub(crate) struct Host {
     pub(crate) settings: HostSettings,
     pub(crate) address: String,
@@ -66,40 +66,43 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) wall_clock: WallClock,
     pub(crate) state: HostState,
-    /// Goes up with each start of a process and each incarnation: what was meant for an earlier one finds nobody.
+    /// Incremented whenever a process or an incarnation starts or ends. Events that carry an older epoch are
+    /// dropped.
     pub(crate) epoch: u64,
-    /// Handles nothing before this.
+    /// The host's events are deferred until this time.
     pub(crate) paused_until: Duration,
-    /// It is killed soon.
     pub(crate) scheduled_crash: Option<ScheduledCrash>,
-    /// Its node ended by itself and an operator would have to look.
+    /// Set if the node exited and only an operator could bring it back. The simulator does not restart such a
+    /// node.
     pub(crate) exit_reason: Option<String>,
-    /// It has left its cluster, and others hold all that it held.
+    /// Whether the node has left its cluster after handing off all of its data.
     pub(crate) handed_off: bool,
     pub(crate) rng: StdRng,
-    /// The wire versions that its program speaks.
+    /// The wire versions that the installed binary supports.
     pub(crate) wire_versions: WireVersions,
-    /// The incarnation that goes on although a record was lost: where that rule is switched off.
+    /// The incarnation to reuse after a record was lost. Set only if `Rule::DataLossStartsIncarnation` is
+    /// disabled.
     pub(crate) reused_incarnation: Option<WriterId>,
-    /// Its cluster was formed with it as a member, and it has not started yet: its disk is not an old one.
+    /// Whether the node belongs to a cluster that was set up without joins and has not started yet. Its disk
+    /// is then known not to be a restored backup.
     pub(crate) is_preformed: bool,
 }
 
-/// What the node on a machine is.
+/// The lifecycle state of the node on a host.
 pub(crate) enum HostState {
     Down,
     Bootstrap(Box<BootstrappingNode>),
     Member(Box<Member>),
 }
 
-/// A node without a cluster.
+/// A node that has not joined or founded a cluster yet.
 pub(crate) struct BootstrappingNode {
     pub(crate) bootstrap: Bootstrap,
     pub(crate) started_at: Duration,
     pub(crate) timer_deadline: Option<Duration>,
 }
 
-/// A member at work.
+/// A running cluster member.
 pub(crate) struct Member {
     pub(crate) core: Core,
     pub(crate) store: Store,
@@ -111,7 +114,7 @@ pub(crate) struct Member {
     pub(crate) digest_key: DigestKey,
     pub(crate) token_key: ContextTokenKey,
     pub(crate) status: Option<Status>,
-    /// The zero of its own time.
+    /// The simulated time at which the member's monotonic clock reads zero.
     pub(crate) started_at: Duration,
     pub(crate) timer_deadline: Option<Duration>,
     pub(crate) flusher: Flusher,
@@ -119,35 +122,37 @@ pub(crate) struct Member {
     pub(crate) inbound: BTreeMap<NodeId, ConnectionId>,
     pub(crate) unannounced_writes: WrittenKeys,
     pub(crate) last_write_notification: Duration,
-    /// Merges that run beside the core, each with its number.
+    /// The merges that run concurrently with the core, each with its operation id.
     pub(crate) pending_merges: Vec<(u64, Vec<(Key, model::Entry)>)>,
     pub(crate) pending_seed_replies: BTreeMap<ReplyId, u64>,
     pub(crate) last_reply_id: u64,
     pub(crate) started_with_data: bool,
-    /// What seeds have answered in the round under way.
+    /// The seeds' responses in the current polling round.
     pub(crate) seed_results: Vec<(String, SeedResult)>,
     pub(crate) observed: ObservedState,
 }
 
-/// Group commit: one flush at a time, which serves all that wait.
+/// The group commit state. One flush runs at a time, and it serves all waiters whose writes it covers.
 #[derive(Debug, Default)]
 pub(crate) struct Flusher {
-    /// Everything up to here is durable.
+    /// All writes up to this sequence number are durable.
     pub(crate) durable: Seq,
-    /// The flush under way: up to where, and how many single writes.
+    /// The running flush: the last sequence number that it covers, and the number of engine writes that it
+    /// flushes.
     pub(crate) in_progress: Option<(Seq, usize)>,
     pub(crate) requested: Seq,
     pub(crate) waiters: DurabilityWaiters<Waiter>,
-    /// A flush that nobody waits for is on its way.
+    /// Whether a `SimEvent::BackgroundFlush` is queued.
     pub(crate) background_flush_scheduled: bool,
 }
 
-/// Who waits for something to be durable.
+/// A party that waits for a write to become durable.
 #[derive(Clone, Debug)]
 pub(crate) enum Waiter {
-    /// The core.
+    /// The core, with the id of its operation.
     Core(u64),
-    /// A client's write: the dot to acknowledge, if it made one, and its key; and what is asked of other members then.
+    /// A client write. `dot` is `None` if the write created no dot. `replication` is set if other members
+    /// must also store the write before the client gets its response.
     Client {
         write_id: u64,
         dot: Option<Dot>,
@@ -157,32 +162,33 @@ pub(crate) enum Waiter {
     },
 }
 
-/// What goes out to one peer.
+/// The send queue and the outbound connection for one peer.
 #[derive(Debug, Default)]
 pub(crate) struct OutboundPeer {
     pub(crate) address: String,
     pub(crate) queue: SendQueue<Duration>,
     pub(crate) conn: Option<ConnectionId>,
-    /// The link is welcomed.
+    /// Whether the handshake has completed.
     pub(crate) is_open: bool,
-    /// Since when.
+    /// The time at which the handshake completed.
     pub(crate) connected_at: Duration,
     pub(crate) is_dialing: bool,
     pub(crate) backoff: Backoff,
     pub(crate) backoff_until: Duration,
-    /// When the next attempt begins; none where none is due, or one is under way.
+    /// The time of the next dial attempt. `None` if no attempt is scheduled, or if one is in progress.
     pub(crate) next_dial_at: Option<Duration>,
-    /// The peer has moved since the attempt under way began, or its connection; or has connected to this host.
+    /// Whether the next attempt starts without backoff. Set if the peer changed its address, or connected to
+    /// this host, after the current attempt or connection started.
     pub(crate) skip_backoff: bool,
 }
 
 impl OutboundPeer {
-    /// Drops what waits.
+    /// Discards all queued frames.
     pub(crate) fn clear_queue(&mut self) {
         self.queue.discard_generation(self.queue.generation());
     }
 
-    /// Its connection is no more. The next attempt comes after this share of the pause that is due.
+    /// Resets the state after the connection closed, and starts a backoff that is scaled by `jitter`.
     pub(crate) fn handle_disconnect(&mut self, now: Duration, jitter: f64) {
         self.clear_queue();
         self.backoff.record_disconnect(if self.is_open {
@@ -196,15 +202,16 @@ impl OutboundPeer {
     }
 }
 
-/// What the checkers last saw in this member's store.
+/// The checks' copy of a member's store, as they last observed it.
 #[derive(Debug, Default)]
 pub(crate) struct ObservedState {
     pub(crate) entries: BTreeMap<Key, Entry>,
     pub(crate) root: merkle::RangeDigest,
     pub(crate) tombstones: u64,
-    /// What every member held when this node came without its data: it must hold that before it answers.
+    /// The dots that every member had when this node started without its data. The node must have them before
+    /// it serves.
     pub(crate) required_dots: BTreeMap<Key, BTreeSet<Dot>>,
-    /// What tombstones had seen that this incarnation took off its disk.
+    /// The contexts of the tombstones that this incarnation has purged from its disk.
     pub(crate) purged: BTreeMap<Key, Context>,
 }
 
@@ -223,7 +230,7 @@ impl Host {
         }
     }
 
-    /// The member's record on disk.
+    /// Returns the member metadata that is on the disk.
     pub(crate) fn stored_meta(&self) -> Option<Rc<Meta>> {
         self.disk.files.borrow().meta.as_ref().map(MetaFile::meta)
     }
@@ -238,13 +245,13 @@ impl Member {
         Now { mono: now.saturating_sub(self.started_at), wall_ms: wall_clock.unix_ms(now) }
     }
 
-    /// Whether something may leave that rests on this write.
+    /// Returns whether the write with this sequence number has been flushed.
     pub(crate) fn is_durable(&self, seq: Seq) -> bool {
         seq <= self.flusher.durable
     }
 }
 
-/// The context of an entry that may be none.
+/// Returns the entry's context, or an empty context if there is no entry.
 pub(crate) fn context_of(entry: Option<&Entry>) -> Context {
     entry.map(|entry| entry.context().clone()).unwrap_or_default()
 }

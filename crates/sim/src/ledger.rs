@@ -1,4 +1,5 @@
-//! Every write there ever was: what it replaced, whether its client was told that it is kept, whether a fault took it.
+//! The ledger is the ground truth against which the checks compare the nodes. It records every write, the
+//! writes that replaced it, whether it was acknowledged, and whether a fault destroyed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,53 +10,55 @@ use model::{ClusterId, Context, Dot, Expiry, Hash, Hlc, Key, NodeId, WriterId};
 use crate::checks::{AgreedHorizon, MemberHistories};
 use crate::host::HostId;
 
-/// One write.
+/// The ledger's record of one write.
 #[derive(Clone, Debug)]
 pub(crate) struct LedgerWrite {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     pub(crate) host: HostId,
-    /// The member that took it.
+    /// The member that coordinated the write.
     pub(crate) node: NodeId,
-    /// The hash of the sibling it made; none for a delete.
+    /// The hash of the sibling that the write created, or `None` for a delete.
     pub(crate) hash: Option<Hash>,
-    /// When it expires; never, for a delete.
+    /// The value's expiry. A delete never expires.
     pub(crate) expiry: Expiry,
-    /// Later writes that were meant to replace it.
+    /// The later writes that were intended to replace this write.
     pub(crate) replaced_by: Vec<Dot>,
     pub(crate) acknowledged: bool,
-    /// A disk, or a record, that held it was lost by a fault.
+    /// Whether a fault destroyed at least one copy of the write.
     pub(crate) lost_a_copy: bool,
-    /// Every disk that held it was lost by a fault.
+    /// Whether faults destroyed every copy of the write.
     pub(crate) lost: bool,
-    /// It lies in a quarantine file.
+    /// Whether the write was moved to a quarantine file.
     pub(crate) quarantined: bool,
-    /// It was deleted by a delete that made no dot.
+    /// Whether the write was removed by a delete that created no dot.
     pub(crate) deleted_without_dot: bool,
-    /// Every member was behind at a time when it had been replaced: it may return.
+    /// Whether the write is allowed to reappear after it was replaced or lost. See
+    /// `Ledger::allow_resurrection`.
     pub(crate) may_resurrect: bool,
-    /// Of these members more than half had it on disk when its client was told so; empty: nobody was told that.
+    /// The members at the time when the client was told that a majority of them stores the write. Empty if
+    /// the client was never told so.
     pub(crate) acked_by_majority_of: BTreeSet<NodeId>,
 }
 
 impl LedgerWrite {
-    /// Whether nobody needs to hold it any more, though no write has replaced it.
+    /// Returns whether the write may be missing from the nodes even though no later write replaced it.
     pub(crate) fn is_exempt(&self) -> bool {
         self.lost || self.quarantined || self.deleted_without_dot
     }
 }
 
-/// A delete that a client was told is done.
+/// A delete that was acknowledged to its client.
 #[derive(Clone, Debug)]
 pub(crate) struct AckedDelete {
     pub(crate) cluster: ClusterId,
     pub(crate) key: Key,
     pub(crate) host: HostId,
-    /// What the client was shown and deleted.
+    /// The dots of the values that the client had seen and deleted.
     pub(crate) deleted_dots: BTreeSet<Dot>,
 }
 
-/// All writes.
+/// All writes of a run, and the other history that the checks need.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     pub(crate) writes: BTreeMap<Dot, LedgerWrite>,
@@ -63,50 +66,52 @@ pub(crate) struct Ledger {
     pub(crate) last_hlc_by_writer: BTreeMap<WriterId, Hlc>,
     pub(crate) last_hlc_by_node: BTreeMap<NodeId, Hlc>,
     pub(crate) acked_deletes: Vec<AckedDelete>,
-    /// Writes whose clients wait: number to what was claimed to be gone.
+    /// The deletes that are not acknowledged yet, by write id.
     pub(crate) pending_deletes: BTreeMap<u64, AckedDelete>,
-    /// Every promise that ever was on a disk: promiser, target, evictor.
+    /// Every eviction promise that was ever persisted, as `(promiser, target, evictor)`.
     pub(crate) promises: BTreeSet<(NodeId, NodeId, NodeId)>,
-    /// Of each member of a cluster, the latest time that it ever published.
+    /// The latest time that each member has ever published.
     pub(crate) published: BTreeMap<(ClusterId, NodeId), Hlc>,
-    /// How far the members of a cluster agree on what has expired.
+    /// The expiry horizon that the members of each cluster have agreed on.
     pub(crate) agreed_horizons: BTreeMap<ClusterId, AgreedHorizon>,
-    /// What each member held, by its own times.
     pub(crate) histories: MemberHistories,
-    /// What tombstones had seen that are off some disk.
+    /// The merged contexts of the tombstones that have been purged from at least one disk.
     pub(crate) purged: BTreeMap<(ClusterId, Key), Context>,
-    /// The greatest watermark, and the greatest horizon, that each cluster ever had on a disk.
+    /// The highest watermark that each cluster has ever persisted.
     pub(crate) max_watermarks: BTreeMap<ClusterId, Hlc>,
+    /// The highest expiry horizon that each cluster has ever persisted.
     pub(crate) max_horizons: BTreeMap<ClusterId, Hlc>,
-    /// Which members a membership's version stands for.
+    /// The hash of the member set that each membership version was first seen with.
     pub(crate) member_sets_by_version: BTreeMap<(ClusterId, MembershipVersion), MembershipVersion>,
-    /// What was last looked at of each host for that: the version, how many ids there were, how many removed.
+    /// The membership that was last checked on each host, as
+    /// `(version, number of ids, number of removed ids)`.
     pub(crate) last_checked_version: BTreeMap<HostId, (MembershipVersion, usize, usize)>,
-    /// Nodes that somebody has removed, whether they know it or not.
+    /// The nodes that any member has removed, whether or not they know it.
     pub(crate) removed: BTreeSet<NodeId>,
-    /// Nodes that somebody has let in.
+    /// The nodes that any member has admitted.
     pub(crate) admitted: BTreeSet<(ClusterId, NodeId)>,
-    /// Who has had whom in the membership on its disk.
+    /// Contains `(a, b)` if node `a` has ever persisted a membership that includes node `b`.
     pub(crate) known_member_pairs: BTreeSet<(NodeId, NodeId)>,
-    /// Nodes whose disks were put back, until a session has completed since.
+    /// The nodes that were restored from a backup and whose disks no session has validated since.
     pub(crate) restored_unvalidated: BTreeSet<NodeId>,
-    /// The same, ever.
+    /// The nodes that were ever restored from a backup.
     pub(crate) ever_restored: BTreeSet<NodeId>,
-    /// The same, until they know how far the watermark is.
+    /// The nodes that were restored from a backup and have not learned the current watermark yet.
     pub(crate) restored_with_stale_watermark: BTreeSet<NodeId>,
-    /// How often a disk was lost, or a record, or a node has left.
+    /// The number of times that a disk or a record was lost.
     pub(crate) data_loss_count: u64,
-    /// Values of which a client was told that nothing is stored.
+    /// The values of writes whose clients were told that nothing was stored.
     pub(crate) rejected_values: BTreeSet<(Key, Bytes)>,
-    /// Who was the first at a host to write on the condition that this is still there.
+    /// For a host and the dot that an `If-Match` condition matched, the dot of the write that succeeded.
     pub(crate) if_match_winners: BTreeMap<(HostId, Dot), Dot>,
-    /// What operators have forced: who was to remove whom, or itself.
+    /// The removals that an operator forced, as `(remover, target)`. Both are the same node for a forced
+    /// leave.
     pub(crate) forced_removals: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl Ledger {
-    /// Takes a write in. `replaces` is what it was meant to replace: what its client was shown, or all that its
-    /// coordinator held.
+    /// Records a write. `replaces` holds the dots that it was intended to replace: those that its client had
+    /// read or, without a context token, all siblings at its coordinator.
     pub(crate) fn record_write(&mut self, dot: Dot, write: LedgerWrite, replaces: &BTreeSet<Dot>) {
         self.by_key.entry((write.cluster, write.key.clone())).or_default().insert(dot);
         self.writes.insert(dot, write);
@@ -117,20 +122,19 @@ impl Ledger {
         }
     }
 
-    /// Every member of a cluster was behind, and they go on with what they hold: what had been deleted may return, and what
-    /// had been lost.
+    /// Allows every write that has been replaced, deleted or lost so far to reappear. This is expected when
+    /// the cluster loses track of what it has garbage-collected, for example because every member was behind.
     pub(crate) fn allow_resurrection(&mut self, cluster: ClusterId) {
         for write in self.writes.values_mut().filter(|write| write.cluster == cluster) {
             write.may_resurrect |= write.deleted_without_dot || write.lost || !write.replaced_by.is_empty();
         }
     }
 
-    /// Whether it did no harm if this one were back.
     pub(crate) fn may_resurrect(&self, dot: Dot) -> bool {
         self.writes.get(&dot).is_some_and(|write| write.may_resurrect)
     }
 
-    /// These are gone, and no write says so.
+    /// Marks writes as removed by a delete that created no dot.
     pub(crate) fn record_dotless_delete(&mut self, deleted_dots: &BTreeSet<Dot>) {
         for dot in deleted_dots {
             if let Some(write) = self.writes.get_mut(dot) {
@@ -139,14 +143,14 @@ impl Ledger {
         }
     }
 
-    /// Whether a value has expired for everybody.
+    /// Returns whether the write's value has expired according to the cluster's agreed horizon.
     pub(crate) fn is_expired(&self, write: &LedgerWrite) -> bool {
         self.agreed_horizons
             .get(&write.cluster)
             .is_some_and(|agreed| write.expiry.is_expired_at(agreed.horizon))
     }
 
-    /// Whether a write was replaced by one of these, or by one that was replaced so in its turn.
+    /// Returns whether a write that satisfies `predicate` replaced `write`, directly or transitively.
     pub(crate) fn is_replaced(
         &self,
         write: &LedgerWrite,
@@ -164,8 +168,13 @@ impl Ledger {
         false
     }
 
-    /// Whether nobody needs to remember a write any more at this watermark: it has expired, it deleted, or was replaced by
-    /// one that deleted, has expired, or is nowhere any more. `known` says which other writes are accounted for.
+    /// Returns whether a write is settled, which means that a node may have no trace of it. That is the case
+    /// if:
+    ///
+    /// - its value has expired, or it is a delete at or below `watermark`;
+    /// - a write that replaced it, directly or transitively, is at or below `watermark` and is a delete, has
+    ///   expired or is exempt; or
+    /// - `is_covered` returns `true` for a write that replaced it, directly or transitively.
     pub(crate) fn is_settled(&self, dot: Dot, watermark: Hlc, is_covered: &dyn Fn(Dot) -> bool) -> bool {
         let mut stack = vec![dot];
         let mut visited = BTreeSet::new();
@@ -184,7 +193,6 @@ impl Ledger {
         false
     }
 
-    /// The writes of a key.
     pub(crate) fn writes_for_key(
         &self,
         cluster: ClusterId,

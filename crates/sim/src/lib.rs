@@ -1,33 +1,35 @@
-//! A deterministic simulator of whole clusters. It drives the very core, bootstrap and store that ship, in one thread, over
-//! a simulated network, disks, clocks and clients, injects faults, and checks after each step what must always hold.
+//! A deterministic simulator for whole clusters. It runs the production protocol core, bootstrap and store in
+//! one thread, against a simulated network, disks, clocks and clients. It injects faults and checks the
+//! invariants after each step.
 //!
-//! Everything that happens follows from one seed: the same seed gives the same events, byte for byte.
+//! All randomness derives from one seed, so the same seed produces the same events, byte for byte.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `world` | machines, one heap of what happens when, and randomness from the seed |
-//! | `trace` | what happened, as a hash and in words |
-//! | `host`, `disk`, `clock` | a machine: what runs on it, what it keeps, what it takes for the time |
-//! | `lifecycle`, `driver` | what the program does around the core: starts and ends, finding a cluster, doing what the core says |
-//! | `network`, `thin` | connections and datagrams, and links with little bandwidth |
-//! | `client`, `reading`, `ledger` | writes, reads, and what became of each |
-//! | `checks` | what must hold |
-//! | `fault` | what goes wrong |
-//! | `plan`, `run` | a random run, running it and making it smaller |
-//! | `experiments` | measurements on many nodes, and a story for teaching |
-//! | `scenarios` | one named run for each hazard whose rule can be switched off |
+//! | `world` | the hosts, the event queue and the seeded random number generators |
+//! | `trace` | a hash of all events, and an optional readable log |
+//! | `host`, `disk`, `clock` | a simulated machine with its node, disk and clocks |
+//! | `lifecycle`, `driver` | starting and stopping nodes, joining a cluster, and executing the core's actions |
+//! | `network`, `throttle` | connections, datagrams and low-bandwidth links |
+//! | `client`, `reads`, `ledger` | client writes and reads, and a record of the fate of every write |
+//! | `checks` | the invariant checks |
+//! | `fault` | fault injection |
+//! | `plan`, `run` | generating a random run, executing it, and shrinking it if it fails |
+//! | `experiments` | measurements on large clusters, and a narrated demonstration |
+//! | `scenarios` | one scripted run for each safety rule that can be disabled |
 //!
-//! What is decided in [`gossip::policy`] runs here as it ships, down to what becomes of each action. The simulator stands in for disks,
-//! sockets and tasks, and for the code that waits for them: in virtual time, with the same bounds and in the same order.
+//! The logic in [`gossip::policy`], including the dispatch of each action, is shared with production. The
+//! simulator replaces only disks, sockets, tasks and the code that waits for them. The replacements run in
+//! virtual time, with the same limits and in the same order as the production code:
 //!
-//! | here | in the program |
+//! | simulator | production |
 //! |---|---|
-//! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `bootstrap.rs` asks the seeds |
+//! | `lifecycle` | `crates/node/src/driver/`: `mod.rs` starts and stops a member, `startup/bootstrap.rs` contacts the seeds |
 //! | `driver` | `crates/node/src/driver/runtime/protocol.rs`, the other [`gossip::policy::runtime::Runtime`] |
-//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `accepted.rs` receives; the driver's `arrivals.rs` decodes |
-//! | `client`, `reading` | `crates/node/src/driver/service/mod.rs`, which answers writes and reads |
+//! | `network` | `crates/transport/src/`: `peer.rs` dials and sends, `inbound.rs` receives; `crates/node/src/driver/runtime/inbound.rs` decodes |
+//! | `client`, `reads` | `crates/node/src/driver/service/mod.rs`, which serves writes and reads |
 //!
-//! Change both together: what differs is not simulated.
+//! Change both sides together, because the simulator does not test behaviour in which they differ.
 
 pub mod checks;
 pub mod client;

@@ -1,4 +1,7 @@
-//! A node's incarnations: started, stopped, killed, wiped. What the program does between its start and a running core.
+//! The lifecycle of a simulated node: starting, joining a cluster, stopping and crashing.
+//!
+//! An incarnation is one run of a member under one writer id. It ends when the process exits or finds a
+//! corrupted record.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -28,7 +31,8 @@ use crate::host::{BootstrappingNode, Flusher, Host, HostId, HostState, Member, O
 use crate::world::{SimEvent, World, contact, http_address};
 
 impl World {
-    /// Switches the node on, on what its disk holds.
+    /// Starts the node's process. The node resumes as a member if its disk has member metadata, and
+    /// bootstraps otherwise.
     pub(crate) fn start(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         if !host.is_down() || host.exit_reason.is_some() {
@@ -45,7 +49,7 @@ impl World {
         let is_preformed = self.hosts.get_mut(&id).is_some_and(|host| std::mem::take(&mut host.is_preformed));
         match meta_file.and_then(|meta_file| meta_file.decode()) {
             Some(mut meta) => {
-                // Not on the disk.
+                // This field is never persisted.
                 meta.stability.just_founded = is_preformed;
                 self.start_incarnation(id, meta, true);
             }
@@ -53,25 +57,25 @@ impl World {
         }
     }
 
-    /// A member begins an incarnation on what its disk holds.
+    /// Starts a new incarnation of a member from the contents of its disk.
     pub(crate) fn start_incarnation(&mut self, id: HostId, mut meta: Meta, started_with_data: bool) {
         let (now, rules) = (self.now, self.config.rules);
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // Noted before the engine's folder is made again.
+        // The data loss must be persisted before the engine's directory is recreated.
         if host.disk.engine.is_none()
             && let Err(reason) = persist_data_loss(&mut meta, rules, |updated| self.save_meta(id, updated))
         {
             return self.exit_with_error(id, &reason);
         }
         let Some(host) = self.hosts.get_mut(&id) else { return };
-        // A cluster may have both kinds of engines.
+        // Hosts alternate between the two kinds of engine, because a cluster can mix them.
         let new_engine = if id.0.is_multiple_of(2) { MemoryEngine::with_gaps } else { MemoryEngine::new };
         let engine = Arc::clone(host.disk.engine.get_or_insert_with(|| Arc::new(new_engine())));
         let (files, wall_clock, address) = (host.disk.files.clone(), host.wall_clock, host.address.clone());
         let Some(store) = self.open_store(id, &mut meta, engine.clone()) else { return };
         let clock = NodeClock::start(files);
         let Some(stamp) = first_timestamp(&meta, &clock, wall_clock.unix_ms(now), rules) else {
-            return self.exit_with_error(id, "the clock's reservation cannot be written");
+            return self.exit_with_error(id, "cannot write the clock reservation");
         };
         let incarnation = self.next_writer_id(id);
         let contact = contact(&address, stamp);
@@ -79,7 +83,7 @@ impl World {
         let seed = host.rng.random();
         let start_time = gossip::clock::Now { mono: Duration::ZERO, wall_ms: wall_clock.unix_ms(now) };
         let env = Env { now: start_time, store: &store, clock: &clock };
-        // The only member has nobody to be behind of.
+        // A sole member cannot be behind, because there is no peer to catch up with.
         let is_behind = !meta.caught_up && meta.has_other_members();
         let identity = (meta.node, meta.cluster, meta.digest_key.clone());
         let config = CoreConfig { wire_versions: host.wire_versions, ..self.config.clone() };
@@ -112,14 +116,13 @@ impl World {
         self.install_member(id, member, initial_actions, is_behind);
     }
 
-    /// Puts a member's record on its disk.
     fn save_meta(&mut self, id: HostId, meta: &Meta) -> Result<(), String> {
         let saved = self.persist_meta(id, Rc::new(meta.clone()));
-        saved.then_some(()).ok_or_else(|| "its record cannot be written".into())
+        saved.then_some(()).ok_or_else(|| "cannot write the member metadata".into())
     }
 
-    /// Opens the store without what is damaged in it. The new incarnation is that of another writer, so it is healed by the others
-    /// and not believed.
+    /// Opens the store and drops its corrupted records. The new incarnation has a new writer id, so peers
+    /// repair the missing data instead of treating it as replaced.
     fn open_store(&mut self, id: HostId, meta: &mut Meta, engine: Arc<MemoryEngine>) -> Option<Store> {
         let is_disk_full = self.hosts.get(&id).is_some_and(|host| host.disk.files.borrow().is_full);
         let (mut corrupt_count, rules) = (0, self.config.rules);
@@ -129,7 +132,7 @@ impl World {
             if let DataLoss::Damaged(records) = loss {
                 corrupt_count += records.len();
             }
-            if is_disk_full { Err("nothing more can be written".to_owned()) } else { Ok(()) }
+            if is_disk_full { Err("the disk is full".to_owned()) } else { Ok(()) }
         };
         let store = match open_store(engine, meta, &mut |_| {}, &mut mark_lost, &mut quarantine) {
             Ok(store) => store,
@@ -146,7 +149,7 @@ impl World {
         Some(store)
     }
 
-    /// Where a store has stopped for damaged records alone the node goes on without them, in a new incarnation.
+    /// Starts a new incarnation on every host whose store stopped only because of corrupted records.
     pub(crate) fn recover_corrupted_stores(&mut self) {
         if !self.store_stopped.swap(false, Ordering::Relaxed) {
             return;
@@ -162,7 +165,7 @@ impl World {
             let Some(host) = self.hosts.get_mut(&id) else { continue };
             host.reused_incarnation = incarnation.filter(|_| reuse_incarnation);
             if let Some(meta) = host.stored_meta() {
-                // Which cluster it is of was settled at the start of the process.
+                // The node already checked its cluster against the seeds when the process started.
                 self.start_incarnation(id, Rc::unwrap_or_clone(meta), false);
             }
         }
@@ -180,7 +183,8 @@ impl World {
         host.epoch += 1;
         host.state = HostState::Member(Box::new(member));
         let epoch = host.epoch;
-        self.trace.log(now, || format!("{id} begins a life{}", if is_behind { ", behind" } else { "" }));
+        self.trace
+            .log(now, || format!("{id} starts an incarnation{}", if is_behind { ", behind" } else { "" }));
         self.check_opened_store(id, is_behind);
         self.execute_actions(id, initial_actions);
         if let Some(reason) = failure {
@@ -191,7 +195,7 @@ impl World {
         self.reset_timer(id);
     }
 
-    /// A new writer for each incarnation, unless that rule is switched off.
+    /// Returns a new writer id for an incarnation, or the previous id if a disabled rule calls for its reuse.
     fn next_writer_id(&mut self, id: HostId) -> WriterId {
         let always_new = self.config.rules.is_enabled(Rule::NoDotReuse);
         let Some(host) = self.hosts.get_mut(&id) else { return WriterId(0) };
@@ -203,7 +207,7 @@ impl World {
         if always_new { fresh } else { *files.writer.get_or_insert(fresh) }
     }
 
-    /// The process is asked to stop: says goodbye, makes everything durable, notes that all is well.
+    /// Shuts the node down gracefully: it notifies its peers, flushes the store and records a clean stop.
     pub(crate) fn stop(&mut self, id: HostId) {
         if self.hosts.get(&id).is_none_or(|host| host.is_down()) {
             return;
@@ -215,14 +219,14 @@ impl World {
         self.flush_now(id);
         self.drain_all_queues(id);
         if let Some(member) = self.hosts.get(&id).and_then(|host| host.member()) {
-            // What cannot be noted is read in full at the next start.
+            // If this fails, the next start verifies the whole store.
             let _ = member.store.record_clean_stop();
         }
         self.terminate_process(id, false);
     }
 
-    /// The node has left its cluster, and its process ends: the machine is put to another use. Nobody else may need what
-    /// is on its disk, unless it was forced to leave.
+    /// Stops a node that has left its cluster and wipes its disk. This must not lose data, unless the leave
+    /// was forced.
     pub(crate) fn decommission(&mut self, id: HostId) {
         let node = self.hosts.get(&id).and_then(|host| host.member()).map(|member| member.node);
         self.stop(id);
@@ -237,7 +241,7 @@ impl World {
         self.check_acknowledged();
     }
 
-    /// As if the flush under way ended now.
+    /// Flushes all writes without any delay.
     fn flush_now(&mut self, id: HostId) {
         let Some(member) = self.hosts.get_mut(&id).and_then(|host| host.member_mut()) else { return };
         if member.store.stop_reason().is_none() {
@@ -246,12 +250,13 @@ impl World {
         }
     }
 
-    /// The process ends without a warning; `power`: the machine with it.
+    /// Kills the process. With `power_loss` the whole machine goes down, so peers are not notified that
+    /// connections closed.
     pub(crate) fn crash(&mut self, id: HostId, surviving: SurvivingWrites, power_loss: bool) {
         if self.hosts.get(&id).is_none_or(|host| host.is_down()) {
             return;
         }
-        self.trace.log(self.now, || format!("{id} crashes, {surviving:?}, power {power_loss}"));
+        self.trace.log(self.now, || format!("{id} crashes, {surviving:?}, power loss: {power_loss}"));
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.crash(surviving);
         }
@@ -260,9 +265,9 @@ impl World {
         self.check_acknowledged();
     }
 
-    /// The node ends by itself, with an error. A person starts it again.
+    /// Exits the process with an error. The node stays down until the simulator restarts it.
     pub(crate) fn exit_with_error(&mut self, id: HostId, reason: &str) {
-        self.trace.log(self.now, || format!("{id} ends: {reason}"));
+        self.trace.log(self.now, || format!("{id} exits: {reason}"));
         if let Some(host) = self.hosts.get_mut(&id) {
             host.disk.crash(SurvivingWrites::Prefix(1_000));
         }
@@ -280,7 +285,7 @@ impl World {
         self.trace.hash_number(self.now, id, "end", u64::from(silent));
     }
 
-    /// The machine comes back somewhere else.
+    /// Moves the host to a new address.
     pub(crate) fn change_address(&mut self, id: HostId) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         host.move_count += 1;
@@ -290,13 +295,13 @@ impl World {
     }
 }
 
-// How a node comes to a cluster: looking for one, being asked, and checking its seeds as a member. What the program's
-// driver does around [`gossip::bootstrap`].
+// The rest of this file simulates the requests that a node sends to its seeds, both to join a cluster and to
+// poll the seeds as a member. It mirrors the production driver's use of [`gossip::bootstrap`].
 
-/// A seed that nobody listens at says so after this time.
+/// The delay until a request to a seed that is down fails.
 const CONNECTION_REFUSED_DELAY: Duration = Duration::from_millis(1);
 
-/// A question on its way to a seed, or its answer on the way back.
+/// A request to a seed that has not completed yet.
 #[derive(Debug)]
 pub(crate) struct SeedRequest {
     host: HostId,
@@ -306,17 +311,17 @@ pub(crate) struct SeedRequest {
     purpose: SeedRequestPurpose,
 }
 
-/// What the answer is for.
 #[derive(Clone, Debug)]
 enum SeedRequestPurpose {
-    /// The node looks for a cluster.
+    /// The node is trying to join or found a cluster.
     Bootstrap { attempt: u64 },
-    /// A member asks all its seeds; `started_with_data`: for the first time, since it was started on data.
+    /// A member is polling its seeds. `started_with_data` is set for the first poll after the process started
+    /// from an existing data directory.
     SeedCheck { seed: String, started_with_data: bool },
 }
 
 impl World {
-    /// Begins to look for a cluster.
+    /// Starts the bootstrap, in which the node joins or founds a cluster.
     pub(crate) fn start_bootstrap(&mut self, id: HostId) {
         let now = self.now;
         let use_random_id = self.config.rules.is_enabled(Rule::RandomClusterId);
@@ -324,7 +329,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let mut cluster: [u8; 16] = host.rng.random();
         if !use_random_id {
-            // As if it were made of the cluster's name.
+            // This models a cluster id that is derived from the cluster's name.
             cluster = [1; 16];
         }
         let settings = BootstrapSettings {
@@ -359,7 +364,6 @@ impl World {
         })
     }
 
-    /// Does what is due of the bootstrap.
     pub(crate) fn poll_bootstrap(&mut self, id: HostId) {
         self.with_bootstrap(id, |bootstrap, now| bootstrap.poll(now));
     }
@@ -417,7 +421,7 @@ impl World {
     }
 
     fn handle_joined(&mut self, id: HostId, mut meta: Meta) {
-        self.trace.log(self.now, || format!("{id} was let into {}", meta.cluster));
+        self.trace.log(self.now, || format!("{id} joined {}", meta.cluster));
         let uses_cluster_key = self.config.rules.is_enabled(Rule::DigestKeyFromCluster);
         if let Some(host) = self.hosts.get_mut(&id).filter(|_| !uses_cluster_key) {
             meta.digest_key = DigestKey(host.rng.random());
@@ -427,7 +431,7 @@ impl World {
 
     fn become_member(&mut self, id: HostId, meta: Meta) {
         if !self.persist_meta(id, Rc::new(meta.clone())) {
-            return self.exit_with_error(id, "its record cannot be written");
+            return self.exit_with_error(id, "cannot write the member metadata");
         }
         self.start_incarnation(id, meta, false);
     }
@@ -443,7 +447,7 @@ impl World {
         self.event_queue.push(now + delay, SimEvent::SeedRequest { request_id, to });
     }
 
-    /// A question has come to a seed.
+    /// Delivers a request to the seed `to`.
     pub(crate) fn handle_seed_request(&mut self, request_id: u64, to: HostId) {
         let Some(SeedRequest { request, .. }) = self.seed_requests.get(&request_id) else { return };
         let request = request.clone();
@@ -471,7 +475,7 @@ impl World {
         }
     }
 
-    /// A member's core has answered.
+    /// Sends the core's response to a join request back to the requester.
     pub(crate) fn handle_core_reply(&mut self, id: HostId, reply: ReplyId, response: Bytes) {
         let member = self.hosts.get_mut(&id).and_then(|host| host.member_mut());
         if let Some(request_id) = member.and_then(|member| member.pending_seed_replies.remove(&reply)) {
@@ -488,7 +492,7 @@ impl World {
         }
     }
 
-    /// An answer has come back.
+    /// Delivers a seed's response to the requester, unless a partition drops it.
     pub(crate) fn handle_seed_response(&mut self, request_id: u64, response: &Bytes) {
         let Some(SeedRequest { host, to, .. }) = self.seed_requests.get(&request_id) else { return };
         let is_partitioned = to.is_some_and(|to| self.net.is_partitioned(*host, to));
@@ -498,7 +502,7 @@ impl World {
         self.finish_seed_request(request_id, SeedResult::from_bytes(response));
     }
 
-    /// Nobody has answered in time, if nobody has.
+    /// Fails a seed request. Does nothing if the request has already completed.
     pub(crate) fn handle_seed_timeout(&mut self, request_id: u64) {
         self.finish_seed_request(request_id, SeedResult::Unreachable("no answer in time".into()));
     }
@@ -520,7 +524,8 @@ impl World {
         }
     }
 
-    /// A member asks its seeds whether they are of its cluster, where there is reason to; `first`: since it began.
+    /// Polls a member's seeds, if necessary, to check that they belong to its cluster. `is_first` is set for
+    /// the first check of an incarnation.
     pub(crate) fn check_seeds(&mut self, id: HostId, is_first: bool) {
         let Some(host) = self.hosts.get(&id) else { return };
         let Some(member) = host.member() else { return };
@@ -547,7 +552,7 @@ impl World {
         self.event_queue.push(at, SimEvent::SeedCheck { host: id, epoch, is_first: false });
     }
 
-    /// A seed has answered, or will not. Once all have, the member does what follows.
+    /// Records one seed's response or failure, and acts on the results once the round is complete.
     fn handle_seed_result(&mut self, id: HostId, seed: String, result: SeedResult, started_with_data: bool) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let seed_count = host.settings.seeds.len();
@@ -561,11 +566,11 @@ impl World {
         let local = ClusterSummary::from_store(member.cluster, status.members.len(), &member.store);
         match round.decide(local, &status.members, started_with_data) {
             SeedDecision::Dissolve(_) => {
-                self.trace.log(self.now, || format!("{id} gives its cluster up"));
+                self.trace.log(self.now, || format!("{id} dissolves its cluster"));
                 self.abandon_cluster(id);
             }
             SeedDecision::Exit(_) => {
-                let reason = "its data is of another cluster than its seeds";
+                let reason = "its data and its seeds belong to different clusters";
                 self.exit_with_error(id, reason);
                 if let Some(host) = self.hosts.get_mut(&id) {
                     host.exit_reason = Some(reason.into());
@@ -580,7 +585,7 @@ impl World {
         }
     }
 
-    /// A cluster of one without keys gives way to the seeds'.
+    /// Dissolves an empty single-node cluster so that the node can join the cluster of its seeds.
     fn abandon_cluster(&mut self, id: HostId) {
         self.record_disk_loss(id);
         let Some(host) = self.hosts.get_mut(&id) else { return };

@@ -1,4 +1,5 @@
-//! The network between machines: who is reached where, how long it takes, what is lost.
+//! The simulated network: addresses, delays, loss and partitions, and a model of the production transport's
+//! connections.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -21,24 +22,25 @@ use crate::host::{HostId, OutboundPeer};
 use crate::throttle::ThrottledLink;
 use crate::world::{RngSource, SimEvent, World};
 
-/// How the network treats what is sent, apart from faults.
+/// The network's behaviour in the absence of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NetworkConfig {
-    /// The shortest way takes this long.
+    /// The minimum one-way delay.
     pub delay_min: Duration,
-    /// Most take no longer than this.
+    /// The maximum delay of a message that is not in the latency tail.
     pub delay_typical: Duration,
-    /// Of so many thousandths each takes up to `delay_tail`.
+    /// The share of messages, in thousandths, whose delay is between `delay_typical` and `delay_tail`.
     pub tail_permille: u32,
-    /// The longest way.
+    /// The maximum one-way delay.
     pub delay_tail: Duration,
-    /// Datagrams lost, in thousandths.
+    /// The datagram loss rate, in thousandths.
     pub loss_permille: u32,
-    /// Datagrams that come twice, in thousandths.
+    /// The datagram duplication rate, in thousandths.
     pub duplicate_permille: u32,
-    /// How many bytes of frames pass in a millisecond.
+    /// The bandwidth in bytes per millisecond.
     pub bytes_per_ms: u32,
-    /// A frame that is lost, as datagrams are, is sent again after this time; zero where no frame is ever lost.
+    /// The delay before a lost frame is first retransmitted. Frames are lost at the same rate as datagrams,
+    /// or never if this is zero.
     pub retransmit_timeout: Duration,
 }
 
@@ -57,29 +59,29 @@ impl Default for NetworkConfig {
     }
 }
 
-/// Nobody goes on sending for longer than this.
+/// A frame is not lost again once retransmissions have delayed it by this long.
 const RETRANSMIT_DELAY_MAX: Duration = Duration::from_secs(20);
 
-/// One direction between two machines.
+/// A directed pair of hosts: `(sender, receiver)`.
 pub(crate) type NetworkPath = (HostId, HostId);
 
-/// The network.
+/// The addresses, active faults and random number generators of the network.
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(crate) config: NetworkConfig,
-    /// How many faults block a way now.
+    /// The number of active faults that block each path.
     blocked: BTreeMap<NetworkPath, u32>,
-    /// How many faults lose all datagrams that a machine sends, and all that are for it.
+    /// The number of active faults that drop a host's datagrams, as `(outgoing, incoming)`.
     datagram_filters: BTreeMap<HostId, (u32, u32)>,
-    /// How many times longer than usual a way takes.
+    /// The factor by which each path's delays are multiplied.
     slowdowns: BTreeMap<NetworkPath, u32>,
-    /// The ways with little bandwidth.
+    /// The paths with low bandwidth.
     pub(crate) throttles: BTreeMap<NetworkPath, ThrottledLink>,
-    /// The ways on which connections stall, each with the longest frame that passes.
+    /// The paths on which connections stall, each with the size of the largest frame that gets through.
     pub(crate) stalls: BTreeMap<NetworkPath, usize>,
-    /// Who listens where.
+    /// The host that listens on each address.
     listeners: BTreeMap<String, HostId>,
-    /// Names that lead to a machine wherever it is, as a name service's do.
+    /// The host names, which follow a host when its address changes.
     dns_names: BTreeMap<String, HostId>,
     rng_source: RngSource,
     rngs: BTreeMap<NetworkPath, StdRng>,
@@ -103,33 +105,34 @@ impl Network {
         }
     }
 
-    /// One between so many machines that not each pair has a generator of its own.
+    /// Creates a network with one random number generator per sender instead of one per path, for large
+    /// clusters.
     pub(crate) fn with_shared_rng(config: NetworkConfig, rng_source: RngSource) -> Self {
         Self { shares_rng: true, ..Self::new(config, rng_source) }
     }
 
-    /// Makes it one of those.
+    /// Switches to one random number generator per sender.
     pub(crate) fn share_rng(&mut self) {
         self.shares_rng = true;
     }
 
-    /// A machine is reached at this address from now on, and at no other.
+    /// Assigns an address to a host, replacing its previous address.
     pub(crate) fn listen(&mut self, host: HostId, address: &str) {
         self.listeners.retain(|_, listener| *listener != host);
         self.listeners.insert(address.to_owned(), host);
     }
 
-    /// A machine has this name for ever.
+    /// Assigns a permanent host name to a host.
     pub(crate) fn register_dns_name(&mut self, host: HostId, name: String) {
         self.dns_names.insert(name, host);
     }
 
-    /// Who is reached there, by address or name.
+    /// Returns the host that has the given address or host name.
     pub(crate) fn resolve(&self, address: &str) -> Option<HostId> {
         self.listeners.get(address).or_else(|| self.dns_names.get(address)).copied()
     }
 
-    /// Nothing passes from one to the other any more; once more for each call.
+    /// Blocks all traffic from `from` to `to`. Calls nest, so each needs its own `unblock`.
     pub(crate) fn block(&mut self, from: HostId, to: HostId) {
         *self.blocked.entry((from, to)).or_default() += 1;
     }
@@ -141,18 +144,17 @@ impl Network {
         }
     }
 
-    /// Whether nothing passes this way.
     pub(crate) fn is_blocked(&self, from: HostId, to: HostId) -> bool {
         self.blocked.get(&(from, to)).is_some_and(|count| *count > 0)
     }
 
-    /// Whether a connection between the two is dead in either direction: then neither goes on.
+    /// Returns whether either direction between two hosts is blocked. A connection needs both directions.
     pub(crate) fn is_partitioned(&self, a: HostId, b: HostId) -> bool {
         self.is_blocked(a, b) || self.is_blocked(b, a)
     }
 
-    /// Datagrams that a machine sends, or that are for it, are lost from now on, or not any more; connections are as before.
-    /// Once more for each call.
+    /// Starts or stops dropping a host's outgoing or incoming datagrams. Connections are not affected. Calls
+    /// nest, like those of `block`.
     pub(crate) fn set_datagram_filter(
         &mut self,
         host: HostId,
@@ -173,25 +175,23 @@ impl Network {
             || self.datagram_filters.get(&to).is_some_and(|(_, incoming)| *incoming > 0)
     }
 
-    /// Everything takes so many times longer both ways; 1 is as usual.
+    /// Multiplies the delays in both directions by `factor`. A factor of 1 restores the normal delays.
     pub(crate) fn set_slowdown(&mut self, a: HostId, b: HostId, factor: u32) {
         for path in [(a, b), (b, a)] {
             self.slowdowns.insert(path, factor.max(1));
         }
     }
 
-    /// How many times longer than usual everything takes between the two.
     fn slowdown(&self, a: HostId, b: HostId) -> u32 {
         self.slowdowns.get(&(a, b)).copied().unwrap_or(1)
     }
 
-    /// Which ways are slow.
     fn slowed_paths(&self) -> Vec<NetworkPath> {
         self.slowdowns.iter().filter(|(_, factor)| **factor > 1).map(|(path, _)| *path).collect()
     }
 
-    /// No way is blocked or slow, and nothing is lost or doubled by chance. Whoever is muted stays so: without a datagram all must
-    /// become equal, too.
+    /// Removes all partitions, slowdowns and stalls, and ends random loss and duplication. Datagram filters
+    /// stay active, because the cluster must also converge without datagrams.
     pub(crate) fn clear_faults(&mut self) {
         self.blocked.clear();
         self.slowdowns.clear();
@@ -206,7 +206,7 @@ impl Network {
         self.rngs.entry((from, to)).or_insert_with(new_rng)
     }
 
-    /// How long so many bytes take this way, this time.
+    /// Returns a random one-way delay for a message of the given size.
     pub(crate) fn sample_delay(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
         let NetworkConfig { delay_min, delay_typical, tail_permille, delay_tail, bytes_per_ms, .. } =
             self.config;
@@ -220,7 +220,8 @@ impl Network {
         Duration::from_micros(base_micros + transfer_micros) * self.slowdown(from, to) + latency
     }
 
-    /// How much longer a frame takes since it was lost and sent again, perhaps more than once.
+    /// Returns the random extra delay that loss and retransmission add to a frame. The timeout doubles after
+    /// each loss.
     pub(crate) fn retransmit_delay(&mut self, from: HostId, to: HostId) -> Duration {
         let NetworkConfig { loss_permille, retransmit_timeout, .. } = self.config;
         let mut extra_delay = Duration::ZERO;
@@ -236,11 +237,12 @@ impl Network {
         extra_delay
     }
 
-    /// After what times a datagram arrives: none if it is lost, two if it comes twice.
+    /// Returns the delay of each delivered copy of a datagram: none if it is lost, and two if it is
+    /// duplicated.
     pub(crate) fn datagram_delays(&mut self, from: HostId, to: HostId, bytes: usize) -> Vec<Duration> {
         let NetworkConfig { loss_permille, duplicate_permille, .. } = self.config;
         let rng = self.rng(from, to);
-        // Drawn whether or not it matters, so that a fault does not shift what comes behind it.
+        // All values are drawn even if they go unused, so that a fault does not shift later random numbers.
         let (loss_roll, duplicate_roll) = (rng.random_range(0..1_000), rng.random_range(0..1_000));
         let delays = [self.sample_delay(from, to, bytes), self.sample_delay(from, to, bytes) * 3];
         let is_lost =
@@ -253,23 +255,24 @@ impl Network {
         delays.into_iter().take(copies).collect()
     }
 
-    /// How much of a pause a machine waits before it tries to connect again: a half to all of it.
+    /// Returns a random factor between 0.5 and 1 for the host's reconnect backoff.
     pub(crate) fn backoff_jitter(&mut self, host: HostId) -> f64 {
         0.5 + self.random_below(host, host, 500) as f64 / 1_000.0
     }
 
-    /// A draw between 0 and `below`, for what happens this way.
+    /// Returns a random number in `0..bound` from the path's generator.
     pub(crate) fn random_below(&mut self, from: HostId, to: HostId, bound: u64) -> u64 {
         self.rng(from, to).random_range(0..bound.max(1))
     }
 }
 
-// Connections made: dialed, accepted, welcomed, or not. As the program's transport does it.
+// Connection setup, modelled on the production transport. The dialer sends a hello, and the acceptor replies
+// with a welcome or refuses the connection.
 
 impl World {
     pub(crate) fn dial(&mut self, host: HostId, peer: NodeId) {
         let (now, mut is_due) = (self.now, false);
-        // What was put forward comes twice.
+        // An expedited dial leaves two events in the queue, and only the first may take effect.
         self.with_outbound(host, peer, |outbound| {
             is_due = outbound.next_dial_at.take_if(|at| *at <= now).is_some();
             outbound.skip_backoff &= !is_due;
@@ -319,7 +322,8 @@ impl World {
         }
     }
 
-    /// The peer has moved, or has connected to this host: the next attempt need not wait.
+    /// Skips the backoff before the next dial attempt, because the peer changed its address or connected to
+    /// this host.
     pub(crate) fn expedite_dial(&mut self, host: HostId, peer: NodeId) {
         let (soon, mut was_expedited) = (self.now + LOCAL_DELAY, false);
         self.with_outbound(host, peer, |outbound| {
@@ -333,7 +337,7 @@ impl World {
         }
     }
 
-    /// A dialer's first words have arrived.
+    /// Handles a dialer's hello at the acceptor.
     pub(crate) fn handle_hello(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get(&id) else { return };
         let (from, to, peer, incarnation) =
@@ -345,7 +349,7 @@ impl World {
         let Some(host) = self.hosts.get_mut(&to) else { return };
         let (address, is_listening) = (host.address.clone(), !host.is_down());
         if host.member().is_none() {
-            // Nobody listens, or has not joined yet.
+            // The host is down, or its node has not joined a cluster yet.
             return self.fail_dial(id, now + return_delay, is_listening);
         }
         let wire_versions = |host: HostId| self.hosts.get(&host).map(|host| host.wire_versions);
@@ -355,7 +359,7 @@ impl World {
             let describe = |versions: WireVersions| format!("{} to {}", versions.oldest, versions.newest);
             self.trace.log(now, || {
                 format!(
-                    "{to} refuses {from}: wire versions {} were offered, {} are spoken",
+                    "{to} refuses {from}: wire versions {} offered, {} supported",
                     describe(dialer_versions),
                     describe(acceptor_versions)
                 )
@@ -377,7 +381,7 @@ impl World {
         if let Some(previous_inbound) = previous_inbound.filter(|previous_inbound| {
             self.is_superseded((*previous_inbound, Side::Acceptor), new_connection)
         }) {
-            // The end of the other is told first.
+            // The core must learn that the old connection closed before it learns of the new one.
             self.handle_connection_lost(previous_inbound, Side::Acceptor);
             self.event_queue.push(
                 now + return_delay,
@@ -412,7 +416,7 @@ impl World {
         self.event_queue.push(now + return_delay, SimEvent::Welcome { conn: id });
     }
 
-    /// Whether a connection ends, which a host has at this side, as the peer's next one begins.
+    /// Returns whether `new_connection` replaces the connection `id`, of which this host is the given side.
     fn is_superseded(&self, (id, side): (ConnectionId, Side), new_connection: Connection) -> bool {
         let Some(conn) = self.connections.get(&id) else { return false };
         let (dialed, peer_incarnation) = match side {
@@ -437,7 +441,7 @@ impl World {
         self.event_queue.push(at, event);
     }
 
-    /// The dialer hears that it is welcome.
+    /// Handles the acceptor's welcome at the dialer, which opens the connection.
     pub(crate) fn handle_welcome(&mut self, id: ConnectionId) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };
@@ -472,7 +476,7 @@ impl World {
         self.drain_queue(from, peer);
     }
 
-    /// No connection could be made.
+    /// Backs off after a failed dial attempt, and drops the queued frames if they have waited too long.
     pub(crate) fn handle_dial_failed(&mut self, host: HostId, peer: NodeId, refused: bool) {
         let now = self.now;
         let jitter = self.net.backoff_jitter(host);
@@ -501,25 +505,26 @@ impl World {
     }
 }
 
-// Connections between members: one a direction, in order, each frame at most once. As the program's transport does it.
+// Frame delivery, modelled on the production transport. Two members have one connection per direction, and
+// each connection delivers frames in order and at most once.
 
-/// What a machine needs to take note of something of its own.
+/// The delay before a host handles an event that it caused itself.
 const LOCAL_DELAY: Duration = Duration::from_micros(5);
 
-/// A connection, by the order in which they were dialed.
+/// Identifies a connection. Ids are assigned in dial order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConnectionId(pub(crate) u64);
 
-/// Which end of a connection.
+/// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// Who dialed it, and sends frames on it.
+    /// The end that dialed the connection and sends frames.
     Dialer,
-    /// Who accepted it, and receives them.
+    /// The end that accepted the connection and receives frames.
     Acceptor,
 }
 
-/// A connection.
+/// The state of both ends of a simulated connection.
 #[derive(Debug)]
 pub(crate) struct SimConnection {
     pub(crate) dialer: HostId,
@@ -531,17 +536,18 @@ pub(crate) struct SimConnection {
     pub(crate) dialer_incarnation: WriterId,
     pub(crate) acceptor_node: NodeId,
     pub(crate) acceptor_incarnation: Option<WriterId>,
-    /// Each end's view of it: whether its core knows of it.
+    /// Whether the dialer's core considers the connection open. `acceptor_open` is the same for the acceptor.
     pub(crate) dialer_open: bool,
     pub(crate) acceptor_open: bool,
     pub(crate) in_flight: VecDeque<(Duration, Bytes)>,
     pub(crate) last_arrival: Duration,
-    /// Since when nothing passes.
+    /// The time at which delivery stalled.
     pub(crate) stalled_since: Option<Duration>,
     /// Whether a [`SimEvent::ProgressReport`] is queued.
     pub(crate) progress_report_scheduled: bool,
     pub(crate) is_broken: bool,
-    /// Which ends have learned that it is no more.
+    /// Whether the dialer has learned that the connection closed. `acceptor_notified` is the same for the
+    /// acceptor.
     pub(crate) dialer_notified: bool,
     pub(crate) acceptor_notified: bool,
 }
@@ -565,12 +571,13 @@ impl World {
         Ok(())
     }
 
-    /// Sends what may leave, and sees to it that the rest will.
+    /// Transmits the queued frames that are ready, and starts the dial attempt or flush that the remaining
+    /// frames need.
     pub(crate) fn drain_queue(&mut self, host: HostId, peer: NodeId) {
         let require_durable = self.config.rules.is_enabled(Rule::NoDotReuse);
         let now = self.now;
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        // Where that rule is switched off, nothing waits for the disk.
+        // If `Rule::NoDotReuse` is disabled, frames do not wait for their data to become durable.
         let durable = if require_durable { member.flusher.durable } else { Seq(u64::MAX) };
         let dial_at;
         let mut outgoing = Vec::new();
@@ -609,7 +616,7 @@ impl World {
         }
     }
 
-    /// Pumps all of a host's queues: something has become durable.
+    /// Drains the host's queues for all peers. Called after a flush, which may have made frames ready.
     pub(crate) fn drain_all_queues(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let backlogged = member.outbound.iter().filter(|(_, outbound)| !outbound.queue.is_empty());
@@ -620,7 +627,7 @@ impl World {
 
     fn transmit(&mut self, id: ConnectionId, bytes: Bytes) {
         let now = self.now;
-        // What is sent into one that has ended, and of which this side has not heard, is lost.
+        // A frame is lost if the connection is broken and the sender has not noticed yet.
         let Some(conn) = self.connections.get_mut(&id).filter(|conn| !conn.is_broken) else { return };
         let delay = self.net.sample_delay(conn.dialer, conn.acceptor, bytes.len());
         let delay = delay + self.net.retransmit_delay(conn.dialer, conn.acceptor);
@@ -635,7 +642,7 @@ impl World {
         self.schedule_progress_report(id);
     }
 
-    /// Everything takes its usual time between the two again, the rest of what is under way, too.
+    /// Restores the normal delays between two hosts, including the remaining delay of frames in flight.
     pub(crate) fn end_slowdown(&mut self, a: HostId, b: HostId) {
         let (now, factor) = (self.now, self.net.slowdown(a, b));
         self.net.set_slowdown(a, b, 1);
@@ -652,12 +659,11 @@ impl World {
         }
     }
 
-    /// The same of all.
     pub(crate) fn end_all_slowdowns(&mut self) {
         self.net.slowed_paths().into_iter().for_each(|(a, b)| self.end_slowdown(a, b));
     }
 
-    /// The next frame of a connection arrives.
+    /// Delivers the next frame of a connection, or stalls the connection if a fault blocks the frame.
     pub(crate) fn deliver(&mut self, id: ConnectionId) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };
@@ -681,7 +687,8 @@ impl World {
         }
         let (is_open, epoch) = (conn.acceptor_open, conn.acceptor_epoch);
         if epoch != self.epoch_of(to) {
-            // A process that knows nothing of this connection says so; a machine that is off says nothing.
+            // A restarted process resets the unknown connection, whereas a host that is down does not
+            // respond.
             if self.hosts.get(&to).is_some_and(|host| !host.is_down()) {
                 self.break_connection(id, Some(to), false);
             }
@@ -703,7 +710,7 @@ impl World {
         }
     }
 
-    /// What stood still goes on, where nothing is in the way any more.
+    /// Resumes delivery on the stalled connections that are no longer partitioned.
     pub(crate) fn resume_stalled_connections(&mut self) {
         let now = self.now;
         let stalled_ids: Vec<ConnectionId> = self
@@ -726,14 +733,14 @@ impl World {
         }
     }
 
-    /// A connection on which nothing has passed for too long.
+    /// Breaks a connection that has remained stalled for the whole idle timeout.
     pub(crate) fn handle_silence_timeout(&mut self, id: ConnectionId, since: Duration) {
         if self.connections.get(&id).is_some_and(|conn| conn.stalled_since == Some(since)) {
             self.break_connection(id, None, true);
         }
     }
 
-    /// Ends both connections with a peer, as this host's transport is told to.
+    /// Closes the host's inbound and outbound connections to a peer.
     pub(crate) fn disconnect(&mut self, host: HostId, peer: NodeId) {
         let (now, jitter) = (self.now, self.net.backoff_jitter(host));
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
@@ -742,7 +749,7 @@ impl World {
         if let Some(outbound) = member.outbound.get_mut(&peer) {
             outbound_id = outbound.conn.filter(|_| outbound.is_open);
             if outbound_id.is_some() {
-                // What is sent from now on goes by the next one.
+                // Frames that are queued from now on use the next connection.
                 outbound.handle_disconnect(now, jitter);
             } else {
                 outbound.clear_queue();
@@ -753,13 +760,14 @@ impl World {
         }
     }
 
-    /// A connection ends: `by` knows at once, the other side when it can. `silent`: both just notice.
+    /// Breaks a connection. The host `closed_by` notices immediately, and the other end notices after a
+    /// network delay or a timeout. With `silent`, both ends have timed out and notice immediately.
     pub(crate) fn break_connection(&mut self, id: ConnectionId, closed_by: Option<HostId>, silent: bool) {
         let now = self.now;
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let (from, to) = (conn.dialer, conn.acceptor);
         if std::mem::replace(&mut conn.is_broken, true) {
-            // One end had not noticed yet, and gives it up by itself.
+            // The connection was already broken, but this end had not noticed and now closes it.
             let side = if closed_by == Some(from) { Side::Dialer } else { Side::Acceptor };
             if closed_by.is_some() {
                 self.event_queue.push(now + LOCAL_DELAY, SimEvent::ConnectionLost { conn: id, side });
@@ -767,13 +775,13 @@ impl World {
             return;
         }
         let is_partitioned = self.net.is_partitioned(from, to);
-        // Some of what was under way may still come, and everything behind it never will.
+        // A random prefix of the frames in flight still arrives, and the rest are lost.
         let frames_delivered = if is_partitioned || closed_by == Some(to) {
             0
         } else {
             self.net.random_below(from, to, conn.in_flight.len() as u64 + 1)
         };
-        // A thin link has not delivered its backlog, and the reset does not wait for it.
+        // On a throttled link the frames are still queued, and the reset does not wait for them.
         let frames_delivered =
             if self.net.throttles.contains_key(&(from, to)) { 0 } else { frames_delivered };
         conn.in_flight.truncate(frames_delivered as usize);
@@ -791,7 +799,7 @@ impl World {
         }
     }
 
-    /// One end learns that a connection is no more.
+    /// Notifies one end that the connection has closed.
     pub(crate) fn handle_connection_lost(&mut self, id: ConnectionId, side: Side) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         conn.is_broken = true;
@@ -838,7 +846,8 @@ impl World {
         }
     }
 
-    /// All connections of a host whose process has ended. `silent`: the machine went with it, and nobody is told.
+    /// Breaks all connections of a host whose process has ended. With `silent`, the machine went down too, so
+    /// peers notice only after the idle timeout.
     pub(crate) fn drop_connections(&mut self, host: HostId, silent: bool) {
         let involves_host = |conn: &SimConnection| conn.dialer == host || conn.acceptor == host;
         let ids: Vec<ConnectionId> =

@@ -1,5 +1,7 @@
-//! A random run, made from its seed before it begins: machines, requests and faults, each with its time. So a fault can be
-//! left out without changing anything else.
+//! Generates the plan of a random run from a seed: its hosts, requests and faults, each with a time.
+//!
+//! The whole plan is fixed before the run starts, so that shrinking can remove one fault without changing
+//! anything else.
 
 mod options;
 
@@ -21,19 +23,20 @@ use crate::network::NetworkConfig;
 use crate::throttle::ThrottledLink;
 use crate::world::{RngSource, SimConfig};
 
-/// The first of many keys: the few that most requests are for come before.
+/// The first key number for bulk writes. Lower numbers are the few hot keys that most requests use.
 const BULK_KEYS_START: u16 = 100;
 
-/// What is asked of a random run.
+/// The options for generating a random plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlanOptions {
-    /// Which rules hold.
+    /// The safety rules that are enabled.
     pub rules: Rules,
-    /// Deletes are forgotten, as is the default, and disks put back to old backups: where nothing is forgotten no node can
-    /// tell that its disk is one.
+    /// Whether tombstones are garbage-collected, as they are by default. Restores from backups are generated
+    /// only if this is set, because without garbage collection a node cannot detect that its disk is an old
+    /// backup.
     pub gc_enabled: bool,
-    /// Some clients want several members to take part, name conditions, or read with context tokens. Without it a seed is the run
-    /// that it was before there was any of that.
+    /// Whether some requests use quorums, preconditions, or reads with context tokens. The hosts, faults and
+    /// base workload of a seed are the same either way.
     pub request_options: bool,
 }
 
@@ -43,28 +46,28 @@ impl Default for PlanOptions {
     }
 }
 
-/// A run.
+/// The complete description of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What holds throughout.
+    /// The settings that stay fixed for the whole run.
     pub config: SimConfig,
-    /// The machines, and when each is first switched on.
+    /// The hosts, each with the time at which it first starts.
     pub hosts: Vec<(HostId, HostSettings, Duration)>,
-    /// What clients do.
+    /// The client requests, each with its time.
     pub ops: Vec<(Duration, Op)>,
-    /// What goes wrong.
+    /// The faults, each with its time.
     pub faults: Vec<(Duration, Fault)>,
-    /// When faults stop.
+    /// The time at which all faults end and the cluster must start to converge.
     pub end: Duration,
 }
 
 impl Plan {
-    /// The run of a seed.
+    /// Generates the plan for a seed.
     pub fn random(seed: u64, options: PlanOptions) -> Self {
         let rng_source = RngSource::new(seed);
         let mut rng = rng_source.derive("plan", (0, 0));
         let host_count = *[2, 3, 3, 3, 3, 4, 5].choose(&mut rng).unwrap_or(&3);
-        // Watermarks take some steps of time to rise over anything.
+        // The watermark advances in coarse steps, so only long runs exercise garbage collection.
         let is_long_run = options.gc_enabled && rng.random_ratio(1, 2);
         let end = Duration::from_secs(if is_long_run {
             rng.random_range(60..150)
@@ -125,7 +128,7 @@ impl Plan {
 
 fn random_core_config(options: PlanOptions, rng: &mut StdRng) -> CoreConfig {
     let fanout = *[0, 1, 4, 4, 4].choose(rng).unwrap_or(&4);
-    // Short: quiet waits for the end of it.
+    // The grace period is short because the convergence check waits for it to elapse.
     let grace = Duration::from_secs(*[1, 2, 4, 15].choose(rng).unwrap_or(&4));
     CoreConfig { fanout, purge_grace: grace, gc_enabled: options.gc_enabled, ..CoreConfig::default() }
 }
@@ -143,7 +146,8 @@ fn random_network(rng: &mut StdRng) -> NetworkConfig {
     }
 }
 
-/// The machines of a run: some begin together, some come later, and now and then one has another's name.
+/// Generates the hosts. They start within a few seconds of each other. Some runs add a host that starts
+/// later, and that host sometimes reuses another node's name.
 fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings, Duration)> {
     let seeds = |own_id: u16| {
         (1..=host_count).filter(move |id| *id != own_id).map(|id| crate::world::seed_name(HostId(id)))
@@ -171,7 +175,7 @@ fn random_hosts(host_count: u16, rng: &mut StdRng) -> Vec<(HostId, HostSettings,
 fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let key_count = rng.random_range(1..8);
     let request_count = rng.random_range(30..300_u64);
-    // Of how many values in ten one expires.
+    // The share of values that have a time to live, in tenths.
     let ttl_tenths = *[0, 0, 2, 5, 10].choose(rng).unwrap_or(&0);
     let mut ops = Vec::new();
     for number in 0..request_count {
@@ -202,7 +206,8 @@ fn random_workload(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     ops
 }
 
-/// One token used for eighty writes at two nodes at once: more siblings together than a coordinator accepts.
+/// Generates 80 concurrent writes with one context token, split between two nodes. Together they create more
+/// siblings than a single coordinator accepts.
 fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let start = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
     let mut hosts: Vec<HostId> = (1..=host_count).map(HostId).collect();
@@ -222,12 +227,13 @@ fn sibling_burst(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Durat
     std::iter::once((start, read)).chain(writes).collect()
 }
 
-/// Keys by the hundred, within seconds: so many that trees grow and walks take several turns.
+/// Generates writes to hundreds of keys within seconds, so that Merkle trees grow and tree walks take several
+/// round trips.
 fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let key_count = rng.random_range(200..1_000_u16);
     let start = rng.random_range(500_000..end.as_micros() as u64);
     let window_micros = *[50_000, 1_000_000, 20_000_000].choose(rng).unwrap_or(&1_000_000);
-    // All at one node, or anywhere.
+    // The writes go either to one fixed node or to random nodes.
     let fixed_host = rng.random::<bool>().then(|| rng.random_range(1..=host_count));
     let mut build_op = |number: u16| {
         let at = Duration::from_micros(start + rng.random_range(0..window_micros)).min(end);
@@ -242,7 +248,8 @@ fn bulk_key_writes(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Dur
     (0..key_count).map(&mut build_op).collect()
 }
 
-/// A few values of 100 KiB to 9 MiB, which travel in pieces; together no more than pass between two nodes in twenty seconds.
+/// Generates a few values of 100 KiB to 9 MiB, which are replicated in chunks. Their total size is limited to
+/// the amount that a link transfers in 20 seconds.
 fn large_value_writes(
     host_count: u16,
     end: Duration,
@@ -275,7 +282,7 @@ fn random_faults(
     rng: &mut StdRng,
 ) -> Vec<(Duration, Fault)> {
     let fault_count = *[0, 2, 5, 10, 20, 30].choose(rng).unwrap_or(&5);
-    // More disks lost at a time than members can be replaced for is a case of its own.
+    // Losing more disks than the remaining majority can replace is a separate case, so the plan avoids it.
     let mut disk_loss_budget = usize::from(host_count.saturating_sub(1) / 2).max(1);
     let mut faults = Vec::new();
     for _ in 0..fault_count {
@@ -291,8 +298,8 @@ fn random_faults(
     faults
 }
 
-/// What operators do: now and then a node is to leave, or a member that is down for long to be removed. Less often where
-/// disks are lost, too.
+/// Generates occasional operator actions: a node leaves, or a member that has been down for a long time is
+/// evicted. They are rarer in runs that also lose a disk.
 fn operator_actions(
     host_count: u16,
     end: Duration,
@@ -327,7 +334,8 @@ fn operator_actions(
     actions
 }
 
-/// Two members are cut off from the others together, and each loses a record: as in one room with the power gone.
+/// Generates a correlated failure, such as a power cut in one server room: two members are partitioned from
+/// the rest together, and each has a record corrupted.
 fn correlated_corruption(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let mut hosts: Vec<HostId> = (1..=host_count).map(HostId).collect();
     hosts.shuffle(rng);
@@ -351,8 +359,8 @@ fn correlated_corruption(host_count: u16, end: Duration, rng: &mut StdRng) -> Ve
     faults
 }
 
-/// Within seconds some disks are put back, each to a backup of its own time, and other nodes start again; and clocks are
-/// wrong: as after a bad day of a whole site.
+/// Generates the recovery from a site-wide outage. Within a few seconds, some disks are restored from backups
+/// of different ages, and most other nodes restart. Some clocks also jump.
 fn site_wide_restore(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let mut shuffled: Vec<HostId> = (1..=host_count).map(HostId).collect();
     shuffled.shuffle(rng);
@@ -382,7 +390,7 @@ fn site_wide_restore(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(D
     faults
 }
 
-/// Now and then a clock is wrong from the beginning: the founder's, too.
+/// In one run out of eight, gives some hosts a wrong clock from the start. This can include the founder.
 fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     if !rng.random_ratio(1, 8) {
         return Vec::new();
@@ -395,7 +403,7 @@ fn initial_clock_skews(host_count: u16, rng: &mut StdRng) -> Vec<(Duration, Faul
     (1..=host_count).filter_map(&mut random_jump).collect()
 }
 
-/// Clients that ask a node again and again for a while, whatever it answers.
+/// Generates a rapid series of requests to one node, which continues regardless of the responses.
 fn request_flood(host: HostId, start: Duration, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let build_op = |number: u64| {
         let kind = if number.is_multiple_of(5) { OpKind::Put(2_000 + number) } else { OpKind::Get };
@@ -406,7 +414,7 @@ fn request_flood(host: HostId, start: Duration, end: Duration, rng: &mut StdRng)
 }
 
 fn random_duration(rng: &mut impl Rng, min_ms: u64, max_ms: u64) -> Duration {
-    // Short ones often, long ones too.
+    // The distribution favours short durations but still produces long ones.
     let upper_ms = *[min_ms + (max_ms - min_ms) / 20, min_ms + (max_ms - min_ms) / 4, max_ms]
         .choose(rng)
         .unwrap_or(&max_ms);
@@ -509,12 +517,11 @@ fn random_fault(
     }
 }
 
-// Datagrams that are lost while connections stand, as behind a firewall that lets TCP pass alone.
-
-/// Longer than any run, and than the quiet behind it.
+/// A duration that exceeds any run, including the wait for convergence at its end.
 const FOREVER: Duration = Duration::from_secs(3_600);
 
-/// In every eighth run: for one machine or for all, one way or both, for a while or for good.
+/// In one run out of eight, drops datagrams while connections keep working, like a firewall that allows only
+/// TCP. The fault affects one host or all hosts, in one or both directions, temporarily or permanently.
 fn random_datagram_filter(host_count: u16, end: Duration, rng: &mut StdRng) -> Option<(Duration, Fault)> {
     if !rng.random_ratio(1, 8) {
         return None;
@@ -531,7 +538,7 @@ fn random_datagram_filter(host_count: u16, end: Duration, rng: &mut StdRng) -> O
     Some((at, Fault::DropDatagrams { hosts, outgoing, incoming, duration }))
 }
 
-/// In every fourth run, links are thin, lossy or stall, and disks hang or have no space for values.
+/// In one run out of four, generates throttled, lossy or stalled links, hung disks, and nearly full disks.
 fn random_degradations(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Fault)> {
     let fault_count = if rng.random_ratio(1, 4) { rng.random_range(1..=4) } else { 0 };
     let mut random_degradation = |_| {

@@ -1,4 +1,5 @@
-//! Clients that read: what the node holds, or what several members do, or what they have seen elsewhere.
+//! Simulated client reads: local reads, quorum reads, and reads with a context token, which must not return
+//! older data than the client has already seen.
 
 use std::collections::BTreeSet;
 
@@ -11,19 +12,19 @@ use crate::client::{ClientToken, OpRequest, OpResult, PendingOp, no_member_runni
 use crate::host::{HostId, Member};
 use crate::world::World;
 
-/// A read that waits for other members.
+/// A read that is waiting for other members.
 #[derive(Debug)]
 pub(crate) struct PendingRead {
     pub(crate) key: Key,
     all_siblings: bool,
-    /// What the client has seen.
+    /// The context from the client's context token, if it sent one.
     pub(crate) client_context: Option<ClientContext>,
-    /// What the answer has to know of.
+    /// The writes that the response must reflect.
     pub(crate) expectation: crate::checks::ReadExpectation,
 }
 
 impl World {
-    /// A read that the node answers by itself.
+    /// Reads a key from the node's local store.
     pub fn get(&mut self, host: HostId, key: &Key, all_siblings: bool) -> OpResult {
         self.stats.requests += 1;
         if let Some(reason) = self.refusal_reason(host, false) {
@@ -39,7 +40,8 @@ impl World {
         }
     }
 
-    /// A read with a client's options: as the program's service does it.
+    /// Reads a key with a context token or request options, following the same steps as the production
+    /// service.
     pub fn get_with_options(&mut self, request: OpRequest<'_>, all_siblings: bool) -> OpResult {
         let OpRequest { host, key, token, options } = request;
         self.stats.requests += 1;
@@ -103,7 +105,7 @@ impl World {
         OpResult::Pending
     }
 
-    /// The members have said what they hold, as many as were wanted.
+    /// Checks and completes a read after enough members have responded.
     pub(crate) fn complete_quorum_read(
         &mut self,
         host: HostId,
@@ -113,13 +115,13 @@ impl World {
         let PendingRead { key, all_siblings, client_context, expectation } = pending;
         self.check_quorum_read(host, &key, &expectation, stored_entry);
         let result = self.check_and_respond(host, &key, client_context.as_ref(), stored_entry, all_siblings);
-        self.trace.log(self.now, || format!("client at {host} of {key}: {result}"));
+        self.trace.log(self.now, || format!("client read of {key} at {host}: {result}"));
         if let OpResult::Read(_, Some(token)) = result {
             self.remember_token(token);
         }
     }
 
-    /// Shows an entry to a client that has seen this of it.
+    /// Checks that `stored_entry` is recent enough for the client, and builds the response.
     fn check_and_respond(
         &mut self,
         host: HostId,
@@ -135,7 +137,7 @@ impl World {
         self.build_read_result(host, key, stored_entry, all_siblings)
     }
 
-    /// The time by which values expire at a host's node.
+    /// Returns the time against which the host's node evaluates expiry.
     pub(crate) fn expiry_now_ms(&self, host: HostId) -> u64 {
         let Some(host) = self.hosts.get(&host) else { return 0 };
         let Some(member) = host.member() else { return host.wall_clock.unix_ms(self.now) };
@@ -165,7 +167,7 @@ impl World {
     }
 }
 
-/// A token of who was shown these siblings of this entry.
+/// Creates the context token for a client that received the siblings `returned_dots` of `entry`.
 pub(crate) fn mint_token(
     member: &Member,
     key: &Key,
@@ -175,7 +177,7 @@ pub(crate) fn mint_token(
     let membership = member.status.as_ref().map(|status| status.membership.short()).unwrap_or_default();
     let client_context = ClientContext::from_entry(entry, membership);
     let encoded = context_token::mint(&member.token_key, &member.cluster, key, &client_context);
-    let tags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
-    let tags = tags.map(|sibling| sibling.etag()).collect();
-    ClientToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags: tags }
+    let etags = entry.siblings().iter().filter(|sibling| returned_dots.contains(&sibling.dot()));
+    let etags = etags.map(|sibling| sibling.etag()).collect();
+    ClientToken { key: key.clone(), encoded, cluster: member.cluster, returned_dots, etags }
 }

@@ -1,19 +1,20 @@
-//! One run, from its plan to its outcome, and the smallest part of a plan that still fails.
+//! Executes a plan, and shrinks a failing plan to the faults and requests that are needed to reproduce the
+//! failure.
 
 use crate::checks::Violation;
 use crate::plan::Plan;
 use crate::world::{RunStats, SimEvent, World};
 
-/// How a run ended.
+/// The result of a run.
 #[derive(Clone, Debug)]
 pub struct RunOutcome {
-    /// What must not be, if anything was found.
+    /// The first invariant violation, if any.
     pub violation: Option<Violation>,
-    /// What happened, in numbers.
+    /// The run's counters.
     pub stats: RunStats,
-    /// A hash over all that happened.
+    /// A hash of all events of the run.
     pub trace_hash: [u8; 32],
-    /// What happened in words, if they were asked for, the latest last.
+    /// The event log, oldest line first. Empty unless the log was enabled.
     pub log: Vec<String>,
 }
 
@@ -28,7 +29,7 @@ impl RunOutcome {
     }
 }
 
-/// Runs a plan: first what it says, then quiet.
+/// Executes a plan, then ends all faults and waits for the cluster to converge.
 pub fn run(plan: &Plan, with_log: bool) -> RunOutcome {
     let mut world = World::new(&plan.config);
     if with_log {
@@ -38,7 +39,7 @@ pub fn run(plan: &Plan, with_log: bool) -> RunOutcome {
     RunOutcome::from_world(&world, violation)
 }
 
-/// Runs a plan for what it finds alone, in less time.
+/// Like `run`, but faster because it computes no trace hash and keeps no log.
 pub fn run_untraced(plan: &Plan) -> (Option<Violation>, RunStats) {
     let mut world = World::new(&plan.config);
     world.disable_trace_hash();
@@ -55,7 +56,7 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
         world.event_queue.push(*at, SimEvent::Op(op.clone()));
     }
     for (at, fault) in &plan.faults {
-        // What is wrong from the beginning is so before anybody starts.
+        // A fault at time zero must take effect before any node starts.
         match at.is_zero() {
             true => world.inject(fault),
             false => world.event_queue.push(*at, SimEvent::Fault(fault.clone())),
@@ -64,8 +65,8 @@ fn execute(plan: &Plan, world: &mut World) -> Option<Violation> {
     world.run_for(plan.end).and_then(|()| world.run_until_quiescent()).err()
 }
 
-/// Leaves out faults, halves first and then one by one, and after them requests, as long as the same checker still finds
-/// something. Runs the plan at most `runs_max` times.
+/// Removes faults, and then requests, from a failing plan for as long as the same check still fails. Tries at
+/// most `runs_max` candidate plans.
 #[must_use]
 pub fn shrink(plan: &Plan, runs_max: usize) -> Plan {
     let mut shrunk = plan.clone();
@@ -85,7 +86,7 @@ pub fn shrink(plan: &Plan, runs_max: usize) -> Plan {
     shrunk
 }
 
-/// The least of a list that still fails, found by leaving out ever smaller parts.
+/// Returns a minimal sublist that still fails, by removing ever smaller chunks (delta debugging).
 fn minimize<T: Clone>(mut items: Vec<T>, mut still_fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut chunk_len = items.len().div_ceil(2);
     while chunk_len > 0 {

@@ -1,4 +1,5 @@
-//! Links with little bandwidth. Frames pass one after another, lost packets are sent again, and datagrams share the router's queue.
+//! Simulates low-bandwidth links. Frames are transmitted one after another, lost packets are retransmitted,
+//! and datagrams share the router's queue with frames.
 
 use std::time::Duration;
 
@@ -10,19 +11,19 @@ use crate::network::{ConnectionId, Network, NetworkPath};
 use crate::world::{SimEvent, World};
 
 const PACKET_BYTES: usize = 1_400;
-/// The router queues so many packets.
+/// The capacity of the router's queue.
 const ROUTER_QUEUE_PACKETS: usize = 30;
-/// A full queue drops so many thousandths of the datagrams.
+/// The additional datagram loss while the router's queue is full, in thousandths.
 const FULL_QUEUE_LOSS_PERMILLE: u64 = 200;
 
-/// The properties of a thin link, the same in both directions.
+/// The properties of a low-bandwidth link. They apply to both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThrottledLink {
     /// The bandwidth.
     pub bytes_per_second: u32,
-    /// The round trip while the link is idle.
+    /// The round-trip time of the idle link.
     pub round_trip: Duration,
-    /// Packets lost, in thousandths.
+    /// The packet loss rate, in thousandths.
     pub loss_permille: u32,
 }
 
@@ -33,7 +34,8 @@ impl ThrottledLink {
 }
 
 impl Network {
-    /// For how long a frame occupies this way, if it is thin. Each lost packet stalls the connection for a round trip.
+    /// Returns how long a frame occupies a throttled path, or zero if the path is not throttled. Each lost
+    /// packet stalls the connection for one round trip.
     pub(crate) fn transmission_time(&mut self, from: HostId, to: HostId, bytes: usize) -> Duration {
         let Some(throttle) = self.throttles.get(&(from, to)).copied() else { return Duration::ZERO };
         let expected_permille = bytes.div_ceil(PACKET_BYTES) as u64 * u64::from(throttle.loss_permille);
@@ -44,7 +46,8 @@ impl Network {
 }
 
 impl World {
-    /// How long a datagram waits behind frames on this way. None if it is dropped.
+    /// Returns how long a datagram waits for the frames queued ahead of it, or `None` if the datagram is
+    /// dropped.
     pub(crate) fn datagram_queue_delay(&mut self, from: HostId, to: HostId) -> Option<Duration> {
         let Some(throttle) = self.net.throttles.get(&(from, to)).copied() else {
             return Some(Duration::ZERO);
@@ -61,7 +64,7 @@ impl World {
         (self.net.random_below(from, to, 1_000) >= loss_permille).then_some(backlog.min(max_queue_delay))
     }
 
-    /// Schedules the next report of progress while frames are on their way over a thin link.
+    /// Schedules the next progress report if frames are in flight on a throttled link.
     pub(crate) fn schedule_progress_report(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         let has_throttled_backlog =
@@ -71,7 +74,7 @@ impl World {
         }
     }
 
-    /// Tells the receiver that part of a long frame has arrived, as the transport does.
+    /// Notifies the receiver that part of a large frame has arrived, as the real transport does.
     pub(crate) fn report_progress(&mut self, id: ConnectionId) {
         let Some(conn) = self.connections.get_mut(&id) else { return };
         conn.progress_report_scheduled = false;
@@ -94,7 +97,7 @@ impl World {
         self.schedule_progress_report(id);
     }
 
-    /// Gives these ways their usual bandwidth again. Their backlog arrives at once.
+    /// Restores the normal bandwidth on the selected paths. Their queued frames arrive immediately.
     pub(crate) fn remove_throttles(&mut self, is_selected: impl Fn(NetworkPath) -> bool) {
         let now = self.now;
         let should_remove = |path: NetworkPath| is_selected(path) && self.net.throttles.contains_key(&path);

@@ -1,4 +1,5 @@
-//! What happened, as a hash, and in words where somebody wants to read it.
+//! Records the events of a run as a hash, which shows whether two runs were identical, and optionally as a
+//! readable log.
 
 use std::collections::VecDeque;
 use std::fmt::Write;
@@ -6,11 +7,11 @@ use std::time::Duration;
 
 use crate::host::HostId;
 
-/// Words that are kept: the latest.
+/// The log retains only this many of the most recent lines.
 const LOG_LINES_MAX: usize = 20_000;
 
 pub(crate) struct Trace {
-    /// None where nobody asks for the hash.
+    /// `None` if hashing is disabled.
     hasher: Option<blake3::Hasher>,
     buffer: Vec<u8>,
     log: Option<VecDeque<String>>,
@@ -23,7 +24,6 @@ impl Default for Trace {
 }
 
 impl Trace {
-    /// Hashes nothing from here on.
     pub(crate) fn disable_hash(&mut self) {
         self.hasher = None;
     }
@@ -40,7 +40,7 @@ impl Trace {
         self.hasher.as_ref().map_or([0; 32], |hasher| *hasher.finalize().as_bytes())
     }
 
-    /// Something came to a host, as these bytes.
+    /// Adds bytes that `host` received to the hash.
     pub(crate) fn hash_bytes(&mut self, now: Duration, host: HostId, label: &str, bytes: &[u8]) {
         self.hash_number(now, host, label, bytes.len() as u64);
         if let Some(hasher) = &mut self.hasher {
@@ -48,10 +48,10 @@ impl Trace {
         }
     }
 
-    /// Something happened at a host, told by a number.
+    /// Adds an event at `host`, identified by a label and a number, to the hash.
     pub(crate) fn hash_number(&mut self, now: Duration, host: HostId, label: &str, number: u64) {
         let Some(hasher) = &mut self.hasher else { return };
-        // Gathered first: each update of the hash costs about as much as a whole line.
+        // The fields are buffered because each call to `update` has a high fixed cost.
         let buffer = &mut self.buffer;
         buffer.clear();
         buffer.extend_from_slice(&(now.as_nanos() as u64).to_be_bytes());
@@ -61,14 +61,14 @@ impl Trace {
         hasher.update(buffer);
     }
 
-    /// Says it in words, if somebody wants them.
+    /// Appends a line to the log. Calls `message` only if the log is enabled.
     pub(crate) fn log(&mut self, now: Duration, message: impl FnOnce() -> String) {
         let Some(lines) = &mut self.log else { return };
         if lines.len() >= LOG_LINES_MAX {
             lines.pop_front();
         }
         let mut line = String::new();
-        // Writing to a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(line, "{:>10.4} s  {}", now.as_secs_f64(), message());
         lines.push_back(line);
     }

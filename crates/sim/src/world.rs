@@ -1,4 +1,5 @@
-//! The world: machines, their network, and what happens when. One thread, one heap of events, one seed.
+//! The discrete-event loop of the simulator. A `World` owns all hosts and the network, and processes their
+//! events from one queue in one thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,47 +29,47 @@ use crate::lifecycle::SeedRequest;
 use crate::network::{ConnectionId, Network, NetworkConfig, Side, SimConnection};
 use crate::trace::Trace;
 
-/// What holds for a whole run.
+/// The settings that stay fixed for a whole run.
 #[derive(Clone, Debug, Default)]
 pub struct SimConfig {
-    /// Where all randomness comes from.
+    /// The seed from which all randomness derives.
     pub seed: u64,
-    /// Which rules hold.
+    /// The safety rules that are enabled.
     pub rules: Rules,
-    /// The network.
+    /// The network's behaviour in the absence of faults.
     pub network: NetworkConfig,
-    /// How the protocol is paced. Its rules are taken from `rules`.
+    /// The protocol settings. `rules` overrides the rules in them.
     pub core: CoreConfig,
-    /// What a write may be, at most. Its rules are taken from `rules`.
+    /// The limits on client writes. `rules` overrides the rules in them.
     pub limits: WriteLimits,
-    /// Whether clients keep the tokens that come with answers to writes, too.
+    /// Whether clients also keep the context tokens from write responses, and not only those from reads.
     pub keep_write_tokens: bool,
 }
 
-/// What happened in a run, in numbers.
+/// The counters of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RunStats {
     /// Events handled.
     pub steps: u64,
     /// Faults injected.
     pub faults: u64,
-    /// Clients' requests.
+    /// Client requests issued.
     pub requests: u64,
     /// Writes acknowledged.
     pub acknowledged: u64,
     /// Frames delivered.
     pub frames: u64,
-    /// Times that a checker looked at something.
+    /// Invariant checks performed.
     pub checks: u64,
-    /// Acknowledged writes that no checker asks for any more: faults took every disk that held them, or what took them is not
-    /// promised.
+    /// Acknowledged writes that the checks no longer require, because faults destroyed every copy or because
+    /// they were lost in a way that the guarantees exclude.
     pub lost: u64,
-    /// Acknowledged writes that lie in quarantine files, and nothing has replaced.
+    /// Acknowledged writes that are in a quarantine file and were not replaced by a later write.
     pub quarantined: u64,
 }
 
 impl RunStats {
-    /// Both together.
+    /// Returns the sum of both sets of counters.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
         Self {
@@ -84,7 +85,8 @@ impl RunStats {
     }
 }
 
-/// What is due.
+/// A scheduled event. An event with an `epoch` is dropped if the host's epoch has changed by the time it is
+/// due.
 #[derive(Debug)]
 pub(crate) enum SimEvent {
     Start { host: HostId },
@@ -112,7 +114,8 @@ pub(crate) enum SimEvent {
     FaultEnd(Fault),
 }
 
-/// A cluster, or several, and all that surrounds them.
+/// The whole simulation: the hosts of one or more clusters, the network, the clients and the state of the
+/// checks.
 pub struct World {
     pub(crate) now: Duration,
     pub(crate) event_queue: EventQueue<SimEvent>,
@@ -130,21 +133,21 @@ pub struct World {
     pub(crate) stats: RunStats,
     pub(crate) violation: Option<Violation>,
     pub(crate) context_tokens: Vec<crate::client::ClientToken>,
-    /// As [`SimConfig::keep_write_tokens`].
+    /// See [`SimConfig::keep_write_tokens`].
     pub(crate) keep_write_tokens: bool,
-    /// Of writes that are not acknowledged yet.
+    /// The context tokens of writes that are not acknowledged yet, by write id.
     pub(crate) pending_write_tokens: BTreeMap<u64, crate::client::ClientToken>,
     pub(crate) last_write_id: u64,
-    /// Clients that wait for other members, by the number under which they are answered.
+    /// The client requests that are waiting for other members.
     pub(crate) pending_ops: BTreeMap<ReplyId, PendingOp>,
     pub(crate) last_reply_id: u64,
-    /// Whether a store has stopped that nobody has looked at yet.
+    /// Set when any store stops, and cleared by `recover_corrupted_stores`.
     pub(crate) store_stopped: Arc<AtomicBool>,
     pub(crate) monitor: Option<Box<crate::experiments::monitor::Monitor>>,
 }
 
 impl World {
-    /// A world without machines.
+    /// Creates a world without hosts.
     pub fn new(config: &SimConfig) -> Self {
         let rng_source = RngSource::new(config.seed);
         Self {
@@ -174,17 +177,17 @@ impl World {
         }
     }
 
-    /// Keeps what happens in words, too: for people who look into a failure.
+    /// Enables the readable event log, which helps to debug a failure.
     pub fn enable_log(&mut self) {
         self.trace.enable_log();
     }
 
-    /// Does without [`World::trace_hash`], which takes a good part of a run's time.
+    /// Disables [`World::trace_hash`], which accounts for much of a run's time.
     pub(crate) fn disable_trace_hash(&mut self) {
         self.trace.disable_hash();
     }
 
-    /// A machine with an empty disk, switched off. It is reached at the address of its number.
+    /// Adds a host that is powered off and has an empty disk. Its address is derived from `id`.
     pub fn add_host(&mut self, id: HostId, settings: HostSettings) {
         let address = address(id, 0);
         self.net.listen(id, &address);
@@ -209,12 +212,12 @@ impl World {
         self.hosts.insert(id, host);
     }
 
-    /// The time since the beginning.
+    /// Returns the simulated time since the start of the run.
     pub fn now(&self) -> Duration {
         self.now
     }
 
-    /// What happened so far, in numbers.
+    /// Returns the counters of the run so far.
     pub fn stats(&self) -> RunStats {
         let acknowledged = || self.ledger.writes.values().filter(|write| write.acknowledged);
         let lost = acknowledged().filter(|write| write.lost).count() as u64;
@@ -226,22 +229,21 @@ impl World {
         }
     }
 
-    /// A hash over everything that happened: equal for equal runs.
+    /// Returns a hash of all events so far. Identical runs have the same hash.
     pub fn trace_hash(&self) -> [u8; 32] {
         self.trace.hash()
     }
 
-    /// What happened, in words, the latest last; empty unless they are kept.
+    /// Returns the event log, oldest line first. The log is empty unless it was enabled.
     pub fn log_lines(&self) -> impl Iterator<Item = &str> {
         self.trace.log_lines()
     }
 
-    /// Which run of processes a host is in.
     pub(crate) fn epoch_of(&self, host: HostId) -> u64 {
         self.hosts.get(&host).map_or(0, |host| host.epoch)
     }
 
-    /// Notes the first thing that must not be.
+    /// Records a violation, unless an earlier one is already recorded.
     pub(crate) fn record_violation(&mut self, violation: Violation) {
         if self.violation.is_none() {
             self.trace.log(self.now, || format!("VIOLATION {violation}"));
@@ -249,10 +251,10 @@ impl World {
         }
     }
 
-    /// Lets time pass.
+    /// Processes events until `duration` of simulated time has passed.
     ///
     /// # Errors
-    /// The first thing found that must not be.
+    /// Stops at the first invariant violation and returns it.
     pub fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
         let deadline = self.now + duration;
         while self.violation.is_none() {
@@ -275,7 +277,7 @@ impl World {
         }
     }
 
-    /// Until when the one concerned handles nothing, if that is so.
+    /// Returns the time until which `event` must be deferred because its host is paused or its disk hangs.
     fn paused_until(&self, event: &SimEvent) -> Option<Duration> {
         let host = match event {
             SimEvent::FlushCompleted { host, .. } => {
@@ -348,18 +350,19 @@ impl World {
             SimEvent::Op(op) => self.execute_op(op),
             SimEvent::Fault(fault) => self.inject(&fault),
             SimEvent::FaultEnd(fault) => self.end_fault(&fault),
-            // Meant for a process that has ended.
+            // The event belongs to an earlier epoch of its host.
             _ => {}
         }
     }
 }
 
-/// The name under which others have a machine as a seed. It is resolved again each time.
+/// Returns the host name under which other nodes list `host` as a seed. It stays valid when the host's
+/// address changes.
 pub(crate) fn seed_name(host: HostId) -> String {
     format!("{host}.example:7711")
 }
 
-/// Where a machine is reached after so many moves.
+/// Returns a host's gossip address after `move_count` address changes.
 pub(crate) fn address(host: HostId, move_count: u32) -> String {
     match move_count {
         0 => format!("{host}:7711"),
@@ -367,19 +370,17 @@ pub(crate) fn address(host: HostId, move_count: u32) -> String {
     }
 }
 
-/// Where clients reach who is reached there.
+/// Returns the HTTP address that corresponds to a gossip address.
 pub(crate) fn http_address(gossip_address: &str) -> String {
     gossip_address.replace(":7711", ":7710")
 }
 
-/// That a member is reached there, as of then.
+/// Builds a member's contact information for the gossip address `address`.
 pub(crate) fn contact(address: &str, stamp: Hlc) -> Contact {
     Contact { stamp, gossip: address.to_owned(), http: http_address(address) }
 }
 
-// What is due when: one heap for the whole world, ordered by time and then by when it was put in.
-
-/// Everything that will happen, in order.
+/// A priority queue of events, ordered by time and then by insertion order.
 #[derive(Debug)]
 pub(crate) struct EventQueue<T> {
     events: BTreeMap<(Duration, u64), T>,
@@ -393,13 +394,13 @@ impl<T> Default for EventQueue<T> {
 }
 
 impl<T> EventQueue<T> {
-    /// Puts something in. What is due at one time happens in the order in which it was put in.
+    /// Schedules an event. Events with the same time are returned in insertion order.
     pub(crate) fn push(&mut self, at: Duration, event: T) {
         self.last_seq += 1;
         self.events.insert((at, self.last_seq), event);
     }
 
-    /// Takes out what is due next, if that is no later than `end`.
+    /// Removes and returns the next event, unless it is due after `deadline`.
     pub(crate) fn pop(&mut self, deadline: Duration) -> Option<(Duration, T)> {
         let first = self.events.first_entry()?;
         if first.key().0 > deadline {
@@ -410,12 +411,10 @@ impl<T> EventQueue<T> {
     }
 }
 
-// All randomness of a run, from one number.
-//
-// Each concern has a generator of its own: were there one for all, a fault that is left out would shift every delay and
-// every choice behind it, and a failure could not be shrunk.
-
-/// Where the generators come from.
+/// Derives all random number generators of a run from one seed.
+///
+/// Each purpose has its own generator. With a single generator, removing a fault from a plan would shift every
+/// later delay and choice, and a failing plan could not be shrunk.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RngSource {
     seed: u64,
@@ -426,7 +425,7 @@ impl RngSource {
         Self { seed }
     }
 
-    /// The generator of a concern; `which` tells several of one concern apart.
+    /// Returns the generator for `purpose`. `index` distinguishes several generators with the same purpose.
     pub(crate) fn derive(&self, purpose: &str, index: (u64, u64)) -> StdRng {
         let mut hasher = blake3::Hasher::new();
         for number in [self.seed, index.0, index.1] {

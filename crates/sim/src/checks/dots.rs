@@ -1,4 +1,8 @@
-//! Dots and contexts: each dot names one write, and a context covers only what was seen.
+//! Checks dots and contexts. A dot is the unique id of a write, and an entry's context is the set of dots
+//! that the entry has seen (dotted version vectors).
+//!
+//! The watermark is the time up to which every member knows every write. A context may cover all dots up to
+//! the watermark, so a new write must be above it.
 
 use std::iter::successors;
 
@@ -13,11 +17,11 @@ use crate::host::{HostId, context_of};
 use crate::ledger::{Ledger, LedgerWrite};
 use crate::world::World;
 
-// Dots are unique, and rise with each write of a writer and of a node, over all its incarnations. Contexts and what a node
-// keeps of others, stay within bounds.
+// The `dots` check: dots are unique, and they increase with each write of a writer, and of a node across all
+// of its incarnations. Contexts and the core's collections stay within their limits.
 
 impl World {
-    /// A write was given this dot.
+    /// Checks the dot that was just assigned to a write.
     pub(crate) fn check_new_dot(&mut self, host: HostId, dot: Dot) {
         let member = self.hosts.get(&host).and_then(|h| h.member());
         let Some((node, cluster)) = member.map(|member| (member.node, member.cluster)) else { return };
@@ -26,36 +30,41 @@ impl World {
         let writer_last = self.ledger.last_hlc_by_writer.insert(dot.writer, dot.hlc);
         let node_last = self.ledger.last_hlc_by_node.insert(node, dot.hlc);
         let result = if is_duplicate {
-            Err(format!("{host} made {dot} a second time"))
+            Err(format!("{host} issued {dot} a second time"))
         } else if writer_last.is_some_and(|last| last >= dot.hlc) {
-            Err(format!("{host} made {dot} after a later one of the same writer"))
+            Err(format!("{host} issued {dot} after a later dot of the same writer"))
         } else if node_last.is_some_and(|last| last >= dot.hlc) {
-            Err(format!("{host} made {dot} under a time that it had used in an earlier incarnation"))
+            Err(format!("{host} issued {dot} at or below a timestamp of an earlier incarnation"))
         } else if dot.hlc <= watermark {
-            Err(format!("{host} made {dot} under a watermark, {watermark}: others take it for long replaced"))
+            Err(format!(
+                "{host} issued {dot} at or below the watermark {watermark}, so peers treat it as replaced"
+            ))
         } else {
             Ok(())
         };
         self.record_check("dots", result);
     }
 
-    /// A host's core has handled an event.
+    /// Checks that the collections in the host's core are within their limits.
     pub(crate) fn check_bounded(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         self.check_bounds(host, &member.core.resource_usage());
     }
 
     pub(super) fn check_bounds(&mut self, host: HostId, bounds: &[ResourceUsage]) {
-        if let Some(ResourceUsage { name, count: len, limit }) =
+        if let Some(ResourceUsage { name, count, limit }) =
             bounds.iter().find(|bound| bound.count > bound.limit)
         {
-            self.record_check("dots", Err(format!("{host} keeps {len} {name}, where {limit} are the most")));
+            self.record_check("dots", Err(format!("{host} has {count} {name}, but the limit is {limit}")));
         }
     }
 
-    /// Whether a node makes a dot under a watermark that it has not heard of: it was put back to an old backup, and its
-    /// clock is behind, too. The others take what lies there for long replaced. Or every disk was put back that had that
-    /// watermark: there are tokens from then still.
+    /// Returns whether `dot` is at or below a watermark that the node cannot know of. Peers treat such a
+    /// write as already replaced, so it is expected to be lost.
+    ///
+    /// This happens if the node was restored from an old backup and its clock is also slow. It also happens
+    /// if every disk that had the watermark was restored, because clients may still hold context tokens from
+    /// before the restore.
     pub(crate) fn is_below_unknown_watermark(&self, host: HostId, dot: Dot) -> bool {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return false;
@@ -67,14 +76,15 @@ impl World {
                 && (is_above_stored_watermarks || self.may_have_stale_watermark(&local_meta)))
     }
 
-    /// Whether a node that was put back takes times once more, since its clock is behind, by which others raise the watermark still.
+    /// Returns whether `dot` reuses a time that the node had published before it was restored with a slow
+    /// clock. Peers still advance the watermark based on that publication.
     fn reuses_published_time(&self, local_meta: &Meta, dot: Dot) -> bool {
         let published = self.ledger.published.get(&(local_meta.cluster, local_meta.node));
         self.ledger.ever_restored.contains(&local_meta.node) && published.is_some_and(|at| dot.hlc <= *at)
     }
 
-    /// Whether a node's disk was put back, and nobody has told it since what it has missed: who it has met may not have known
-    /// how far the watermark is.
+    /// Returns whether the node was restored from a backup and may not have learned the current watermark
+    /// yet. Contact with a peer is not enough, because that peer's watermark may be stale too.
     fn may_have_stale_watermark(&self, local_meta: &Meta) -> bool {
         let is_up_to_date =
             || local_meta.stability.watermark >= self.stored_gc_bounds(local_meta.cluster, None).watermark;
@@ -82,9 +92,11 @@ impl World {
             && (local_meta.stability.unvalidated_limit.is_some() || !is_up_to_date())
     }
 
-    /// The greatest watermark under which no dot of this host's may lie any more: of the members that count it as one. A
-    /// node put back to an old backup knows of no later one before it has met somebody; what it takes until then may be
-    /// quarantined.
+    /// Returns the watermark that the host's new dots must exceed: the highest one among the nodes that
+    /// consider it a member.
+    ///
+    /// A restored node is bound only by its own watermark until it has learned the current one. The writes
+    /// that it accepts in the meantime may be quarantined.
     fn binding_watermark(&self, host: HostId, cluster: ClusterId, dot: Dot) -> Hlc {
         let Some(local_meta) = self.hosts.get(&host).and_then(|host| host.stored_meta()) else {
             return Hlc::ZERO;
@@ -98,7 +110,8 @@ impl World {
         counting_host_as_member.map(|meta| meta.stability.watermark).max().unwrap_or_default()
     }
 
-    /// A disk was put back to what it was: its times may come again, its writers may not.
+    /// Records that the host was restored from a backup. The node may now reuse timestamps, but never writer
+    /// ids.
     pub(crate) fn record_restore(&mut self, host: HostId) {
         let node = self.hosts.get(&host).and_then(|h| h.disk.files.borrow().node);
         if let Some(node) = node {
@@ -110,17 +123,19 @@ impl World {
     }
 }
 
-// A dot that a context covers is a sibling, was replaced by a dot that the context covers too, or was lost with its only
-// disks. Otherwise the context claims what was never seen, and a merge with it drops an acknowledged write.
+// The `covered` check: every dot that a context covers is a sibling, was replaced by a dot that the context
+// also covers, or lost all of its copies. Otherwise the context claims a write that it never saw, and merging
+// it would drop an acknowledged write.
 
 impl World {
-    /// Looks at one key of one host, which a step may have changed. [`World::check_root`] comes after the last of them.
+    /// Checks a key that a step may have changed, and updates the observed state. Call [`World::check_root`]
+    /// after the step's last key.
     pub(crate) fn check_key(&mut self, host: HostId, key: &Key) {
         if self.has_corruption(host, Some(key)) {
             return;
         }
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
-        // A store that cannot be read has stopped; nobody is answered from it.
+        // A store that cannot be read has stopped and serves no requests.
         let Ok(current) = member.store.get(key) else { return };
         let previous = match &current {
             Some(entry) => member.observed.entries.insert(key.clone(), entry.clone()),
@@ -148,8 +163,8 @@ impl World {
         let may_shrink = previous.as_ref().is_some_and(is_collectable);
         let context_shrank =
             !may_shrink && !context_of(current.as_ref()).includes(&context_of(previous.as_ref()));
-        let shrink_error = context_shrank.then(|| format!("{host} forgot what it had seen of {key}"));
-        // Others may have told it what they know by a later watermark than its own.
+        let shrink_error = context_shrank.then(|| format!("the context of {key} shrank on {host}"));
+        // A peer may have sent a context that is based on a higher watermark than this node's.
         let watermark = self.max_watermark(cluster);
         let limits = self.limits;
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
@@ -178,18 +193,21 @@ impl World {
     }
 }
 
-/// Whether an entry is a tombstone that is in no tree at this watermark.
+/// Returns whether an entry is a tombstone that the Merkle tree excludes at this watermark.
 pub(crate) fn is_purged(entry: &Entry, watermark: Hlc) -> bool {
     entry.is_tombstone() && entry.context().max_timestamp() <= watermark
 }
 
 impl World {
-    /// Whether a write was taken by a member that was removed, or all others have lost what they had of it, and it is with
-    /// no member: the removed one's disk is kept for people to look at, and the others go on without it. Or whether its
-    /// member's disk was lost, and the only one left that has it is a node which that member had let in, and nobody else has
-    /// heard of: it must join again (H32).
+    /// Returns whether a write exists only outside the cluster, so that the members may continue without it.
+    /// No regular member has its value, and one of the following is true:
+    ///
+    /// - A removed member coordinated the write, or has a copy that the other members lost. That member's
+    ///   disk is retained for operators to inspect.
+    /// - A node that is unknown to `membership` has the write, because the member that admitted that node
+    ///   lost its disk. The node must join again (`Rule::RemoveLateAdditions`).
     pub(crate) fn is_unreplicated(&self, membership: &Membership, dot: Dot, write: &LedgerWrite) -> bool {
-        // Where ids are forgotten, those that somebody has removed.
+        // The membership may have garbage-collected the id of a removed node, so the ledger is consulted too.
         let is_pruned = |node| {
             membership.gc_cutoff() > Hlc::ZERO
                 && membership.addition(node).is_none()
@@ -218,12 +236,14 @@ impl World {
         originated_outside && !any_host(&is_regular_member, &has_sibling)
     }
 
-    /// Whether a watermark has passed this time without the node: it was let in by a member that the others have removed, or
-    /// by one that was let in so. That ends when it has caught up with such a watermark, or with one above its addition.
+    /// Returns whether the node is an orphan, and the cluster's watermark has passed `at` without it.
+    ///
+    /// An orphan was admitted by a member that the others then removed, or by another orphan. It stops being
+    /// one when it catches up with a watermark that has reached `at`, or the time of its own addition.
     pub(super) fn is_orphan(&self, meta: &Meta, at: Hlc) -> bool {
         let (membership, watermark) = (&meta.membership, meta.stability.watermark);
         let recent_add = |id| membership.addition(id).filter(|add| add.at > watermark);
-        // A founder is its own introducer.
+        // A founder is its own introducer, so the chain needs a length limit.
         let mut introducer_chain =
             successors(recent_add(meta.node), |add| recent_add(add.introducer)).take(membership.id_count());
         let watermark_passed = self.max_watermark(meta.cluster) >= at && (watermark < at || !meta.caught_up);
@@ -231,7 +251,7 @@ impl World {
     }
 }
 
-/// Whether all that the entry's context covers can be accounted for.
+/// Verifies that the ledger accounts for every dot that the entry's context covers, and for every sibling.
 pub(crate) fn verify_coverage(
     ledger: &Ledger,
     cluster: ClusterId,
@@ -245,7 +265,7 @@ pub(crate) fn verify_coverage(
     for (dot, write) in ledger.writes_for_key(cluster, key) {
         if let Some(sibling) = entry.sibling(dot) {
             if write.hash != Some(*sibling.hash()) {
-                return Err(format!("holds another content of {dot} for {key} than was written"));
+                return Err(format!("has a different value for {dot} of {key} than the client wrote"));
             }
             continue;
         }
@@ -258,11 +278,11 @@ pub(crate) fn verify_coverage(
             || unreplicated(dot, write);
         if !is_accounted_for {
             return Err(format!(
-                "claims to have seen {dot} of {key}, written at {}: it is no sibling and nothing that was seen replaced it",
+                "claims to have seen {dot} of {key}, written at {}, but that write is neither a sibling nor replaced by a write in the context",
                 write.host
             ));
         }
     }
     let unknown = entry.siblings().iter().find(|sibling| !ledger.writes.contains_key(&sibling.dot()));
-    unknown.map_or(Ok(()), |sibling| Err(format!("holds {} for {key}, which nobody wrote", sibling.dot())))
+    unknown.map_or(Ok(()), |sibling| Err(format!("has {} for {key}, which no client wrote", sibling.dot())))
 }

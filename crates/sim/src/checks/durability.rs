@@ -1,5 +1,7 @@
-//! No write is lost: what a client was told is kept is on the disks that it was promised, and goes to no quarantine file
-//! while a member owes it.
+//! Checks that no acknowledged write is lost: it is on as many disks as its client was told, and it is not
+//! quarantined while the cluster must still serve it.
+//!
+//! This file also tracks which writes a fault destroys, so that the checks no longer require them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -16,18 +18,19 @@ use crate::host::{Host, HostId};
 use crate::ledger::LedgerWrite;
 use crate::world::World;
 
-// Every acknowledged write is on some disk, or was replaced by one that is, unless every disk that held it was lost by a
-// fault. The disk of a member that was removed counts: it is kept.
+// The `acknowledged` check: every acknowledged write, or a write that replaced it, is on some disk, unless
+// faults destroyed all of its copies. The disk of a removed member counts, because it is retained.
 
-/// What is on one disk.
+/// The entries on one disk.
 pub(crate) type DurableEntries = BTreeMap<Key, Entry>;
 
-/// What would be there after a crash now.
+/// Returns the host's cluster and the entries that would survive a crash now, or `None` if the disk has no
+/// store.
 pub(crate) fn durable_entries(host: &Host) -> Result<Option<(ClusterId, DurableEntries)>, String> {
     let (Some(meta), Some(engine)) = (host.stored_meta(), &host.disk.engine) else { return Ok(None) };
     let durable = engine.durable_copy();
-    // What is damaged and was not found yet is lost already; so is what the next flush, or a crash that keeps it, puts in
-    // the place of a sound record.
+    // A corrupted record counts as lost even before it is detected. So does an intact record that the next
+    // flush, or a crash, could replace with a corrupted one.
     let corrupted =
         host.disk.corrupted_keys_in(&durable).into_iter().chain(host.disk.corrupted_keys_in(engine));
     corrupted.for_each(|raw_key| durable.corrupt(Space::Entries, &raw_key, None));
@@ -41,22 +44,22 @@ pub(crate) fn durable_entries(host: &Host) -> Result<Option<(ClusterId, DurableE
     Ok(Some((meta.cluster, entries)))
 }
 
-/// What [`durable_entries`] has under one key.
+/// Like [`durable_entries`], but for a single key.
 pub(crate) fn durable_entry(host: &Host, key: &Key) -> Option<Entry> {
     let (meta, record) = (host.stored_meta()?, host.disk.intact_durable_record(key)?);
     host.disk.decode_record(&storage_key(key), &record, &meta.digest_key).ok()
 }
 
-/// The entries of all disks but one, by cluster and key.
+/// The entries of several disks, grouped by cluster and key.
 type EntriesByKey = BTreeMap<(ClusterId, Key), Vec<Entry>>;
 
-/// Whether one of these disks has seen a write.
+/// Returns whether the context of the key's entry covers `dot` on any of the disks.
 fn any_covers(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
     entries.is_some_and(|versions| versions.iter().any(|entry| entry.context().covers(dot)))
 }
 
-/// Whether one of these disks holds a write's value.
+/// Returns whether any of the disks has the value of the write `dot`.
 fn any_has_sibling(disks: &EntriesByKey, cluster: ClusterId, key: &Key, dot: Dot) -> bool {
     let entries = disks.get(&(cluster, key.clone()));
     entries.is_some_and(|versions| versions.iter().any(|entry| entry.sibling(dot).is_some()))
@@ -74,14 +77,14 @@ impl World {
         Ok(disks)
     }
 
-    /// The greatest watermark that this cluster ever had on a disk: what was forgotten by it stays so, whatever becomes of
-    /// that disk.
+    /// Returns the highest watermark that the cluster has ever persisted. Tombstones that were collected
+    /// under it stay collected even if the disk with that watermark is lost.
     pub(crate) fn max_watermark(&self, cluster: ClusterId) -> Hlc {
         self.ledger.max_watermarks.get(&cluster).copied().unwrap_or(Hlc::ZERO)
     }
 
-    /// The greatest watermark and horizon of a cluster that are on any disk now, but for one host's and those of removed
-    /// members, who tell nobody.
+    /// Returns the highest watermark and horizon that are currently on any disk of the cluster. Ignores the
+    /// host `except`, and removed members, which no longer share their state.
     pub(crate) fn stored_gc_bounds(&self, cluster: ClusterId, except: Option<HostId>) -> GcBounds {
         let others = self.hosts.iter().filter(|(id, _)| Some(**id) != except);
         let is_member =
@@ -93,7 +96,7 @@ impl World {
         })
     }
 
-    /// Looks at all disks.
+    /// Checks that every acknowledged write is on some disk, is settled or is exempt.
     pub(crate) fn check_acknowledged(&mut self) {
         let result = self.entries_on_disks(None).and_then(|disks| {
             let must_be_durable = |write: &LedgerWrite| write.acknowledged && !write.is_exempt();
@@ -103,7 +106,7 @@ impl World {
                 if !covers(*dot) && !is_settled() {
                     let (host, key) = (write.host, &write.key);
                     return Err(format!(
-                        "{dot} of {key} was acknowledged at {host} and is on no disk any more"
+                        "{dot} of {key} was acknowledged at {host} but is no longer on any disk"
                     ));
                 }
             }
@@ -112,8 +115,9 @@ impl World {
         self.record_check("acknowledged", result);
     }
 
-    /// A node has handed over all that it holds, and leaves: nobody counts on its disk any more. That it was handed to a
-    /// record that rots, or to a disk that was lost right then, nobody could know.
+    /// Records that a leaving node has handed off its data, so its disk no longer counts as a copy. A write
+    /// is marked as lost if the recipient's record is corrupted or its disk was lost, because the leaving
+    /// node could not know that.
     pub(crate) fn record_handoff(&mut self, host: HostId) {
         if let Some(host) = self.hosts.get_mut(&host) {
             host.handed_off = true;
@@ -135,7 +139,8 @@ impl World {
         self.check_acknowledged();
     }
 
-    /// A host has crashed: writes of its clients that no disk has are gone. A later watermark may cover their dots.
+    /// Marks the unacknowledged writes of a crashed host as lost if no disk has them. A later watermark may
+    /// then cover their dots.
     pub(crate) fn record_unflushed_loss(&mut self, host: HostId) {
         let Ok(disks) = self.entries_on_disks(None) else { return };
         for (dot, write) in self.ledger.writes.iter_mut().filter(|(_, w)| w.host == host && !w.acknowledged) {
@@ -143,7 +148,8 @@ impl World {
         }
     }
 
-    /// One record of a host is about to be lost: so is what it alone holds.
+    /// Records that the host is about to lose its record of `key`, and marks the writes that have no other
+    /// copy as lost.
     pub(crate) fn record_entry_loss(&mut self, host: HostId, key: &Key) {
         self.ledger.data_loss_count += 1;
         let (Some(sim_host), Ok(others)) = (self.hosts.get(&host), self.entries_on_disks(Some(host))) else {
@@ -152,7 +158,8 @@ impl World {
         let Some((cluster, node)) = sim_host.stored_meta().map(|meta| (meta.cluster, meta.node)) else {
             return;
         };
-        // The others' floor may cover by now what a removed member alone has taken.
+        // The members' context floors may cover a write that only a removed member has, so for such a write
+        // only a sibling counts as a copy.
         let is_removed = self.ledger.removed.contains(&node);
         let mut context = Context::default();
         let entries =
@@ -163,7 +170,7 @@ impl World {
         }
         let dots: Vec<Dot> = self.ledger.writes_for_key(cluster, key).map(|(dot, _)| dot).collect();
         for dot in dots {
-            // What it took and never flushed was in that record, too.
+            // The record also contained the writes that this host accepted but had not flushed.
             let was_in_record =
                 |write: &LedgerWrite| context.covers(dot) || (write.host == host && !write.acknowledged);
             if let Some(write) = self.ledger.writes.get_mut(&dot).filter(|write| was_in_record(write)) {
@@ -180,7 +187,8 @@ impl World {
         }
     }
 
-    /// Whether a host has a record that is damaged and was not found yet: this key's, or any.
+    /// Returns whether the host has an undetected corrupted record for `key`, or for any key if `key` is
+    /// `None`.
     pub(crate) fn has_corruption(&self, host: HostId, key: Option<&Key>) -> bool {
         let Some(disk) = self.hosts.get(&host).map(|host| &host.disk) else { return false };
         let Some(engine) = &disk.engine else { return false };
@@ -190,8 +198,10 @@ impl World {
         })
     }
 
-    /// The disk of a host is about to be lost. That a write was forgotten only a watermark tells, or the horizon: where the
-    /// greatest is lost with its last disk, what comes back from before is nobody's fault, and what no disk remembers is lost.
+    /// Handles the loss of the last disk that has the cluster's highest watermark or horizon.
+    ///
+    /// These bounds are the only evidence that a write was garbage-collected. Without them, replaced values
+    /// are allowed to reappear, and collected writes that no other disk covers are marked as lost.
     fn record_gc_bounds_loss(&mut self, host: HostId, others: &EntriesByKey) {
         let Some(cluster) = self.hosts.get(&host).and_then(Host::stored_meta).map(|meta| meta.cluster) else {
             return;
@@ -215,7 +225,8 @@ impl World {
         }
     }
 
-    /// The machine of a node that has left is put to another use: what others had of it, and have lost by a fault since, is lost.
+    /// Records that the disk of a node that has left is about to be wiped. A write whose other copies were
+    /// destroyed by faults is marked as lost.
     pub(crate) fn record_departure(&mut self, host: HostId) {
         let Ok(others) = self.entries_on_disks(Some(host)) else { return };
         for dot in self.durable_dots(host) {
@@ -226,7 +237,7 @@ impl World {
         }
     }
 
-    /// What a host has on its disk.
+    /// Returns the dots of all writes that the contexts on the host's disk cover.
     fn durable_dots(&self, host: HostId) -> BTreeSet<Dot> {
         match self.hosts.get(&host).map(durable_entries) {
             Some(Ok(Some((cluster, entries)))) => {
@@ -241,21 +252,23 @@ impl World {
         }
     }
 
-    /// The disk of a host is about to be lost: what it alone holds is lost with it.
+    /// Records that the host is about to lose its disk, and marks the writes that have no other copy as lost.
     pub(crate) fn record_disk_loss(&mut self, host: HostId) {
         self.ledger.data_loss_count += 1;
         let Ok(others) = self.entries_on_disks(Some(host)) else { return };
         let meta = self.hosts.get(&host).and_then(Host::stored_meta);
         let is_removed = meta.is_some_and(|meta| self.ledger.removed.contains(&meta.node));
         for dot in self.durable_dots(host) {
-            // A client's token may name it still, at a disk that knows nothing of what it had replaced.
+            // Covering the dot is not enough. A client's context token can add the dot to an entry that still
+            // has the values that the write replaced.
             let other_versions = |write: &LedgerWrite| others.get(&(write.cluster, write.key.clone()));
             let any_includes_write =
                 |versions: &Vec<Entry>| versions.iter().any(|entry| self.includes_write(entry, dot));
             let survives =
                 self.ledger.writes.get(&dot).and_then(other_versions).is_some_and(any_includes_write);
             let Some(write) = self.ledger.writes.get_mut(&dot) else { continue };
-            // The members had lost this value by an earlier fault, and have gone on without it: their floor covers it.
+            // The members may have lost this value in an earlier fault and continued without it. Their
+            // context floors then cover the dot, although none of them has the value.
             let was_last_copy = is_removed
                 && write.lost_a_copy
                 && write.hash.is_some()
@@ -265,7 +278,8 @@ impl World {
             write.lost |= !survives || was_last_copy;
         }
         self.record_gc_bounds_loss(host, &others);
-        // What everyone knew may be known by nobody now.
+        // Writes that every member had may now be lost, so recovering nodes are no longer required to have
+        // them.
         for host in self.hosts.values_mut() {
             if let Some(member) = host.member_mut() {
                 member.observed.required_dots.clear();
@@ -274,10 +288,10 @@ impl World {
     }
 }
 
-// A write of which a client was told that so many members store it is on as many disks then; one that was answered with
-// "nothing is stored" is on none.
+// The `copies` check: when a client is told that a number of members store its write, the write is on at
+// least that many disks. When a client is told that nothing was stored, the write is on no disk.
 
-/// A write that several members are to store.
+/// The information needed to check the response to a quorum write.
 #[derive(Debug)]
 pub(crate) struct ReplicationExpectation {
     dot: Dot,
@@ -285,7 +299,8 @@ pub(crate) struct ReplicationExpectation {
     baseline: ClusterBaseline,
 }
 
-/// Who belonged when a client began to wait for others, as its node knew it, and how often a disk or a record had been lost.
+/// The coordinator's member set and the ledger's data loss count at the start of a quorum request. The checks
+/// compare it with the state at the end to detect changes during the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterBaseline {
     pub(crate) membership: BTreeSet<NodeId>,
@@ -293,14 +308,14 @@ pub(crate) struct ClusterBaseline {
 }
 
 impl World {
-    /// Now, as this host's node sees it.
+    /// Returns the baseline for a request that starts now at this host.
     pub(crate) fn current_baseline(&self, host: HostId) -> Option<ClusterBaseline> {
         let member = self.hosts.get(&host)?.member()?;
         let membership = member.core.meta().membership.members().collect();
         Some(ClusterBaseline { membership, data_loss_count: self.ledger.data_loss_count })
     }
 
-    /// What is on the disks of these members under a key.
+    /// Returns the durable entries of `key` on the disks of the given members.
     pub(crate) fn durable_versions(
         &self,
         host: HostId,
@@ -316,12 +331,14 @@ impl World {
         self.hosts.values().filter(is_member).filter_map(|host| durable_entry(host, key)).collect()
     }
 
-    /// Whether an entry has a write, or what came after it. A restored coordinator may hold beside it what it has replaced.
+    /// Returns whether an entry contains a write or a later write that replaced it. A sibling always counts,
+    /// because a restored coordinator can have a write next to the values that it replaced.
     pub(crate) fn stores_write(&self, entry: &Entry, dot: Dot) -> bool {
         entry.sibling(dot).is_some() || self.includes_write(entry, dot)
     }
 
-    /// A write is about to be sent to other members. What has been lost since it was made may have been its own record.
+    /// Builds the expectation for a write that is about to be replicated. `data_loss_count` is the count at
+    /// the time of the write, because any loss since then may have destroyed the coordinator's copy.
     pub(crate) fn replication_expectation(
         &self,
         host: HostId,
@@ -336,7 +353,7 @@ impl World {
         })
     }
 
-    /// A client is told by how many members its write is stored.
+    /// Checks the number of copies that the coordinator reports to a client against the disks.
     pub(crate) fn check_copies(
         &mut self,
         host: HostId,
@@ -350,7 +367,8 @@ impl World {
         else {
             return;
         };
-        // A coordinator that has been removed meanwhile speaks of its own disk, too.
+        // A coordinator that was removed in the meantime still counts its own disk, so its report is not
+        // checked.
         if self
             .hosts
             .get(&host)
@@ -359,10 +377,12 @@ impl World {
         {
             return;
         }
-        // Who has come since was not counted, and who has gone is no member whose disk would count.
+        // Members that joined since were not counted, and the disks of members that have left no longer
+        // count.
         let stable_members: BTreeSet<NodeId> =
             baseline.membership.intersection(&current.membership).copied().collect();
-        // That it has gone its node may not have heard yet; of one that leaves it has, and does not count on it.
+        // The coordinator may not know of a removal yet. It does know of members that are leaving, and does
+        // not count them.
         let Some(member) = self.hosts.get(&host).and_then(Host::member) else { return };
         let removed: BTreeSet<NodeId> = self.ledger.removed.intersection(&stable_members).copied().collect();
         if !removed.iter().all(|id| member.core.meta().membership.is_leaving(*id)) {
@@ -377,12 +397,12 @@ impl World {
         let copies = entries.iter().filter(|entry| self.stores_write(entry, *dot)).count();
         let Some(write) = self.ledger.writes.get(dot) else { return };
         let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(write.cluster), &|_| false);
-        // The coordinator still has what it put into its quarantine file.
+        // The coordinator's quarantine file counts as a copy.
         let copies = copies + usize::from(write.quarantined);
         let result = if copies >= reported || is_settled() {
             Ok(())
         } else {
-            Err(format!("{host} answered that {reported} members store {dot} of {key}, and {copies} do"))
+            Err(format!("{host} reported that {reported} members store {dot} of {key}, but {copies} do"))
         };
         self.record_check("copies", result);
         if let Some(write) = self.ledger.writes.get_mut(dot).filter(|_| reported > stable_members.len() / 2) {
@@ -390,12 +410,12 @@ impl World {
         }
     }
 
-    /// A client was told that nothing is stored of its write.
+    /// Records the value of a write whose client was told that nothing was stored.
     pub(crate) fn record_rejected_value(&mut self, request: OpRequest<'_>, value: Bytes) {
         self.ledger.rejected_values.insert((request.key.clone(), value));
     }
 
-    /// Looks for what is not to be there.
+    /// Checks that the entry contains no value of a rejected write.
     pub(crate) fn check_no_rejected_value(&mut self, host: HostId, key: &Key, entry: &Entry) {
         if self.ledger.rejected_values.is_empty() {
             return;
@@ -405,25 +425,25 @@ impl World {
             values.into_iter().find(|v| self.ledger.rejected_values.contains(&(key.clone(), v.clone())))
         {
             let value = String::from_utf8_lossy(&value).into_owned();
-            let reason =
-                format!("{host} holds {value} of {key}, of which a client was told that nothing is stored");
+            let reason = format!("{host} stores {value} for {key}, but that write was rejected");
             self.record_check("copies", Err(reason));
         }
     }
 }
 
-// What goes to a quarantine file at a member was replaced, deleted or has expired, or was taken by a node that was removed,
-// or is excused by a fault: nobody who belongs loses a write to that file. What a removed member alone had goes there as it
-// must.
+// The `quarantined` check: a member quarantines only writes that were replaced, deleted, expired, coordinated
+// by a removed node, or affected by a fault. A removed node is expected to quarantine the writes that only it
+// has.
 
 impl World {
-    /// Looks at what leaves a host's store for its file.
+    /// Checks the siblings that the host moves from its store to its quarantine file, and marks them in the
+    /// ledger.
     pub(crate) fn check_quarantined(&mut self, host: HostId, entries: &[(Key, Entry)]) {
         let dots = || entries.iter().flat_map(|(_, quarantined)| quarantined.siblings()).map(Sibling::dot);
         let error = dots().find_map(|dot| {
             let write = self.ledger.writes.get(&dot)?;
             (!self.may_be_quarantined(host, dot, write)).then(|| {
-                format!("{dot} of {}, written at {}, goes to quarantine at {host}", write.key, write.host)
+                format!("{dot} of {}, written at {}, was quarantined at {host}", write.key, write.host)
             })
         });
         for dot in dots() {
@@ -440,7 +460,8 @@ impl World {
         let is_surviving = |dot, successor: &LedgerWrite| {
             (successor.acknowledged || !successor.lost) && !self.only_on_removed_members(dot)
         };
-        // All knew what had replaced it, and nobody needs that any more: who has it still, or had it last, does not matter.
+        // If the write is settled, every member knew of its replacement, so it does not matter which nodes
+        // still have that replacement.
         let is_settled = || self.ledger.is_settled(dot, self.max_watermark(write.cluster), &|_| false);
         !write.acknowledged
             || write.is_exempt()
@@ -452,7 +473,7 @@ impl World {
             || ((is_removed(write.node) || write.lost_a_copy) && !self.is_served_by_another(host, dot, write))
     }
 
-    /// Whether another member holds a value, and serves it.
+    /// Returns whether an up-to-date member on a host other than `except` has the write's value.
     fn is_served_by_another(&self, except: HostId, dot: Dot, write: &LedgerWrite) -> bool {
         let others = self.hosts.iter().filter(|(id, _)| **id != except).filter_map(|(_, host)| host.member());
         let mut members = others
@@ -508,7 +529,7 @@ mod tests {
         other_world.run_for(Duration::from_secs(10)).unwrap();
         other_world.inject(&Fault::Evict { host: HostId(1), target: HostId(2), force: false });
         other_world.run_for(Duration::from_secs(2)).unwrap();
-        assert!(!other_world.ledger.removed.is_empty(), "nobody was removed");
+        assert!(!other_world.ledger.removed.is_empty(), "no member was removed");
         other_world.check_quarantined(HostId(2), &[(key(1), stored_entry)]);
         assert_eq!((world.violation, other_world.violation), (None, None));
     }

@@ -1,5 +1,7 @@
-//! A member is removed only by the promises of more than half of the members, each on a disk; and a name is given to one
-//! member at a time, as far as its introducer can see.
+//! Checks membership changes. Evicting a member requires persisted promises from a majority of the members,
+//! and a member must not admit a node under a name that it knows to be in use.
+//!
+//! Violations are reported under the name `roster`.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -13,7 +15,8 @@ use crate::host::{Host, HostId};
 use crate::world::World;
 
 impl World {
-    /// A host has put its record on disk, over the one before.
+    /// Updates the ledger and runs the checks after the host replaced its persisted metadata `previous` with
+    /// `current`.
     pub(crate) fn check_meta_update(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
         for (target, evictor, _) in current.promises.iter() {
             self.ledger.promises.insert((current.node, target, evictor));
@@ -52,7 +55,8 @@ impl World {
             self.check_no_resurrected_keys(host);
         }
         let local_node = current.node;
-        // One that was put back to before that, and hears of it, has handed over nothing of what it wrote since.
+        // Only a node that announces its own departure has handed off its data. A restored node that learns
+        // of its earlier departure has not handed off the writes that it accepted since the restore.
         let leaving = self.hosts.get(&host).and_then(|host| host.member()?.core.leaving_status());
         if leaving == Some(LeavingStatus::Announcing)
             && previous.membership.contains(local_node)
@@ -65,7 +69,7 @@ impl World {
         self.check_additions(host, previous, current);
     }
 
-    /// Who was removed was promised to be, by more than half.
+    /// Checks that a majority promised each eviction that this node has just carried out.
     fn check_removals(
         &mut self,
         host: HostId,
@@ -74,12 +78,14 @@ impl World {
         current: &Meta,
     ) {
         for (removed, removal) in current.membership.removed() {
-            // Who leaves needs nobody's promise, and whom an operator removes by force neither.
+            // Neither a voluntary leave nor a forced eviction needs promises.
             let needs_promises =
                 removed != current.node && !self.ledger.forced_removals.contains(&(current.node, removed));
-            // One that it had removed before its disk was put back, and hears of again, was looked at then.
+            // A restored node can learn again of an eviction that it carried out earlier. That eviction was
+            // already checked.
             let is_new = previous.membership.contains(removed) && !previously_removed.contains(&removed);
-            // Who turns out to have been let in too late is removed at once (H32).
+            // A node whose addition arrives at or below the watermark is removed without promises
+            // (`Rule::RemoveLateAdditions`).
             let is_late = |meta: &Meta| {
                 let add = meta.membership.addition(removed);
                 add.is_some_and(|add| add.at <= current.stability.watermark)
@@ -92,7 +98,8 @@ impl World {
         }
     }
 
-    /// Who is forgotten was removed, by somebody.
+    /// Checks that every member whose id was garbage-collected from the membership had been removed by some
+    /// node.
     fn check_pruned_members(
         &mut self,
         host: HostId,
@@ -108,12 +115,12 @@ impl World {
             .map(|(id, _)| id);
         let result = match pruned.chain(inferred_removals).find(|id| !removed.contains(id)) {
             None => Ok(()),
-            Some(node) => Err(format!("{host} has forgotten {node}, whom nobody has removed")),
+            Some(node) => Err(format!("{host} dropped {node} from its membership, but no node removed it")),
         };
         self.record_check("roster", result);
     }
 
-    /// A name is given to one. Adds only come.
+    /// Checks that the members that this node has just admitted have unique names.
     fn check_additions(&mut self, host: HostId, previous: &Meta, current: &Meta) {
         let is_new = |id: &NodeId| previous.membership.addition(*id).is_none();
         let grew = current.membership.id_count() > previous.membership.id_count();
@@ -122,21 +129,23 @@ impl World {
             else {
                 continue;
             };
-            // One that it had let in before its disk was put back, and hears of again, was looked at then.
+            // A restored node can learn again of a member that it admitted earlier. That addition was already
+            // checked.
             if !self.ledger.admitted.insert((current.cluster, added)) {
                 continue;
             }
-            // An addition and the removal that made room for it may be in one record.
+            // One update can contain both an addition and the removal that freed the name.
             let namesake =
                 current.membership.all_by_name(&add.name).into_iter().find(|other| *other != added);
             let result = namesake.map_or(Ok(()), |other| {
-                Err(format!("{host} let {added} in under the name {}, which {other} has", add.name))
+                Err(format!("{host} admitted {added} under the name {}, which {other} uses", add.name))
             });
             self.record_check("roster", result);
         }
     }
 
-    /// Where no member knows what the others have forgotten, they go on with what they hold together.
+    /// Allows deleted values to reappear if this node stopped being behind while all of its peers still were.
+    /// No member then knows which tombstones were collected, so they merge all of their data.
     fn record_all_behind(&mut self, previous: &Meta, current: &Meta) {
         let is_caught_up_peer = |meta: Rc<Meta>| {
             let is_peer = meta.cluster == current.cluster && meta.node != current.node;
@@ -150,10 +159,10 @@ impl World {
         }
     }
 
-    /// A version names one set of members: what two publish under one version is of the same members.
+    /// Checks that a membership version always identifies the same set of members.
     fn check_membership_version(&mut self, host: HostId, current: &Meta) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        // Of the core as it is: a record may be of a moment before.
+        // This reads the core's current state, because the persisted metadata can be slightly older.
         let (version, membership) = (member.core.membership_version(), &member.core.meta().membership);
         let fingerprint = (version, membership.id_count(), membership.removed().count());
         if self.ledger.last_checked_version.insert(host, fingerprint) == Some(fingerprint) {
@@ -166,8 +175,8 @@ impl World {
             Ok(())
         } else {
             Err(format!(
-                "{host} calls its roster by the version by which another member calls one of other members: what one \
-                 publishes the other takes for its own members'"
+                "{host} and another node use the same membership version for different sets of members, so \
+                 each misinterprets the other's publications"
             ))
         };
         self.record_check("roster", result);
@@ -183,7 +192,7 @@ impl World {
             |id: &&NodeId| previous.membership.addition(**id).is_some_and(|add| add.at <= watermark);
         let established: Vec<&NodeId> = members.iter().filter(is_established).collect();
         let established_promisers = established.iter().filter(|id| has_promised(id)).count();
-        // The watermark may not have passed yet what all know.
+        // An addition can be known to all members before the watermark passes it.
         let is_known_to_all = |id: &&NodeId| {
             members.iter().all(|member| self.ledger.known_member_pairs.contains(&(*member, **id)))
         };
@@ -196,7 +205,7 @@ impl World {
             && !has_known_majority
         {
             return Err(format!(
-                "removed {target} by the promises of {established_promisers} of the {} members whose additions everybody knows",
+                "removed {target} with promises from only {established_promisers} of the {} established members",
                 established.len()
             ));
         }
@@ -204,7 +213,7 @@ impl World {
             return Ok(());
         }
         Err(format!(
-            "removed {target} by {promisers} promises, where {needed} of {} are needed",
+            "removed {target} with {promisers} promises, but {needed} of {} are needed",
             members.len()
         ))
     }

@@ -1,24 +1,27 @@
-//! What must always hold, checked after each step on what the step touched, and in full at the end. Each checker says why
-//! in a sentence.
+//! The invariant checks. After each step they examine the state that the step touched, and at the end of a
+//! run they examine everything. A failed check produces a `Violation` that explains the failure.
 //!
-//! | file | checker | what it checks | statement in docs/internals/correctness.md |
+//! The second column is the name under which a violation is reported. The last column is the number of the
+//! statement in `docs/internals/correctness.md`.
+//!
+//! | module | check | invariant | statement |
 //! |---|---|---|---|
-//! | `acknowledged` | `acknowledged` | what a client was told is kept is on some disk | 2 |
-//! | | `copies` | a write is on as many disks as its client was told | 8 |
-//! | | `quarantined` | nothing goes to quarantine that a member still owes somebody | 1 |
-//! | `dots` | `dots` | dots are unique and rise, above every watermark; contexts stay within bounds | 4, 7 |
-//! | | `covered` | what a context covers is there, was replaced, or was lost with its only disks | 1 |
-//! | `tree` | `tree` | root and counts are those of the data, after a reopening too | 6 |
-//! | `stability` | `vectors` | what a summary vector claims is on its node's disk | 3 |
-//! | | `watermark` | it never falls, lies under its node's own stable, and all under it is known there | 4 |
-//! | | `purged` | what a tombstone replaced that was taken off a disk is nowhere, and is taken in nowhere | 5 |
-//! | | `expired` | values expire at a time that the members agree on, and not before they are written | 1, 2 |
-//! | `membership` | `membership` | a member is removed by promises only, a name is given to one | |
-//! | `answers` | `knowing` | who answers knows what everyone knew when it came | |
-//! | | `shown` | a read that several members answer shows what one of them must have; one with a context token nothing older than that covers | 9, 10 |
-//! | | `conditions` | of several who write on one condition at one node one wins | 11 |
-//! | `quiet` | `quiet`, `forgotten` | once faults stop all become one, and deletes are forgotten | below the table |
-//! | | `returned` | nothing is back that an acknowledged write has replaced | 5 |
+//! | `durability` | `acknowledged` | An acknowledged write is on at least one disk. | 2 |
+//! | | `copies` | A write is on as many disks as its client was told. | 8 |
+//! | | `quarantined` | A write that the cluster must still serve is never quarantined. | 1 |
+//! | `dots` | `dots` | Dots are unique, increasing and above every watermark. Contexts stay bounded. | 4, 7 |
+//! | | `covered` | A write that a context covers is present, was replaced, or lost all of its copies. | 1 |
+//! | `tree` | `tree` | The Merkle root and the counts match the data, also after the store is reopened. | 6 |
+//! | `stability` | `vector` | Every write that a summary vector claims is on the node's disk. | 3 |
+//! | | `watermark` | The watermark never decreases or exceeds the node's stable time, and the node knows every write up to it. | 4 |
+//! | | `purged` | After a tombstone is purged, no up-to-date member has or accepts the values that it deleted. | 5 |
+//! | | `expired` | Values expire at a time that the members agree on, and never before they are written. | 1, 2 |
+//! | `membership` | `roster` | An eviction has the promises of a majority, and member names are unique. | |
+//! | `responses` | `knowing` | A serving node has every write that all members had when it joined. | |
+//! | | `shown` | A quorum read reflects every write that at least one responder must have. | 9 |
+//! | | `seen` | A read with a context token returns nothing older than the token. | 10 |
+//! | | `conditions` | Only one of several writes with the same precondition succeeds at a node. | 11 |
+//! | `quiescence` | `quiet` | After the faults end, the members converge and collect their tombstones, and no replaced value has reappeared. | 5 |
 
 mod dots;
 mod durability;
@@ -38,16 +41,16 @@ pub(crate) use self::stability::{AgreedHorizon, MemberHistories};
 use crate::host::HostId;
 use crate::world::World;
 
-/// Something that must not be.
+/// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Which checker found it.
+    /// The name of the check that failed.
     pub check: &'static str,
-    /// What, and why it must not be: a sentence.
+    /// A sentence that describes the violation.
     pub reason: String,
-    /// When, since the beginning.
+    /// The simulated time of the violation.
     pub at: Duration,
-    /// How far the run was.
+    /// The number of events handled up to the violation.
     pub step: u64,
 }
 
@@ -59,7 +62,7 @@ impl fmt::Display for Violation {
 }
 
 impl World {
-    /// Notes what a checker found.
+    /// Counts a check, and records a violation if it failed.
     pub(crate) fn record_check(&mut self, check: &'static str, result: Result<(), String>) {
         self.stats.checks += 1;
         if let Err(reason) = result {
@@ -68,16 +71,16 @@ impl World {
         }
     }
 
-    /// One dot came with two contents.
+    /// Records that a merge found two different values with the same dot.
     pub(crate) fn report_dot_conflict(&mut self, host: HostId) {
-        let reason = format!("{host} was sent a dot that it holds, with another content");
+        let reason = format!("{host} received a different value for a dot that it already has");
         self.record_check("dots", Err(reason));
     }
 
-    /// Everything, at every host.
+    /// Runs the full checks on every host.
     ///
     /// # Errors
-    /// The first thing found.
+    /// Returns the first violation of the run.
     pub fn check_all(&mut self) -> Result<(), Violation> {
         for host in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.check_store(host);
@@ -105,11 +108,11 @@ mod tests {
     use crate::ledger::LedgerWrite;
     use crate::world::SimConfig;
 
-    // What no rule's absence brings about: each check of it is shown to fail here.
+    // Disabling a rule triggers most checks. These tests show that the remaining checks can also fail.
 
     const HOST: HostId = HostId(1);
 
-    /// Two members that hold a value of the first key.
+    /// Returns a two-member cluster in which both members store a value for `key(1)`.
     fn two_member_world() -> World {
         let mut config = SimConfig::default();
         config.core.purge_grace = Duration::from_secs(4);
@@ -129,7 +132,7 @@ mod tests {
         first_member(world).store.get(key).unwrap().unwrap()
     }
 
-    /// What was found by then, in words.
+    /// Returns the recorded violation as text, or an empty string if there is none.
     fn violation_text(world: &World) -> String {
         world.violation.as_ref().map(ToString::to_string).unwrap_or_default()
     }
@@ -154,7 +157,7 @@ mod tests {
         let dot = stored_entry(&mut world, &key(1)).siblings()[0].dot();
         assert_eq!(violation_text(&world), "");
         world.merge(HOST, 1, &[(key(1), entry_with_value(dot, "another"))]);
-        assert!(violation_text(&world).contains("with another content"), "{}", violation_text(&world));
+        assert!(violation_text(&world).contains("different value"), "{}", violation_text(&world));
     }
 
     #[test]
@@ -172,7 +175,7 @@ mod tests {
         let watermark = first_member(&mut world).store.gc_bounds().watermark;
         assert!(watermark > Hlc::ZERO);
         world.check_new_dot(HOST, Dot { hlc: watermark, writer: WriterId(77) });
-        assert!(violation_text(&world).contains("under a watermark"), "{}", violation_text(&world));
+        assert!(violation_text(&world).contains("below the watermark"), "{}", violation_text(&world));
     }
 
     #[test]
@@ -196,7 +199,7 @@ mod tests {
     #[test]
     fn detects_collection_over_its_bound() {
         let mut world = two_member_world();
-        // A rumor goes round, or a session is open: at times something is kept.
+        // Run until a rumor or an open session makes one of the collections non-empty.
         world.put(HOST, &key(2), "value".into(), None);
         let mut bounds = first_member(&mut world).core.resource_usage();
         for _ in 0..4_000 {
@@ -210,7 +213,7 @@ mod tests {
         assert_eq!(violation_text(&world), "");
         let shrunk = bounds.map(|bound| ResourceUsage { limit: bound.count.saturating_sub(1), ..bound });
         world.check_bounds(HOST, &shrunk);
-        assert!(violation_text(&world).contains("are the most"), "{}", violation_text(&world));
+        assert!(violation_text(&world).contains("but the limit is"), "{}", violation_text(&world));
     }
 
     #[test]
@@ -221,9 +224,9 @@ mod tests {
         let dot = entry.siblings()[0].dot();
         let unknown_dot = Dot { hlc: Hlc::new(dot.hlc.millis() - 1, 0), ..dot };
         let result = check_coverage(&mut world, &entry_with_value(unknown_dot, "value"));
-        assert!(result.as_ref().is_err_and(|reason| reason.contains("which nobody wrote")), "{result:?}");
+        assert!(result.as_ref().is_err_and(|reason| reason.contains("no client wrote")), "{result:?}");
         let result = check_coverage(&mut world, &entry_with_value(dot, "another"));
-        assert!(result.as_ref().is_err_and(|reason| reason.contains("another content")), "{result:?}");
+        assert!(result.as_ref().is_err_and(|reason| reason.contains("different value")), "{result:?}");
     }
 
     #[test]
@@ -231,11 +234,11 @@ mod tests {
         let mut world = two_member_world();
         world.check_store(HOST);
         assert_eq!(violation_text(&world), "");
-        // As if the disk held what no step has written.
+        // Pretend that the disk has an entry that no step wrote.
         first_member(&mut world).observed.entries.remove(&key(1));
         world.check_store(HOST);
         assert!(
-            violation_text(&world).contains("in a way that nobody told of"),
+            violation_text(&world).contains("changed outside any checked step"),
             "{}",
             violation_text(&world)
         );
@@ -266,7 +269,7 @@ mod tests {
         let expectation = world.replication_expectation(HOST, dot, HowMany::default(), 0).unwrap();
         world.check_copies(HOST, &key(1), &expectation, Err(QuorumError::TooFewResponses(3)));
         assert!(
-            violation_text(&world).contains("answered that 3 members store"),
+            violation_text(&world).contains("reported that 3 members store"),
             "{}",
             violation_text(&world)
         );
@@ -283,7 +286,7 @@ mod tests {
         world.put(HOST, &key, "a third".into(), None);
         assert_eq!(violation_text(&world), "");
         world.put(HOST, &key, "another".into(), None);
-        assert!(violation_text(&world).contains("nothing is stored"), "{}", violation_text(&world));
+        assert!(violation_text(&world).contains("was rejected"), "{}", violation_text(&world));
     }
 
     #[test]
@@ -295,7 +298,9 @@ mod tests {
         ] {
             let mut world = two_member_world();
             let key = key(u16::from(condition != Condition::IfNoneMatch));
-            let OpResult::Read(_, token) = world.get(HOST, &key, true) else { panic!("no read") };
+            let OpResult::Read(_, token) = world.get(HOST, &key, true) else {
+                panic!("expected a read result")
+            };
             let options = Some(RequestOptions {
                 condition: Some(condition),
                 ..RequestOptions::new(HowMany::default())
@@ -308,11 +313,11 @@ mod tests {
                 "{first}, {second}"
             );
             assert_eq!(violation_text(&world), "");
-            // As if the second had been done, too.
+            // Pretend that the second write also succeeded.
             let dot = Dot { hlc: Hlc::new(1, 0), writer: WriterId(5) };
             world.check_condition(request, &request_conditions(request), Some(dot));
             assert!(
-                violation_text(&world).contains("on a condition that does not hold"),
+                violation_text(&world).contains("precondition was invalidated"),
                 "{condition:?}: {}",
                 violation_text(&world)
             );

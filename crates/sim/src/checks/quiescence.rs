@@ -1,4 +1,5 @@
-//! What holds once faults stop: all become one, nothing that was replaced is back, and deletes are forgotten.
+//! Checks the liveness properties at the end of a run. After all faults have ended, the members must
+//! converge, no replaced value may have reappeared, and tombstones must be garbage-collected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -15,36 +16,38 @@ use crate::host::{Host, HostId, HostState, Member};
 use crate::ledger::LedgerWrite;
 use crate::world::World;
 
-// What holds once faults stop: within bounded time memberships and roots are equal, everyone serves, every acknowledged
-// write that was not replaced is a sibling at every member, and deletes are forgotten.
+// Convergence: within a bounded time, all members serve and have equal memberships and Merkle roots. Every
+// acknowledged write that was not replaced is then a sibling at every member.
 
-/// How long after the last fault all must be one: longer than the longest time for which a member is left alone after
-/// failed sessions.
+/// The time within which the cluster must converge after the last fault. It exceeds the longest backoff after
+/// failed anti-entropy sessions.
 pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(420);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Who seems to wait for ever is looked at again for so long: two that do not know of each other may meet by their seeds.
+/// The time to keep waiting while a node appears to be blocked permanently. Two nodes that do not know each
+/// other may still meet through their seeds.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How far the members of a cluster are one.
+/// The extent to which the members have converged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Convergence {
     Complete,
-    /// Some wait for members that are gone for good.
+    /// All members have converged, except for nodes that wait for permanently lost members.
     ExceptBlockedNodes,
 }
 
 impl World {
-    /// Ends all faults, starts every machine, and waits until all are one.
+    /// Ends all faults, starts every host, and runs until the members have converged.
     ///
     /// # Errors
-    /// They do not become one in time, or something else that must not be.
+    /// Returns a violation if the members do not converge within `CONVERGENCE_TIMEOUT`, or if any other check
+    /// fails.
     pub fn run_until_quiescent(&mut self) -> Result<(), Violation> {
         self.end_all_faults();
         let (started_at, deadline) = (self.now, self.now + CONVERGENCE_TIMEOUT);
         let mut targets = None;
         loop {
             self.run_for(POLL_INTERVAL)?;
-            // The search for damage goes on where a node was down before.
+            // A node that was down when the faults ended has not been scrubbed yet.
             for id in self.hosts.keys().copied().collect::<Vec<_>>() {
                 if self.has_corruption(id, None) {
                     self.scrub(id);
@@ -64,7 +67,7 @@ impl World {
                 Err(reason) if self.now >= deadline => {
                     self.record_check(
                         "quiet",
-                        Err(format!("{} s after the last fault {reason}", CONVERGENCE_TIMEOUT.as_secs())),
+                        Err(format!("{} s after the last fault, {reason}", CONVERGENCE_TIMEOUT.as_secs())),
                     );
                     break;
                 }
@@ -76,7 +79,8 @@ impl World {
         self.check_all()
     }
 
-    /// Whether the members of each cluster agree on everything, or why not.
+    /// Returns the extent to which the members of each cluster have converged, or the reason why they have
+    /// not.
     fn convergence(&self) -> Result<Convergence, String> {
         let mut reference_by_cluster: BTreeMap<ClusterId, (HostId, &Meta, merkle::RangeDigest)> =
             BTreeMap::new();
@@ -103,13 +107,13 @@ impl World {
                         continue;
                     }
                     if serving != Some(&ServingState::Ready) {
-                        return Err(format!("{id} does not serve: {serving:?}"));
+                        return Err(format!("{id} is not serving: {serving:?}"));
                     }
                     let root = member.store.root();
                     let (reference_host, reference_meta, reference_root) =
                         reference_by_cluster.entry(meta.cluster).or_insert((*id, meta, root));
                     if reference_meta.membership != meta.membership {
-                        return Err(format!("{id} and {reference_host} have different rosters"));
+                        return Err(format!("{id} and {reference_host} have different memberships"));
                     }
                     if *reference_root != root {
                         return Err(format!("{id} and {reference_host} have different roots"));
@@ -122,29 +126,30 @@ impl World {
             && !any_bootstrapping
             && !self.exited_in_different_clusters()
         {
-            return Err("no member is left that serves".into());
+            return Err("no member is serving".into());
         }
         Ok(if any_blocked { Convergence::ExceptBlockedNodes } else { Convergence::Complete })
     }
 
-    /// Whether all have ended since their seeds are of another cluster: a founder whose disk was lost has founded again while it
-    /// was cut off.
+    /// Returns whether nodes of several clusters have exited because their seeds belong to another cluster.
+    /// This happens if a founder loses its disk and founds a second cluster while it is partitioned.
     fn exited_in_different_clusters(&self) -> bool {
         let exited_cluster =
             |host: &Host| host.exit_reason.as_ref().and(host.stored_meta()).map(|meta| meta.cluster);
         self.hosts.values().filter_map(exited_cluster).collect::<BTreeSet<_>>().len() > 1
     }
 
-    /// Whether all that are left of a cluster are behind, since the disks of the others are lost: then they wait for ever,
-    /// for somebody who says what is to be given up.
+    /// Returns whether all remaining members are behind and at least one other member is permanently lost.
+    /// They then wait until an operator evicts that member.
     fn has_no_repair_source(&self, meta: &Meta) -> bool {
-        // One that has ended since its seeds are of another cluster waits for a person, and tells nobody anything.
+        // A node that exited because its seeds belong to another cluster needs an operator, so it cannot
+        // repair its peers.
         let is_in_cluster =
             |host: &Host| host.stored_meta().is_some_and(|other| other.cluster == meta.cluster);
         let is_active = |host: &&Host| host.exit_reason.is_none() && is_in_cluster(host);
         let metas: Vec<Rc<Meta>> =
             self.hosts.values().filter(is_active).filter_map(Host::stored_meta).collect();
-        // Its membership may be an old one: who counts it as a member is one, too.
+        // This node's membership may be stale, so a node that considers it a member also counts.
         let is_member = |other: &Meta| {
             meta.membership.contains(other.node)
                 || (other.membership.contains(meta.node) && other.membership.contains(other.node))
@@ -154,9 +159,11 @@ impl World {
         any_missing && !any_caught_up
     }
 
-    /// Whether a node that is leaving waits for ever: all others leave, too, or their disks are lost.
+    /// Returns whether a leaving node can never hand off its data, because every other member is leaving or
+    /// lost.
     fn has_no_handoff_target(&self, meta: &Meta) -> bool {
-        // One that asked two clusters at a time and was let in by both is of the other; one that has ended waits for a person.
+        // A member also counts as lost if it has exited, or if two clusters admitted it concurrently and it
+        // joined the other.
         let is_meta_of = |other: &Meta, id| other.node == id && other.cluster == meta.cluster;
         let active_metas =
             || self.hosts.values().filter(|host| host.exit_reason.is_none()).filter_map(Host::stored_meta);
@@ -164,10 +171,10 @@ impl World {
         meta.membership.members().all(|id| meta.membership.is_leaving(id) || is_missing(id))
     }
 
-    /// A node may look for its cluster for ever where its name belongs to one that answers, or to one that is gone and
-    /// too few are left to remove.
+    /// Verifies that there is a valid reason why the node has not joined a cluster. For example, its name may
+    /// belong to a running member, or to a lost member that too few members remain to evict.
     fn verify_may_stay_bootstrapping(&self, id: HostId, host: &Host) -> Result<(), String> {
-        // Whom it was told to ask has left, or looks for its cluster, too, and nobody has told it of others.
+        // The node cannot discover a member if all of its seeds have exited or are bootstrapping too.
         let seeds = host.settings.seeds.iter().filter_map(|seed| self.hosts.get(&self.net.resolve(seed)?));
         let (exited, others): (Vec<&Host>, Vec<&Host>) = seeds.partition(|seed| seed.exit_reason.is_some());
         if !exited.is_empty() && others.iter().all(|seed| seed.stored_meta().is_none()) {
@@ -177,37 +184,38 @@ impl World {
         let seeds = host.settings.seeds.iter();
         let seed_nodes: BTreeSet<NodeId> =
             seeds.filter_map(|seed| Some(self.hosts.get(&self.net.resolve(seed)?)?.member()?.node)).collect();
-        // Whether one that it asks could have its name for it.
+        // Whether any seed could admit the node, if necessary by evicting the owner of its name.
         let mut seed_can_admit = false;
         let members = || self.hosts.values().filter_map(|other| Some(other.member()?.core.meta()));
         for core in self.hosts.values().filter_map(|other| Some(&other.member()?.core)) {
             let meta = core.meta();
-            // Who is left leaves, and lets nobody in: those that are looked for, to stay, are gone.
+            // A member that is permanently behind, or permanently leaving, admits no nodes.
             if self.has_no_repair_source(meta)
                 || (meta.membership.is_leaving(meta.node) && self.has_no_handoff_target(meta))
             {
                 return Ok(());
             }
-            // A backup of the time before it was let in, put back after it was replaced: it says that it was removed, and
-            // waits for somebody to empty its directory.
+            // The node was replaced and then restored from a backup that predates its admission. It reports
+            // that it was removed, and waits for an operator to clear its data directory.
             let node = host.disk.files.borrow().node;
             if node.is_some_and(|node| meta.membership.may_be_removed(node)) {
                 return Ok(());
             }
             any_member = true;
             let name_owners = meta.membership.all_by_name(&host.settings.name);
-            // Who has promised to remove this one promises it nothing. Where who was promised has lost its disk since, that
-            // stays so until a person asks another.
-            // Nor does one that was let in by two clusters, and is of the other.
+            // A member that has promised to evict this member gives it no promises. If that evictor lost its
+            // disk, this lasts until an operator asks another member. A node that two clusters admitted and
+            // that joined the other cluster gives no promises either.
             let may_promise = members().filter(|other| {
                 other.cluster == meta.cluster && !other.promises.has_promised_to_remove(meta.node)
             });
             let may_promise: BTreeSet<NodeId> = may_promise.map(|other| other.node).collect();
-            // Of all, and of those whose addition everybody knows (H33).
+            // Evictions also need a majority of established members
+            // (`Rule::EvictionNeedsEstablishedMajority`).
             let watermark = meta.stability.watermark;
             let is_established =
                 |id: &NodeId| meta.membership.addition(*id).is_some_and(|add| add.at <= watermark);
-            // A member may know better than by the watermark which additions those are.
+            // The core can know that an addition is established before the watermark passes it.
             let is_known_to_all = |id: &NodeId| is_established(id) || core.established_members().contains(id);
             let has_majority = |voters: Vec<NodeId>| {
                 voters.is_empty()
@@ -221,7 +229,7 @@ impl World {
             }
             let can_admit = name_owners.is_empty()
                 || has_majority(meta.membership.members().filter(is_known_to_all).collect());
-            // Who was removed lets nobody in.
+            // A removed member admits no nodes.
             seed_can_admit |=
                 can_admit && seed_nodes.contains(&meta.node) && meta.membership.contains(meta.node);
         }
@@ -229,13 +237,14 @@ impl World {
             return Ok(());
         }
         Err(if any_member {
-            format!("{id} was never let in")
+            format!("{id} was never admitted")
         } else {
-            format!("{id} found nobody to let it in")
+            format!("{id} found no member to admit it")
         })
     }
 
-    /// Every acknowledged write that nothing replaced is a sibling at every member of its cluster.
+    /// Verifies that every serving member has every acknowledged write that was not replaced, and no deleted
+    /// value.
     fn verify_writes_present(&self) -> Result<(), String> {
         for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
             if member.status.as_ref().is_none_or(|status| status.serving != ServingState::Ready) {
@@ -259,7 +268,7 @@ impl World {
                 let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
                 let is_settled = || self.ledger.is_settled(*dot, self.max_watermark(member.cluster), &covers);
                 if !is_present && !is_replaced && !is_settled() {
-                    return Err(format!("{dot} of {} was acknowledged and is not at {id}", write.key));
+                    return Err(format!("{dot} of {} was acknowledged but is missing at {id}", write.key));
                 }
             }
             for delete in self.ledger.acked_deletes.iter().filter(|delete| delete.cluster == member.cluster) {
@@ -271,7 +280,10 @@ impl World {
                 {
                     let (dot, key) = (resurrected.dot(), &delete.key);
                     if self.delete_survives(delete) {
-                        return Err(format!("{dot} of {key} was deleted at {} and is at {id}", delete.host));
+                        return Err(format!(
+                            "{dot} of {key} was deleted at {} but is present at {id}",
+                            delete.host
+                        ));
                     }
                 }
             }
@@ -279,7 +291,8 @@ impl World {
         Ok(())
     }
 
-    /// A delete counts unless the disks that had it were lost by a fault, or only a removed member has it.
+    /// Returns whether a delete must still be in effect. It need not be if faults destroyed all of its
+    /// copies, or if only removed members have it.
     fn delete_survives(&self, delete: &crate::ledger::AckedDelete) -> bool {
         delete.deleted_dots.iter().all(|deleted| {
             let Some(write) = self.ledger.writes.get(deleted) else { return true };
@@ -294,11 +307,11 @@ impl World {
     }
 }
 
-// Once faults stop, nothing is there that an acknowledged write has replaced: not even where what replaced it was forgotten
-// since.
+// No resurrection: after convergence, no member has a value that an acknowledged write replaced, even if that
+// write has since been garbage-collected.
 
 impl World {
-    /// Looks at every value of every member that serves.
+    /// Verifies that no serving member has a value that a surviving write replaced.
     fn verify_no_resurrection(&self) -> Result<(), String> {
         for (id, member) in self.hosts.iter().filter_map(|(id, host)| Some((id, host.member()?))) {
             let is_serving =
@@ -310,7 +323,8 @@ impl World {
             for (key, sibling) in
                 entries.flat_map(|(key, entry)| entry.siblings().iter().map(move |s| (key, s)))
             {
-                // One that was lost, and has expired by its own clock, a client may have taken for gone who saw a time above it.
+                // A lost write that has expired is skipped, because a client that saw a later time may have
+                // considered it gone.
                 let is_checked = |write: &&LedgerWrite| {
                     !(write.may_resurrect || write.lost && self.ledger.is_expired(write))
                 };
@@ -322,7 +336,7 @@ impl World {
                 {
                     let dot = sibling.dot();
                     return Err(format!(
-                        "{dot} of {key} is at {id}, where {replacement} was acknowledged and replaced it"
+                        "{dot} of {key} is present at {id}, although the acknowledged write {replacement} replaced it"
                     ));
                 }
             }
@@ -330,7 +344,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a write was acknowledged, and no fault took it since.
+    /// Returns whether a write was acknowledged and has not been lost, quarantined or left only on removed
+    /// members.
     fn write_survives(&self, dot: Dot) -> bool {
         let write = self.ledger.writes.get(&dot);
         write.is_some_and(|write| {
@@ -338,8 +353,11 @@ impl World {
         })
     }
 
-    /// Whether an entry shows that a write was taken in. One that holds what the write has replaced does not, whatever its context
-    /// covers. What has expired for everybody says nothing: a node from an old backup may still have it beside a delete of its own.
+    /// Returns whether the write `dot` has been applied to an entry: the context covers the dot, and no
+    /// sibling remains that the write replaced.
+    ///
+    /// Expired siblings are ignored, because a node restored from an old backup may still have one next to
+    /// its own delete.
     pub(crate) fn includes_write(&self, entry: &Entry, dot: Dot) -> bool {
         let is_replaced = |sibling: &Sibling| {
             let write = self.ledger.writes.get(&sibling.dot());
@@ -348,7 +366,7 @@ impl World {
         entry.context().covers(dot) && !entry.siblings().iter().any(is_replaced)
     }
 
-    /// Whether a write is on the disks of removed members alone: they keep it, for people to look at.
+    /// Returns whether only removed members have the write. They retain it for operators to inspect.
     pub(crate) fn only_on_removed_members(&self, dot: Dot) -> bool {
         let Some(write) = self.ledger.writes.get(&dot) else { return false };
         let includes_write = |entry: &Entry| self.includes_write(entry, dot);
@@ -375,25 +393,28 @@ impl World {
     }
 }
 
-// Once all are one, deletes are forgotten: within bounded time the watermark of every member passes what the slowest clock
-// among them showed then, no tombstone from under it is left in a tree, nor, after the grace, on a disk.
+// Garbage collection: within a bounded time after convergence, every member's watermark passes the time that
+// the slowest clock showed at convergence. Tombstones up to that time leave the Merkle tree, and leave the
+// disk after the grace period.
 
-/// A clock that is so far behind what its node has published before does not come to move it in time.
+/// If a node's wall clock lags its hybrid logical clock by more than this, the node's timestamps will not
+/// advance before the check times out.
 const STALLED_CLOCK_LAG_MS: u64 = 30_000;
-/// A longer grace than this is not waited for.
+/// The check waits for tombstones to be purged only if the grace period is at most this long.
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// How far the watermark of each cluster must rise.
+/// The watermark that each cluster must reach.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct GcTargets {
-    /// Who serves, when this was so.
+    /// The nodes that were serving when the targets were computed.
     serving_nodes: BTreeSet<(ClusterId, NodeId)>,
     watermarks: BTreeMap<ClusterId, Hlc>,
 }
 
 impl World {
-    /// What watermarks must pass from now on: of each cluster the time of its slowest. A
-    /// clock that was put back stands still until the true time has come to it, and its step with it.
+    /// Computes the target watermark of each cluster from its slowest clock. A hybrid logical clock whose
+    /// wall clock was set back does not advance until the wall clock catches up, so its target stays in the
+    /// current step.
     pub(super) fn gc_targets(&self) -> GcTargets {
         let mut watermarks = BTreeMap::new();
         for (_, host, member) in self.serving_members() {
@@ -402,7 +423,8 @@ impl World {
             let limit = match (is_stalled, self.ledger.ever_restored.contains(&member.node)) {
                 (false, _) => Hlc::new(floor_to_step(next).millis() + STEP_MS, 0),
                 (true, false) => Hlc::new(floor_to_step(next).millis(), 0),
-                // Others wait for what it had published before, at a time that does not come again in time.
+                // Peers wait for the time that this node published before its restore, which its clock will
+                // not reach soon enough.
                 (true, true) => Hlc::ZERO,
             };
             let limit = limit.min(self.step_after_last_change(member.cluster));
@@ -412,7 +434,8 @@ impl World {
         GcTargets { serving_nodes: self.serving_nodes(), watermarks }
     }
 
-    /// The first step of time above every write and every addition that a cluster holds. An idle cluster is in no hurry beyond that.
+    /// Returns the first watermark step after the cluster's latest write or member addition. An idle cluster
+    /// advances its watermark only slowly beyond that step.
     fn step_after_last_change(&self, cluster: ClusterId) -> Hlc {
         let last_change = |member: &Member| {
             let write_times = member.observed.entries.values().map(|entry| entry.context().max_timestamp());
@@ -423,8 +446,8 @@ impl World {
         Hlc::new(floor_to_step(newest).millis() + STEP_MS, 0)
     }
 
-    /// Whether others serve than when these goals were set: a node that comes late into a cluster may have a slower clock
-    /// than all that were in it.
+    /// Returns whether the set of serving nodes has changed since the targets were computed. A node that
+    /// joins late may have a slower clock than all other members.
     fn targets_are_stale(&self, targets: &GcTargets) -> bool {
         targets.serving_nodes != self.serving_nodes()
     }
@@ -433,13 +456,15 @@ impl World {
         self.serving_members().map(|(_, _, member)| (member.cluster, member.node)).collect()
     }
 
-    /// Clusters with a member that is gone for good, and is waited for until somebody evicts it; or that has founded a
-    /// cluster of its own after it was let in, or was let into two at a time.
+    /// Returns the clusters whose watermark cannot advance until an operator evicts a member. That member is
+    /// permanently lost, founded its own cluster after it was admitted, or was admitted by two clusters at
+    /// the same time.
     fn gc_blocked_clusters(&self) -> BTreeSet<ClusterId> {
         let serving_nodes = self.serving_nodes();
         let is_blocked = |member: &Member| {
             let meta = member.core.meta();
-            // A node that began an incarnation alone waits longer than this for a call of others.
+            // A node that started as the only member waits for contact from other nodes for longer than this
+            // check runs.
             let awaits_contact = meta.stability.maybe_solo_since.is_some();
             awaits_contact
                 || meta.membership.members().any(|id| !serving_nodes.contains(&(member.cluster, id)))
@@ -455,7 +480,8 @@ impl World {
         })
     }
 
-    /// Whether all that could be forgotten when these goals were set is, or what is not.
+    /// Verifies that every serving member has reached its target watermark and has purged the tombstones up
+    /// to it.
     pub(super) fn verify_gc_complete(&self, targets: &GcTargets) -> Result<(), String> {
         let blocked = self.gc_blocked_clusters();
         for (id, _, member) in
@@ -465,18 +491,18 @@ impl World {
             let watermark = member.store.gc_bounds().watermark;
             if watermark < *target {
                 let blocker = member.status.as_ref().and_then(|status| status.gc.blocker);
-                let blocker_name = blocker.map_or("nobody".to_owned(), |blocker| {
+                let blocker_name = blocker.map_or("no member".to_owned(), |blocker| {
                     member.core.meta().membership.display_name(blocker.member)
                 });
                 return Err(format!(
-                    "{id} has a watermark of {watermark}, under {target}, and waits for {blocker_name}"
+                    "{id} has a watermark of {watermark}, below {target}, and is waiting for {blocker_name}"
                 ));
             }
             let is_overdue =
                 |entry: &Entry| entry.is_tombstone() && entry.context().max_timestamp() <= *target;
             let overdue = member.observed.entries.iter().find(|(_, entry)| is_overdue(entry));
             if let Some((key, _)) = overdue.filter(|_| self.config.purge_grace <= GRACE_MAX) {
-                return Err(format!("{id} has a tombstone of {key} on its disk still"));
+                return Err(format!("{id} still has a tombstone of {key} on its disk"));
             }
         }
         Ok(())
@@ -493,7 +519,8 @@ mod tests {
     use crate::fault::Fault;
     use crate::world::SimConfig;
 
-    /// Three members that hold a second value of one key, and the entry with the first.
+    /// Returns a three-member cluster in which a key was overwritten, and the entry from before the
+    /// overwrite.
     fn world_with_overwrite() -> (World, Entry) {
         let mut world = World::new(&SimConfig::default());
         world.add_preformed_cluster(3).unwrap();
@@ -547,13 +574,13 @@ mod tests {
         let (mut world, old_entry) = world_with_overwrite();
         observed_entries(&mut world).remove(&key(1));
         assert!(
-            world.verify_writes_present().is_err_and(|reason| reason.contains("is not at h2")),
+            world.verify_writes_present().is_err_and(|reason| reason.contains("is missing at h2")),
             "{:?}",
             world.verify_writes_present()
         );
         observed_entries(&mut world).insert(key(1), old_entry);
         assert!(
-            world.verify_writes_present().is_err_and(|reason| reason.contains("is not at h2")),
+            world.verify_writes_present().is_err_and(|reason| reason.contains("is missing at h2")),
             "{:?}",
             world.verify_writes_present()
         );
@@ -571,10 +598,11 @@ mod tests {
     fn detects_watermark_below_target() {
         let (world, _) = world_with_overwrite();
         let result = world.verify_gc_complete(&world.gc_targets());
-        assert!(result.is_err(), "what was written this moment cannot be forgotten yet");
+        assert!(result.is_err(), "the watermark cannot have passed a recent write yet");
     }
 
-    /// A node that was put back to an old backup may delete what a client has seen elsewhere, and keep what has expired there.
+    /// A node restored from an old backup can apply a delete for a value that the client read elsewhere, and
+    /// still have a sibling that has expired on the other members.
     #[test]
     fn expired_sibling_does_not_hide_delete() {
         let (mut world, host) = (World::new(&SimConfig::default()), HostId(1));
@@ -585,13 +613,13 @@ mod tests {
         world.put_with_ttl(host, &key(1), "soon gone".into(), Some(Duration::from_secs(5)), None);
         let old_entry = stored_entry(&world).unwrap();
         let OpResult::Written(Some(delete)) = world.delete(host, &key(1), None) else {
-            panic!("not deleted")
+            panic!("expected the delete to create a dot")
         };
         let context = stored_entry(&world).unwrap().context().clone();
         let combined =
             Entry::from_parts(context, old_entry.siblings().to_vec(), old_entry.last_expiry()).unwrap();
-        assert!(!world.includes_write(&combined, delete), "it shows what the delete has replaced");
-        // The horizon of an idle cluster moves every five minutes.
+        assert!(!world.includes_write(&combined, delete), "the entry still has the deleted value");
+        // The horizon of an idle cluster advances every five minutes.
         world.run_for(Duration::from_secs(360)).unwrap();
         assert!(world.includes_write(&combined, delete));
     }

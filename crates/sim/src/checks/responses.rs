@@ -1,5 +1,5 @@
-//! What clients are told is true: nobody answers who does not know, a read shows what it must, and of writes on one condition
-//! one wins.
+//! Checks the responses that clients receive: a node serves only after it has caught up, reads return
+//! sufficiently recent data, and only one of several competing conditional writes succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,17 +12,17 @@ use crate::host::{HostId, context_of};
 use crate::ledger::{AckedDelete, LedgerWrite};
 use crate::world::World;
 
-// Who answers clients knows: a node that came without its data holds what every member held then, before it says that there
-// is nothing or that something is deleted. And what a client was told is deleted is so, where it was told.
+// The `knowing` check: a node that started without its data must have every write that all members had at
+// that time before it serves a read or a delete. A node that acknowledges a delete must have recorded it.
 
 impl World {
-    /// What every member that is not behind has on its disk, of the cluster that this host is a member of.
+    /// Returns the dots that every other up-to-date member of the host's cluster has on its disk.
     pub(crate) fn dots_common_to_all_members(&self, host: HostId) -> BTreeMap<Key, BTreeSet<Dot>> {
         let mut common: Option<BTreeMap<Key, BTreeSet<Dot>>> = None;
         let Some(local_meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) else {
             return BTreeMap::new();
         };
-        // Its own membership may be an old one: who belongs is what all records together say.
+        // The host's own membership may be stale, so the memberships on all disks are merged.
         let mut membership = local_meta.membership.clone();
         for meta in self.hosts.values().filter_map(|host| host.stored_meta()) {
             if meta.cluster == local_meta.cluster && membership.merge(&meta.membership).is_err() {
@@ -33,7 +33,7 @@ impl World {
         let mut inspected = BTreeSet::new();
         for (_, other) in self.hosts.iter().filter(|(id, _)| **id != host) {
             let Some(meta) = other.stored_meta() else { continue };
-            // One that was removed may tell this node all it knows, where neither has heard of that.
+            // A removed member can still repair this node if neither of them knows of the removal.
             let may_serve_repair = others.contains(&meta.node) || local_meta.membership.contains(meta.node);
             if meta.cluster != local_meta.cluster || !may_serve_repair || !meta.caught_up {
                 continue;
@@ -55,14 +55,14 @@ impl World {
                 common = Some(covered_dots);
             }
         }
-        // A member whose disk cannot be looked at may know less.
+        // A member that was not inspected may lack any of these dots, so none can be required.
         if inspected.is_superset(&others) { common.unwrap_or_default() } else { BTreeMap::new() }
     }
 
-    /// A client is about to be answered.
+    /// Checks that the node has the required dots of `key` before it responds to a client.
     pub(crate) fn check_caught_up(&mut self, host: HostId, key: &Key) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
-        // The only member has nobody left to wait for.
+        // A sole member has no peer to catch up with.
         if self.refusal_reason(host, false).is_some() || member.core.meta().membership.len() == 1 {
             return;
         }
@@ -71,16 +71,17 @@ impl World {
         let context = context_of(entry.as_ref());
         let covers = |dot| context.covers(dot);
         let is_settled = |dot| self.ledger.is_settled(dot, self.max_watermark(member.cluster), &covers);
-        // A floor covers what was lost with its only disk, too.
+        // A context's floor covers all dots up to a time, so the required dots can include writes that were
+        // lost.
         let is_exempt = |dot| self.ledger.writes.get(dot).is_some_and(LedgerWrite::is_exempt);
         let missing = required.iter().find(|dot| !covers(**dot) && !is_settled(**dot) && !is_exempt(dot));
         let result = missing.map_or(Ok(()), |dot| {
-            Err(format!("{host} answers for {key} without {dot}, which every member held when it came"))
+            Err(format!("{host} serves {key} without {dot}, which every member had when it started"))
         });
         self.record_check("knowing", result);
     }
 
-    /// A client is told that something is deleted.
+    /// Checks that the coordinator's context covers all dots of a delete that it acknowledges.
     pub(crate) fn check_acked_delete(&mut self, delete: &AckedDelete) {
         let Some(member) = self.hosts.get(&delete.host).and_then(|h| h.member()) else { return };
         let Ok(entry) = member.store.get(&delete.key) else { return };
@@ -88,16 +89,17 @@ impl World {
         let (host, key) = (delete.host, &delete.key);
         let uncovered = delete.deleted_dots.iter().find(|dot| !context.covers(**dot));
         let result = uncovered.map_or(Ok(()), |dot| {
-            Err(format!("{host} answered that {dot} of {key} is deleted, and does not remember it"))
+            Err(format!("{host} acknowledged the delete of {dot} of {key}, but has no record of it"))
         });
         self.record_check("knowing", result);
     }
 }
 
-// A read that so many members answer shows each write, or what came after it, that was on so many disks when it began that
-// one of those who answer must have it. With `w=quorum` and then `r=quorum`, among the same members, that is every write.
+// The `shown` check: a quorum read must reflect every write that was on enough disks to overlap the read
+// quorum when the read started, or a write that replaced it. With `w=quorum`, `r=quorum` and an unchanged
+// membership, this includes every acknowledged write.
 
-/// What the answer to a read has to know of.
+/// The writes that the response to a quorum read must reflect.
 #[derive(Debug)]
 pub(crate) struct ReadExpectation {
     dots: Vec<Dot>,
@@ -105,7 +107,7 @@ pub(crate) struct ReadExpectation {
 }
 
 impl World {
-    /// A read begins that so many members are to answer.
+    /// Computes the expectation for a read that starts now and needs `read_quorum` members.
     pub(crate) fn read_expectation(&self, host: HostId, key: &Key, read_quorum: usize) -> ReadExpectation {
         let Some(baseline) = self.current_baseline(host) else {
             return ReadExpectation { dots: Vec::new(), baseline: None };
@@ -120,7 +122,8 @@ impl World {
             let copies = entries.iter().filter(|entry| self.stores_write(entry, dot)).count();
             copies + read_quorum > member_count
         };
-        // As a client sees it: most had it, and no disk was lost. One member more or less leaves two majorities one in common.
+        // This is the guarantee as a client sees it: a majority stored the write, and no copy was lost. Two
+        // majorities still overlap after one member is added or removed.
         let acked_by_majority = |write: &LedgerWrite| {
             let membership_changes =
                 write.acked_by_majority_of.symmetric_difference(&baseline.membership).count();
@@ -136,7 +139,7 @@ impl World {
         ReadExpectation { dots: dots.map(|(dot, _)| dot).collect(), baseline: Some(baseline) }
     }
 
-    /// As many have answered, and the client is about to be.
+    /// Checks the result of a quorum read before it is returned to the client.
     pub(crate) fn check_quorum_read(
         &mut self,
         host: HostId,
@@ -144,7 +147,7 @@ impl World {
         expectation: &ReadExpectation,
         stored_entry: Option<&model::Entry>,
     ) {
-        // Who has answered may have gone since, or what they said have been lost.
+        // The guarantee does not apply if the membership changed or data was lost during the read.
         if expectation.baseline.is_none() || self.current_baseline(host) != expectation.baseline {
             return;
         }
@@ -160,17 +163,17 @@ impl World {
         let missing = expectation.dots.iter().find(|dot| !is_accounted_for(dot));
         let result = missing.map_or(Ok(()), |dot| {
             Err(format!(
-                "{host} answers for {key} without {dot}, which one of those who have answered must have"
+                "{host} returned {key} without {dot}, which at least one member of the read quorum must have"
             ))
         });
         self.record_check("shown", result);
     }
 }
 
-// Who reads with a context token is shown nothing older than what it covers.
+// The `seen` check: a read with a context token returns nothing older than the writes that the token covers.
 
 impl World {
-    /// A client that has seen this is about to be answered.
+    /// Checks the result of a read with a context token before it is returned to the client.
     pub(crate) fn check_monotonic_read(
         &mut self,
         host: HostId,
@@ -179,7 +182,7 @@ impl World {
         stored_entry: Option<&Entry>,
     ) {
         let result = self.verify_not_older(host, key, client_context, stored_entry);
-        self.record_check("seen", result.map_err(|reason| format!("{host} answers {reason}")));
+        self.record_check("seen", result.map_err(|reason| format!("{host} returned {reason}")));
     }
 
     fn verify_not_older(
@@ -201,10 +204,10 @@ impl World {
                 continue;
             }
             if !covers(dot) && !self.ledger.is_settled(dot, watermark, &covers) && !is_exempt(dot, write) {
-                return Err(format!("for {key} without {dot}, which its client has seen"));
+                return Err(format!("{key} without {dot}, which its client has seen"));
             }
         }
-        // What has expired is held still, and shown to nobody.
+        // Expired siblings may still be stored, but reads do not return them.
         let now_ms = self.expiry_now_ms(host);
         for sibling in stored_entry.iter().flat_map(|entry| coordinator::visible_siblings(entry, now_ms)) {
             let Some(visible_write) =
@@ -220,7 +223,7 @@ impl World {
             if let Some(replacement) = visible_write.replaced_by.iter().find(client_saw_replacement) {
                 let dot = sibling.dot();
                 return Err(format!(
-                    "{dot} of {key}, and its client has seen {replacement}, which replaced it"
+                    "{dot} of {key}, but its client has seen {replacement}, which replaced it"
                 ));
             }
         }
@@ -228,11 +231,12 @@ impl World {
     }
 }
 
-// Of several who write on one condition at one node one wins: who wants a key to be new finds nothing there that this node
-// took and that is not gone, and who wants it unchanged is the first to change it there.
+// The `conditions` check: only one of several writes with the same precondition succeeds at a node. An
+// `If-None-Match` write must not succeed while a value written at that node is live. An `If-Match` write must
+// be the first at that node to replace the matched siblings.
 
 impl World {
-    /// A write was done since its condition held.
+    /// Checks that no earlier write at the same node invalidated the precondition of a write that succeeded.
     pub(crate) fn check_condition(
         &mut self,
         request: OpRequest<'_>,
@@ -257,13 +261,13 @@ impl World {
         };
         let result = rival.map_or(Ok(()), |rival| {
             Err(format!(
-                "{host} took {dot} of {key} on a condition that does not hold since it has taken {rival}"
+                "{host} accepted {dot} of {key}, although its precondition was invalidated by {rival}"
             ))
         });
         self.record_check("conditions", result);
     }
 
-    /// A value of this key that this host's node took before, and that is still there.
+    /// Returns the dot of a live value of `key` that was written at this host, other than `except`.
     fn live_value_written_at(&self, host: HostId, key: &Key, except: Dot) -> Option<Dot> {
         let cluster = self.hosts.get(&host)?.member()?.cluster;
         let mut local_writes = self
@@ -273,8 +277,9 @@ impl World {
         local_writes.find(|(dot, _)| !self.has_no_live_value(host, *dot, except)).map(|(dot, _)| dot)
     }
 
-    /// Whether a write has left nothing: it deleted, has expired by this host's clock, or was lost; or one has not that
-    /// replaced it, but for this one.
+    /// Returns whether the write `dot` may have left the key without a value. That is the case if the write,
+    /// or a write that replaced it, is a delete, has expired, or may have been lost. The write `except` is
+    /// ignored.
     fn has_no_live_value(&self, host: HostId, dot: Dot, except: Dot) -> bool {
         let now = Hlc::new(self.expiry_now_ms(host), u16::MAX);
         let mut stack = vec![dot];

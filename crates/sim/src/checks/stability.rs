@@ -1,4 +1,9 @@
-//! What members say that they hold is so, and nothing is purged or expires before that allows it.
+//! Checks the state that garbage collection relies on: summary vectors, the watermark, purged tombstones and
+//! the expiry horizon.
+//!
+//! The watermark is the time up to which every member knows every write, so that older tombstones can be
+//! purged. The expiry horizon is the time up to which expired values can be removed. A node is behind if it
+//! may lack data that the other members rely on. See `docs/internals/forgetting.md`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,37 +18,40 @@ use crate::host::{Host, HostId, Member, context_of};
 use crate::ledger::LedgerWrite;
 use crate::world::World;
 
-// What a summary vector claims is so: `V[X] = t` at Y says that Y's disk covers all that X held at X's time t. Y's own
-// component is looked at like the others: it says what Y's disk had when it was published.
+// The `vector` check: if the summary vector of node Y has `V[X] = t`, then Y's disk covers every write that X
+// had at time `t` on X's clock. Y's own component is checked in the same way, against the writes that Y had
+// when it published.
 //
-// Beside each member stands what it held, and from which of its own times on. Where a component rises in a record that is
-// put on disk, only what X came to hold between the two times is looked for.
+// The ledger keeps a history for each member, which records when the member acquired each write. When a
+// persisted component increases, only the writes that X acquired between the old and the new time are
+// checked.
 
-/// A write that a member held, as a sibling or as something replaced.
+/// A write that a member's context covered, either as a sibling or as a replaced write.
 #[derive(Clone, Debug)]
 struct HeldWrite {
-    /// From this time of the member on.
+    /// The time on the member's clock from which it had the write.
     from: Hlc,
-    /// Until before this one, where its disk was lost or put back.
+    /// The time (exclusive) at which the member lost the write, because its disk was lost or restored.
     until: Option<Hlc>,
     key: Key,
     dot: Dot,
 }
 
-/// What one member held, ascending by time.
+/// The writes that one member has had, in ascending order of `from`.
 #[derive(Debug, Default)]
 struct History {
     writes: Vec<HeldWrite>,
-    /// The greatest own component that it ever had on disk.
+    /// The highest own component that the member has ever persisted.
     published: Hlc,
 }
 
-/// What each member held, by its own times.
+/// The history of every member.
 #[derive(Debug, Default)]
 pub(crate) struct MemberHistories(BTreeMap<(ClusterId, NodeId), History>);
 
 impl World {
-    /// A member's entry of a key is another now: what it covers newly is held from the member's next time on.
+    /// Adds the dots that a changed entry newly covers to the member's history, as of the member's next
+    /// timestamp.
     pub(super) fn record_held_writes(
         &mut self,
         host: HostId,
@@ -61,7 +69,8 @@ impl World {
             return;
         }
         let history = self.ledger.histories.0.entry((cluster, node)).or_default();
-        // Times of a disk that was put back may come again: what is held now was not held then.
+        // A restored node can reuse timestamps, but this write must not be dated to a time that was already
+        // published.
         let first_unpublished = history.published.next().unwrap_or(Hlc::MAX);
         let last = history.writes.last().map_or(Hlc::ZERO, |last| last.from);
         let from = next.max(first_unpublished).max(last);
@@ -73,7 +82,8 @@ impl World {
         }));
     }
 
-    /// A member begins an incarnation: what it does not hold any more it never held for sure, or held until its disk was lost.
+    /// Updates a member's history at the start of an incarnation. A write that the member no longer has is
+    /// dropped if no publication included it. Otherwise the member had it until the disk was lost.
     pub(super) fn truncate_history(&mut self, host: HostId) {
         let Some(sim_host) = self.hosts.get(&host) else { return };
         let Some(member) = sim_host.member() else { return };
@@ -83,15 +93,15 @@ impl World {
         let is_held =
             |held_write: &HeldWrite| context_of(entries.get(&held_write.key)).covers(held_write.dot);
         history.writes.retain(|held_write| held_write.from <= published || is_held(held_write));
-        // The times of a disk that was put back, with its clock, come again from the incarnation's first on, and mean something
-        // else.
+        // If the clock was set back along with the disk, the new incarnation reuses old timestamps for
+        // different contents. The old history therefore ends no later than the incarnation's first timestamp.
         let end = published.next().into_iter().chain(started_at).min();
         for held_write in history.writes.iter_mut().filter(|held_write| held_write.until.is_none()) {
             held_write.until = if is_held(held_write) { None } else { end };
         }
     }
 
-    /// A host has put its record on disk, over the one before.
+    /// Checks the vector components that increased from the persisted metadata `previous` to `current`.
     pub(super) fn check_vector(&mut self, host: HostId, previous: Option<&Meta>, current: &Meta) {
         let local_node = current.node;
         let history_key = (current.cluster, local_node);
@@ -110,7 +120,8 @@ impl World {
         for node in current.membership.members() {
             let (from, to) =
                 (previous.map_or(Hlc::ZERO, |meta| component(meta, node)), component(current, node));
-            // Of a disk that was lost what it once held is not expected.
+            // A node whose disk may have been lost or restored is not expected to have its own earlier
+            // writes.
             let history_is_unknown =
                 previous.is_none() || self.ledger.restored_unvalidated.contains(&local_node);
             if from >= to || (node == local_node && history_is_unknown) {
@@ -121,21 +132,21 @@ impl World {
             let writes =
                 history.writes.iter().skip(start_index).take_while(|held_write| held_write.from <= to);
             for held_write in writes.filter(|held_write| held_write.until.is_none_or(|until| to < until)) {
-                // An engine that is made again has nothing to look at.
+                // The engine is about to be recreated, so there is no data to check.
                 let Some(sim_host) = self.hosts.get(&host).filter(|sim_host| sim_host.disk.engine.is_some())
                 else {
                     return;
                 };
                 let entry = durable_entry(sim_host, &held_write.key);
-                // A record that rots is nobody's fault before it is found.
+                // A node cannot be blamed for a corrupted record that it has not detected yet.
                 if !self.is_accounted_for(current, entry.as_ref(), held_write)
                     && !self.has_corruption(host, Some(&held_write.key))
                 {
-                    let holder = if node == local_node { "it" } else { "its member" };
+                    let holder = if node == local_node { "it" } else { "that member" };
                     let HeldWrite { dot, key, .. } = held_write;
                     result = Err(format!(
-                        "{host} claims to hold all that {} held at {to} of that member's time, and {dot} of {key}, \
-                         which {holder} held then, is not on its disk",
+                        "{host} claims to have every write that {} had at its time {to}, but {dot} of {key}, \
+                         which {holder} had then, is not on its disk",
                         current.membership.display_name(node)
                     ));
                 }
@@ -146,7 +157,7 @@ impl World {
 
     fn is_accounted_for(&self, meta: &Meta, entry: Option<&Entry>, held_write: &HeldWrite) -> bool {
         let covers = |dot| entry.is_some_and(|entry| entry.context().covers(dot));
-        // What a removed member alone took the others' floors may cover; nobody of them holds it.
+        // The members' context floors may cover a write that only a removed member has.
         let unreplicated =
             |write: &LedgerWrite| self.is_unreplicated(&meta.membership, held_write.dot, write);
         covers(held_write.dot)
@@ -159,7 +170,7 @@ impl World {
             || self.ledger.is_settled(held_write.dot, self.max_watermark(meta.cluster), &covers)
     }
 
-    /// All components of a record, whatever was looked at before.
+    /// Checks all components of the persisted vector, including those that were checked before.
     pub(super) fn check_full_vector(&mut self, host: HostId) {
         if let Some(meta) = self.hosts.get(&host).and_then(|h| h.stored_meta()) {
             self.check_vector(host, None, &meta);
@@ -167,25 +178,27 @@ impl World {
     }
 }
 
-// The watermark never falls, crashes included; it lies at or under its node's own stable unless that node is behind; and
-// every write at or under it is known where it is.
+// The `watermark` check: a node's watermark never decreases, even across crashes. Unless the node is behind,
+// the watermark is at or below its stable time (the smallest component of its vector), and the node knows
+// every write at or below the watermark.
 
 impl World {
-    /// A host has put its record on disk, over the one before.
+    /// Checks the change of the watermark from the persisted metadata `previous` to `current`.
     pub(super) fn check_watermark(&mut self, host: HostId, previous: &Meta, current: &Meta) {
         let (from, to) = (previous.stability.watermark, current.stability.watermark);
         let result = if to < from {
-            Err(format!("{host} put its watermark back from {from} to {to}"))
+            Err(format!("{host} lowered its watermark from {from} to {to}"))
         } else if current.caught_up
             && current.membership.contains(current.node)
             && current.stability.lags_watermark(current.node, &current.membership)
         {
             let stable = current.stability.stable_time(current.node, &current.membership);
             Err(format!(
-                "{host} has a watermark of {to}, above its own stable of {stable}, and is not behind"
+                "{host} has a watermark of {to}, above its stable time of {stable}, but is not behind"
             ))
         } else if current.caught_up {
-            // What a new member has written must be known, too, however long ago.
+            // After a member is added, its writes must be known regardless of their age, so the whole range
+            // is checked.
             let member_joined = current.membership.id_count() > previous.membership.id_count();
             let from = if previous.caught_up && !member_joined { from } else { Hlc::ZERO };
             self.verify_writes_known(host, current, (from, to))
@@ -195,7 +208,8 @@ impl World {
         self.record_check("watermark", result);
     }
 
-    /// Whether all acknowledged writes between two watermarks are known at a host.
+    /// Verifies that the host knows every acknowledged write with a timestamp above `from` and at or below
+    /// `to`.
     fn verify_writes_known(&self, host: HostId, meta: &Meta, (from, to): (Hlc, Hlc)) -> Result<(), String> {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return Ok(()) };
         if from >= to || self.ledger.removed.contains(&member.node) {
@@ -204,7 +218,8 @@ impl World {
         let max_dot_at = |hlc| Dot { hlc, writer: WriterId(u64::MAX) };
         let range = (Bound::Excluded(max_dot_at(from)), Bound::Included(max_dot_at(to)));
         for (dot, write) in self.ledger.writes.range(range) {
-            // Nothing is said of who was let in by a member that is cut off: when it is met it must join again (H32).
+            // The guarantee excludes writes of a node that was admitted on the other side of a partition.
+            // That node must join again when it makes contact (`Rule::RemoveLateAdditions`).
             let is_unknown_writer = meta.membership.addition(write.node).is_none();
             if !write.acknowledged || write.is_exempt() || write.cluster != meta.cluster || is_unknown_writer
             {
@@ -214,17 +229,17 @@ impl World {
             let local_context = context_of(member.observed.entries.get(key));
             let covers = |dot| local_context.covers(dot);
             let is_known = covers(*dot)
-                // A delete is known where nothing is that it deleted.
+                // A delete counts as known if the node has none of the values that it deleted.
                 || (write.hash.is_none() && !self.has_value_replaced_by(member, *dot, key))
                 || (write.hash.is_some() && self.ledger.is_settled(*dot, to, &covers))
                 || self.is_unreplicated(&meta.membership, *dot, write)
                 || self.only_on_removed_members(*dot)
                 || self.has_corruption(host, Some(key))
-                // Where nobody else is known there is nobody to be behind of.
+                // A node that knows no other member cannot be behind, even if it has lost data.
                 || (write.lost_a_copy && meta.membership.len() == 1);
             if !is_known {
                 return Err(format!(
-                    "{host} has a watermark of {to} and has not seen {dot} of {key}, written at {}: its next write \
+                    "{host} has a watermark of {to} but has not seen {dot} of {key}, written at {}: its next write \
                      would claim that it has",
                     write.host
                 ));
@@ -233,7 +248,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether a member holds something that this write was meant to replace.
+    /// Returns whether the member still has a value that the write `dot` was intended to replace.
     fn has_value_replaced_by(&self, member: &Member, dot: Dot, key: &Key) -> bool {
         let siblings = member.observed.entries.get(key).into_iter().flat_map(Entry::siblings);
         let mut sibling_writes = siblings.filter_map(|sibling| self.ledger.writes.get(&sibling.dot()));
@@ -244,11 +259,12 @@ impl World {
     }
 }
 
-// Once a tombstone is off any disk, no member that is not behind holds or takes what it replaced; and whoever has taken one
-// off its disk does not take it in again, or it would go round for ever.
+// The `purged` check: once a tombstone is purged from any disk, no up-to-date member has or accepts the
+// values that it deleted. A node that has purged a tombstone does not accept it again, or the tombstone would
+// circulate forever.
 
 impl World {
-    /// A member's entry of a key is another now.
+    /// Records or checks the change of a member's entry from `previous` to `current`.
     pub(super) fn check_purged(
         &mut self,
         host: HostId,
@@ -261,7 +277,8 @@ impl World {
         match (previous, current) {
             (Some(tombstone), None) if is_purged(tombstone, watermark) => {
                 member.observed.purged.entry(key.clone()).or_default().merge(tombstone.context());
-                // A delete that was taken under the watermark, by one that was put back, is lost when that one learns of it.
+                // A restored node can accept a delete below the cluster's watermark. That delete is lost when
+                // the node learns the watermark, so the values that it deleted may remain.
                 let is_lost_delete = |(dot, write): (Dot, &LedgerWrite)| {
                     write.lost && write.hash.is_none() && tombstone.context().covers(dot)
                 };
@@ -275,13 +292,13 @@ impl World {
                 }
             }
             (None, Some(incoming)) if incoming.is_tombstone() => {
-                // One that is behind takes what others have, whatever it had taken off its disk.
+                // A node that is behind accepts all of its peers' entries, including tombstones that it had
+                // purged.
                 let purged_context = member.observed.purged.get(key).filter(|_| member.core.meta().caught_up);
                 if purged_context.is_some_and(|purged_context| purged_context.includes(incoming.context()))
                     && is_purged(incoming, watermark)
                 {
-                    let reason =
-                        format!("{host} took a tombstone of {key} in that it had taken off its disk");
+                    let reason = format!("{host} accepted a tombstone of {key} that it had already purged");
                     self.record_check("purged", Err(reason));
                 }
             }
@@ -290,25 +307,27 @@ impl World {
         }
     }
 
-    /// Whether a member holds what a tombstone replaced that is off some disk.
+    /// Checks that an up-to-date member has no value of `key` that a purged tombstone deleted.
     fn check_no_resurrection(&mut self, host: HostId, cluster: ClusterId, key: &Key) {
         let Some(purged) = self.ledger.purged.get(&(cluster, key.clone())) else { return };
         let result = self.hosts.get(&host).filter(|h| self.is_caught_up_member(h, cluster)).and_then(|h| {
             let member = h.member().filter(|m| !self.is_orphan(m.core.meta(), purged.max_timestamp()))?;
             let entry = member.observed.entries.get(key)?;
-            let horizon = self.ledger.agreed_horizons.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
+            let horizon =
+                self.ledger.agreed_horizons.get(&cluster).map_or(Hlc::ZERO, |agreed| agreed.horizon);
             let may_resurrect = |dot| self.ledger.may_resurrect(dot);
             Some(verify_no_purged_sibling(entry, purged, horizon, &may_resurrect).map_err(|dot| {
                 format!(
-                    "{host} holds {dot} of {key}, and what replaced it was taken off a disk already: it is not \
-                     remembered any more that it is gone"
+                    "{host} has {dot} of {key}, but the tombstone that deleted it was already purged, so the \
+                     value can be resurrected"
                 )
             }))
         });
         self.record_check("purged", result.unwrap_or(Ok(())));
     }
 
-    /// Everything that a member holds: it has begun an incarnation, or is not behind any more.
+    /// Runs `check_no_resurrection` on all keys of a member, for example when it starts or stops being
+    /// behind.
     pub(super) fn check_no_resurrected_keys(&mut self, host: HostId) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let cluster = member.cluster;
@@ -317,8 +336,10 @@ impl World {
         }
     }
 
-    /// Whether a member is one, and not behind. Of one whose disk was put back nobody can say before its first
-    /// session with a member that was there all along, nor of those who have met only it.
+    /// Returns whether the host runs a member of `cluster` that is known to be up to date.
+    ///
+    /// A restored node is not, until a session with a member that kept running has validated its disk. The
+    /// same applies to unvalidated nodes that may have contacted only the restored node.
     fn is_caught_up_member(&self, host: &Host, cluster: ClusterId) -> bool {
         let Some(member) = host.member() else { return false };
         let meta = member.core.meta();
@@ -332,7 +353,8 @@ impl World {
     }
 }
 
-/// What has expired for everybody goes by itself, elsewhere a little sooner.
+/// Returns the dot of a sibling that `purged` covers as an error. Siblings that have expired at `horizon` are
+/// ignored, because each node removes them independently and at a slightly different time.
 fn verify_no_purged_sibling(
     entry: &Entry,
     purged: &Context,
@@ -343,28 +365,31 @@ fn verify_no_purged_sibling(
     unexpired.map(Sibling::dot).find(|dot| purged.covers(*dot) && !may_resurrect(*dot)).map_or(Ok(()), Err)
 }
 
-// What expires, and when: at the greatest time that more than half of the members have published, of two members the lesser
-// of both, or by the time that has passed, while one is down or where clocks were ahead. And no value is acknowledged that
-// has expired before it was written.
+// The `expired` check: the horizon is at most the latest time that a majority of the members has published,
+// which in a cluster of two is the earlier of both times. It may also advance with elapsed time, while one of
+// two members is down or after clocks were ahead. No accepted value has already expired when it is written.
 
-/// A horizon moves in steps of so long.
+/// The granularity with which the horizon advances.
 const HORIZON_STEP: Duration = Duration::from_secs(10);
 
-/// How far the members of a cluster agree.
+/// The bounds that the checks track for a cluster's expiry horizon.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AgreedHorizon {
-    /// The greatest time that more than half have published.
+    /// The latest time that a majority of the members has published.
     majority_published: Hlc,
-    /// The one of those times from which on a clock that only counts is furthest by now, and when it was published.
+    /// The value of `majority_published` that gives the latest time when extrapolated by the elapsed time,
+    /// and the simulated time at which it was published.
     published_anchor: (Hlc, Duration),
-    /// The greatest horizon that any of them has rightly had.
+    /// The highest valid horizon that any member has had.
     pub(crate) horizon: Hlc,
-    /// The one of those from which on a stopwatch is furthest by now, and since when it was so.
+    /// The valid horizon that gives the latest time when extrapolated by the elapsed time, and the simulated
+    /// time at which it was persisted.
     horizon_anchor: (Hlc, Duration),
 }
 
 impl World {
-    /// A host has put its record on disk: its horizon is one that the members agree on.
+    /// Checks that the horizon in newly persisted metadata is justified by the members' publications or by
+    /// elapsed time.
     pub(crate) fn check_horizon(&mut self, host: HostId, current: &Meta) {
         let published = self.ledger.published.entry((current.cluster, current.node)).or_default();
         let added = current.membership.addition(current.node).map_or(Hlc::ZERO, |add| add.at);
@@ -385,7 +410,7 @@ impl World {
         let two_member_limit_ms =
             extrapolated_ms.max(majority_time.millis()) + HORIZON_STEP.as_millis() as u64;
         let (from, since) = agreed.horizon_anchor;
-        // A host counts whole milliseconds.
+        // The extra millisecond allows for rounding, because hosts count whole milliseconds.
         let elapsed_limit_ms = from.millis() + self.now.saturating_sub(since).as_millis() as u64 + 1;
         let is_two_member_advance = times.len() == 2 && horizon.millis() <= two_member_limit_ms;
         let result = if horizon <= justified || is_two_member_advance || horizon.millis() <= elapsed_limit_ms
@@ -397,18 +422,18 @@ impl World {
             Ok(())
         } else {
             Err(format!(
-                "{host} lets values go that expire until {horizon}, where more than half of the members agree on {majority_time} only"
+                "{host} has an expiry horizon of {horizon}, but a majority of the members has only reached {majority_time}"
             ))
         };
         self.record_check("expired", result);
     }
 
-    /// A value was taken: it has not expired yet.
+    /// Checks that a newly written value has not already expired at the node's horizon.
     pub(crate) fn check_not_expired(&mut self, host: HostId, dot: Dot, expiry: Expiry) {
         let Some(member) = self.hosts.get(&host).and_then(|h| h.member()) else { return };
         let horizon = member.store.gc_bounds().horizon;
         let result = if expiry.is_expired_at(horizon) {
-            Err(format!("{host} took {dot}, which for everybody else had expired before, at {horizon}"))
+            Err(format!("{host} accepted {dot}, which had already expired at the horizon {horizon}"))
         } else {
             Ok(())
         };

@@ -1,5 +1,7 @@
-//! Root, counts and cells are those of the data: after each write by adding up what changed, and recomputed from what is
-//! stored at each opening and at the end.
+//! Checks that a store's Merkle root, counts and sketch cells match its data.
+//!
+//! After each write, the root and counts are compared with totals that the checks maintain incrementally.
+//! When a store is opened, and at the end of a run, the whole tree is rebuilt from the stored entries.
 
 use merkle::{KEYS_PER_LEAF_MAX, LEAF_BITS_MIN, SnapshotReader, Tree, sketch_cell_count};
 use model::Entry;
@@ -12,7 +14,7 @@ use crate::ledger::LedgerWrite;
 use crate::world::World;
 
 impl World {
-    /// Compares what the store says with the sum of what the checkers saw.
+    /// Compares the store's root and counts with the incrementally maintained totals.
     pub(crate) fn check_root(&mut self, host: HostId) {
         if self.has_corruption(host, None) {
             return;
@@ -22,7 +24,7 @@ impl World {
         self.record_check("tree", result.map_err(|reason| format!("{host}: {reason}")));
     }
 
-    /// Reads everything again and compares.
+    /// Reads the whole store and compares it with the observed entries and with a rebuilt tree.
     pub(crate) fn check_store(&mut self, host: HostId) {
         if self.has_corruption(host, None) {
             return;
@@ -35,7 +37,7 @@ impl World {
         self.record_check("tree", result.map_err(|reason| format!("{host}: {reason}")));
     }
 
-    /// A store was opened: its entries are taken for seen, its tree must be theirs.
+    /// Initializes the observed state from a newly opened store, and runs the full checks on it.
     pub(crate) fn check_opened_store(&mut self, host: HostId, is_behind: bool) {
         let required_dots =
             if is_behind { self.dots_common_to_all_members(host) } else { Default::default() };
@@ -56,13 +58,17 @@ impl World {
             let unreplicated = |dot, write: &LedgerWrite| self.is_unreplicated(&membership, dot, write);
             let result =
                 super::dots::verify_coverage(&self.ledger, cluster, &key, &entry, watermark, &unreplicated);
-            self.record_check("covered", result.map_err(|reason| format!("{host}, opened, {reason}")));
+            self.record_check(
+                "covered",
+                result.map_err(|reason| format!("after opening its store, {host} {reason}")),
+            );
         }
     }
 }
 
 impl World {
-    /// Marks have moved, or what was purged has left the disk.
+    /// Checks the entries that a garbage collection step may have changed by advancing the GC bounds or
+    /// purging tombstones.
     pub(crate) fn check_gc_step(&mut self, host: HostId) {
         let Some(member) = self.hosts.get_mut(&host).and_then(|h| h.member_mut()) else { return };
         recompute_observed_totals(member);
@@ -76,7 +82,7 @@ impl World {
     }
 }
 
-/// Adds up what was seen again: what is in the tree follows from the entries and the marks.
+/// Recomputes the expected root and tombstone count from the observed entries and the current watermark.
 fn recompute_observed_totals(member: &mut Member) {
     let watermark = member.store.gc_bounds().watermark;
     member.observed.root = merkle::RangeDigest::default();
@@ -92,20 +98,24 @@ fn verify_totals(member: &Member) -> Result<(), String> {
     let (root, expected) = (member.store.root(), member.observed.root);
     if root != expected {
         return Err(format!(
-            "the root counts {} entries, what was written adds up to another one of {}",
+            "the store's root ({} entries) differs from the root of the observed writes ({} entries)",
             root.count, expected.count
         ));
     }
     let counts = member.store.counts();
     let tombstones = member.observed.tombstones;
     if counts.tombstones != tombstones || counts.keys + tombstones != expected.count {
-        return Err(format!("{counts:?} is counted where {tombstones} of {} are tombstones", expected.count));
+        return Err(format!(
+            "the store reports {counts:?}, but {tombstones} of {} entries are tombstones",
+            expected.count
+        ));
     }
     Ok(())
 }
 
 fn verify_store(member: &Member) -> Result<(), String> {
-    // No more views are open than sessions are; where they are used up the cells are looked at another time.
+    // The number of snapshots is limited, and sessions may be using all of them. The sketch cells are then
+    // not checked this time.
     let snapshot = member.store.take_snapshot().ok().map(|(snapshot, _)| snapshot);
     let result =
         verify_against_rebuilt_tree(member, snapshot.map(|snapshot| member.store.snapshot(snapshot)));
@@ -113,24 +123,25 @@ fn verify_store(member: &Member) -> Result<(), String> {
     result
 }
 
-/// Compares the store with a tree of as many leaves, made of what lies on the disk.
+/// Compares the store with a tree that has the same number of leaves and is rebuilt from the engine's
+/// records.
 fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'_>>) -> Result<(), String> {
     let entries = read_all(&*member.engine, &member.digest_key).map_err(|error| error.to_string())?;
-    let opening =
+    let summary =
         snapshot.as_ref().map(StoreSnapshot::tree_summary).transpose().map_err(|error| error.to_string())?;
     let mut tree =
-        Tree::with_capacity(KEYS_PER_LEAF_MAX << opening.map_or(LEAF_BITS_MIN, |opening| opening.leaf_bits));
+        Tree::with_capacity(KEYS_PER_LEAF_MAX << summary.map_or(LEAF_BITS_MIN, |summary| summary.leaf_bits));
     let watermark = member.store.gc_bounds().watermark;
     for (key, entry) in &entries {
         if !is_purged(entry, watermark) {
             tree.update(key.token().0, None, Some(entry.digest(key, &member.digest_key)));
         }
         if member.observed.entries.get(key) != Some(entry) {
-            return Err(format!("{key} was changed in a way that nobody told of"));
+            return Err(format!("{key} changed outside any checked step"));
         }
     }
     if member.store.root() != tree.root() {
-        return Err("the root is not that of the data".into());
+        return Err("the root does not match the data".into());
     }
     let cell_count = sketch_cell_count(tree.leaf_bits());
     let cells = snapshot
@@ -138,7 +149,7 @@ fn verify_against_rebuilt_tree(member: &Member, snapshot: Option<StoreSnapshot<'
         .transpose()
         .map_err(|error| error.to_string())?;
     if cells.is_some_and(|cells| cells != tree.cells(0, cell_count)) {
-        return Err("the cells of the sketch are not those of the data".into());
+        return Err("the sketch cells do not match the data".into());
     }
     verify_totals(member)
 }
@@ -159,7 +170,7 @@ mod tests {
         world.put(HostId(1), &key(1), "value".into(), None);
         world.check_root(HostId(1));
         assert_eq!(world.violation, None);
-        // As if the tree had not learned of it.
+        // Change the store without updating the observed state, so that the two roots differ.
         let member = world.hosts.get_mut(&HostId(1)).and_then(|host| host.member_mut()).unwrap();
         let entry = member.store.get(&key(1)).unwrap().unwrap();
         member.store.merge(&[(key(2), entry)]).unwrap();

@@ -1,4 +1,4 @@
-//! Clients that want more than the node they ask: several members that take part, conditions, and to read what they have seen.
+//! Extends a random workload with quorums, preconditions, and reads that carry a context token.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -11,10 +11,12 @@ use rand::{Rng, RngExt};
 use crate::client::{Condition, Op, OpKind, RequestOptions};
 use crate::host::HostId;
 
-/// Values of writers that compete, beside those of all other requests.
+/// The first value that racing conditional writes use. It keeps their values distinct from those of other
+/// requests.
 const RACE_VALUES_START: u64 = 40_000;
 
-/// In half of all runs half of the requests have options, and several write on one condition at one node.
+/// In half of all runs, gives options to half of the requests, and adds conditional write races and quorum
+/// requests.
 pub(super) fn add_request_options(
     host_count: u16,
     end: Duration,
@@ -56,7 +58,8 @@ fn random_timeout(rng: &mut impl Rng) -> Duration {
     Duration::from_millis(*[40, 400, 5_000, 5_000].choose(rng).unwrap_or(&5_000))
 }
 
-/// Several write one key at one node within milliseconds, on the condition that it is new, or as one of them has just read it.
+/// Generates conditional writes that race for one key at one node within milliseconds. They all require
+/// either that the key has no value, or that it is unchanged since a preceding read.
 fn conditional_write_race(
     host_count: u16,
     end: Duration,
@@ -81,7 +84,7 @@ fn conditional_write_race(
     std::iter::once((start, read)).chain(writes).collect()
 }
 
-/// A write that most are to have, and reads of most at other nodes soon after.
+/// Generates a quorum write, followed shortly by quorum reads at random nodes.
 fn quorum_write_then_reads(host_count: u16, end: Duration, rng: &mut StdRng) -> Vec<(Duration, Op)> {
     let start = Duration::from_micros(rng.random_range(2_000_000..end.as_micros() as u64));
     let key = rng.random_range(0..8);
