@@ -1,4 +1,5 @@
-//! Where two members differ: the whole of the data as a strip of token ranges, down to single keys.
+//! The page that compares this node with another member. It shows a strip of token ranges, through which the
+//! user can drill down to single keys.
 
 use maud::{Markup, html};
 
@@ -9,7 +10,7 @@ use crate::view::ClusterView;
 use super::format;
 use super::overview::render_peer_picker;
 
-/// A form to choose whom to compare with, and the comparison.
+/// Renders the form for choosing a peer, followed by the result of the comparison.
 pub(super) fn render_page(
     view: &ClusterView,
     comparison: Option<&Result<TreeComparison, Problem>>,
@@ -17,14 +18,14 @@ pub(super) fn render_page(
 ) -> Markup {
     html! {
         section #differences {
-            h1 { "Where " (view.node.name) " differs" }
+            h1 { "Compare " (view.node.name) " with another member" }
             form {
                 label for="peer" { "Compare with" }
                 (render_peer_picker(view, selected_peer))
                 button { "Compare" }
             }
             @match comparison {
-                None => p.quiet { "Both members are asked for what they hold; nothing is repaired by that." },
+                None => p.quiet { "The comparison reads data from both members. It does not repair anything." },
                 Some(Err(problem)) => p.note.away role="alert" { (problem.detail) },
                 Some(Ok(comparison)) => (render_comparison(view, comparison)),
             }
@@ -32,7 +33,7 @@ pub(super) fn render_page(
     }
 }
 
-/// The digits of a range with one more.
+/// Returns the hex path of a subrange: `path` followed by `digit`.
 fn child_path(path: TreePath, digit: usize) -> String {
     let digits = usize::from(path.digits) + 1;
     format!("{:0digits$x}", (path.value << 4) | digit as u64)
@@ -46,7 +47,7 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
     html! {
         @if path.digits > 0 {
             nav.path aria-label="range" {
-                a href=(link("")) { "everything" }
+                a href=(link("")) { "all ranges" }
                 @for digits in 1..=path.digits {
                     @let range = path_prefix(*path, digits);
                     " \u{203a} " @if digits == path.digits { strong { (range) } } @else { a href=(link(&range)) { (range) } }
@@ -54,10 +55,10 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
             }
         }
         p.outcome.(if total.equal { "same" } else { "differs" }) {
-            @if total.equal { (view.node.name) " and " (peer) " hold the same here: " (format::pluralize(total.local_entries, "entry", "entries")) "." }
+            @if total.equal { (view.node.name) " and " (peer) " are identical in this range: " (format::pluralize(total.local_entries, "entry", "entries")) "." }
             @else {
-                (view.node.name) " has " (format::pluralize(total.local_entries, "entry", "entries")) " here, " (peer) " " (format::format_count(total.remote_entries))
-                ". " (format::pluralize(differing_parts as u64, "part differs", "parts differ")) "."
+                (view.node.name) " has " (format::pluralize(total.local_entries, "entry", "entries")) " in this range, and " (peer) " has " (format::format_count(total.remote_entries))
+                ". " (format::pluralize(differing_parts as u64, "subrange differs", "subranges differ")) "."
             }
         }
         ol.strip {
@@ -73,21 +74,21 @@ fn render_comparison(view: &ClusterView, comparison: &TreeComparison) -> Markup 
         @match differing_keys {
             Some(keys) if !keys.is_empty() => {
                 table {
-                    thead { tr { th { "key that differs" } th { (view.node.name) } th { (peer) } } }
+                    thead { tr { th { "differing key" } th { (view.node.name) } th { (peer) } } }
                     tbody {
                         @for key_diff in keys {
                             tr {
                                 th scope="row" { a href={ "/dashboard/key?key=" (key_diff.key.to_percent()) } { bdi { (format::display_key(&key_diff.key)) } } }
-                                td { (if key_diff.on_local { "has it" } else { "lacks it" }) }
-                                td { (if key_diff.on_remote { if key_diff.on_local { "has another" } else { "has it" } } else { "lacks it" }) }
+                                td { (if key_diff.on_local { "present" } else { "missing" }) }
+                                td { (if key_diff.on_remote { if key_diff.on_local { "different" } else { "present" } } else { "missing" }) }
                             }
                         }
                     }
                 }
-                p.quiet { "Under writes some keys differ for a moment. An entry may be a delete that is remembered." }
+                p.quiet { "While clients are writing, some keys differ briefly. An entry can also be a tombstone (a deleted key)." }
             }
             Some(_) => {}
-            None if !total.equal => p.quiet { "Too many entries to name them here: go down into a part that differs." },
+            None if !total.equal => p.quiet { "This range has too many entries to list. Select a subrange that differs." },
             None => {}
         }
     }
@@ -108,9 +109,9 @@ fn css_class(part: &RangeComparison) -> &'static str {
 
 fn tooltip(part: &RangeComparison, local_name: &str, peer: &str) -> String {
     match part.equal {
-        true => format!("the same: {}", format::pluralize(part.local_entries, "entry", "entries")),
+        true => format!("identical: {}", format::pluralize(part.local_entries, "entry", "entries")),
         false => format!(
-            "{local_name} has {}, {peer} {}",
+            "{local_name} has {}, {peer} has {}",
             format::format_count(part.local_entries),
             format::format_count(part.remote_entries)
         ),

@@ -1,6 +1,6 @@
-//! Numbers, times and keys as people read them.
+//! Formats numbers, times and keys for display.
 
-pub(super) use api::format::{format_bytes as bytes, format_count};
+pub(super) use api::format::{format_bytes, format_count};
 use maud::{Markup, html};
 use model::Key;
 
@@ -11,7 +11,7 @@ const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// A length of time, by its greatest unit: `9 s`, `3 min`, `5 h`, `2 days`.
+/// Formats a duration in its largest unit, such as `9 s`, `3 min`, `5 h` or `2 days`.
 pub(super) fn duration(millis: u64) -> String {
     match millis {
         0..MINUTE_MS => format!("{} s", millis / SECOND_MS),
@@ -21,7 +21,7 @@ pub(super) fn duration(millis: u64) -> String {
     }
 }
 
-/// The time of day, and the day where it is not the last one: `18:03:12 UTC`.
+/// Formats a time as `18:03:12 UTC`. The date is included if the time is at least a day from now.
 pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
     let text = rfc3339(at_ms).unwrap_or_default();
     let (day, time) = text.split_once('T').unwrap_or_default();
@@ -29,7 +29,8 @@ pub(super) fn utc_time(at_ms: u64, now_ms: u64) -> String {
     if now_ms.abs_diff(at_ms) < DAY_MS { format!("{time} UTC") } else { format!("{day} {time} UTC") }
 }
 
-/// How long ago something was; the time itself for programs, and for whoever points at it.
+/// Renders a relative time such as `9 s ago`, with the absolute time in the `datetime` attribute and the
+/// tooltip.
 pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
     let datetime = rfc3339(at_ms).unwrap_or_default();
     let text = match now_ms.saturating_sub(at_ms) {
@@ -39,12 +40,12 @@ pub(super) fn time_ago(at_ms: u64, now_ms: u64) -> Markup {
     html! { time datetime=(datetime) title=(utc_time(at_ms, now_ms)) { (text) } }
 }
 
-/// `1 key`, `2,000 keys`.
+/// Formats a count with its noun, such as `1 key` or `2,000 keys`.
 pub(super) fn pluralize(count: u64, singular: &str, plural: &str) -> String {
     format!("{} {}", format_count(count), if count == 1 { singular } else { plural })
 }
 
-/// Names as a sentence has them, the first few: `n1, n2 and 7 more`.
+/// Joins names for use in a sentence, and abbreviates a long list: `n1, n2 and 7 more`.
 pub(super) fn join_names(names: &[&str]) -> String {
     const NAMES_MAX: usize = 3;
     match names {
@@ -58,7 +59,7 @@ pub(super) fn join_names(names: &[&str]) -> String {
     }
 }
 
-/// Any bytes as they may stand in a link's query.
+/// Percent-encodes bytes for use in a query string.
 pub(super) fn percent_encode(bytes: impl AsRef<[u8]>) -> String {
     let encode = |byte: &u8| match byte {
         b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' | b'/' => {
@@ -69,7 +70,7 @@ pub(super) fn percent_encode(bytes: impl AsRef<[u8]>) -> String {
     bytes.as_ref().iter().map(encode).collect()
 }
 
-/// A key for people: as it is where every character of it can be seen, else percent-encoded.
+/// Returns a key as text if all of its characters are printable, and percent-encoded otherwise.
 pub(super) fn display_key(key: &Key) -> String {
     match std::str::from_utf8(key.as_bytes()) {
         Ok(text) if text.chars().all(is_printable) => text.to_owned(),
@@ -77,7 +78,8 @@ pub(super) fn display_key(key: &Key) -> String {
     }
 }
 
-/// Neither a control character nor one that changes the order or the look of those around it.
+/// Returns false for control characters, and for invisible characters that change the direction or appearance
+/// of the surrounding text.
 fn is_printable(character: char) -> bool {
     !character.is_control()
         && !matches!(character, '\u{ad}' | '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'

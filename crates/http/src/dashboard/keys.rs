@@ -1,31 +1,30 @@
-//! Keys: the listing, and one key with its siblings side by side.
+//! The key browser: a page that lists keys, and a page that shows and edits one key with its siblings.
 
 use maud::{Markup, html};
 use model::Key;
 
 use crate::service::{GetResponse, ListItem, ListPage, ListRow, Version};
 
-use super::format::{self, bytes, pluralize, time_ago, utc_time};
+use super::format::{self, format_bytes, pluralize, time_ago, utc_time};
 
-/// Keys on one page.
 pub(super) const KEYS_PER_PAGE: usize = 100;
-/// So much of a value is shown; the whole of it is one link away.
+/// The maximum length of a displayed text value. The download link returns the complete value.
 const VALUE_PREVIEW_BYTES: usize = 32 * 1024;
-/// Bytes of a value that is no text are shown in hex, so many of them.
+/// The number of bytes of a binary value that are displayed in hex.
 const HEX_PREVIEW_BYTES: usize = 256;
 
-/// One page of the listing.
+/// Renders one page of a listing, and a form for writing a new key.
 pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Markup {
     html! {
         section #keys {
             h1 { "Keys" }
             form role="search" {
-                label for="prefix" { "Begin with" }
+                label for="prefix" { "Prefix" }
                 input #prefix name="prefix" value=(String::from_utf8_lossy(prefix)) autocomplete="off" spellcheck="false" maxlength="1024";
                 button { "Show" }
             }
             (render_breadcrumbs(prefix))
-            @if page.rows.is_empty() { p.quiet { "No key begins with that." } }
+            @if page.rows.is_empty() { p.quiet { "No keys have this prefix." } }
             div.scrolls {
                 table.keys {
                     thead { tr { th { "key" } th.number { "size" } th { "type" } th { "written" } } }
@@ -33,7 +32,7 @@ pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Mar
                 }
             }
             @if let Some(next) = &page.next {
-                p { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Further keys" } }
+                p { a rel="next" href={ "/dashboard/keys?prefix=" (format::percent_encode(prefix)) "&start=" (next.to_percent()) } { "Next page" } }
             }
         }
         section #new {
@@ -43,13 +42,13 @@ pub(super) fn render_listing(page: &ListPage, prefix: &[u8], now_ms: u64) -> Mar
     }
 }
 
-/// The folders that a prefix lies in, each as a link.
+/// Renders a link for each slash-separated segment of `prefix`.
 fn render_breadcrumbs(prefix: &[u8]) -> Markup {
     let segment_ends: Vec<usize> =
         prefix.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index + 1).collect();
     html! {
         @if !segment_ends.is_empty() {
-            nav.path aria-label="folder" {
+            nav.path aria-label="breadcrumb" {
                 a href="/dashboard/keys" { "all keys" }
                 @for end in segment_ends {
                     @let directory = prefix.get(..end).unwrap_or_default();
@@ -60,7 +59,7 @@ fn render_breadcrumbs(prefix: &[u8]) -> Markup {
     }
 }
 
-/// The last part of a folder's name, its slash included.
+/// Returns the last segment of a directory prefix, including its trailing slash.
 fn last_segment(directory: &[u8]) -> String {
     let trimmed = directory.strip_suffix(b"/").unwrap_or(directory);
     let start = trimmed.iter().rposition(|byte| *byte == b'/').map_or(0, |index| index + 1);
@@ -86,7 +85,7 @@ fn render_row(row: &ListRow, prefix: &[u8], now_ms: u64) -> Markup {
     }
 }
 
-/// What of a key is not in the folder that is shown.
+/// Returns `key` relative to the last slash in `prefix`.
 fn relative_key(key: &Key, prefix: &[u8]) -> String {
     let directory_len = prefix.iter().rposition(|byte| *byte == b'/').map_or(0, |index| index + 1);
     let rest = key.as_bytes().get(directory_len..).unwrap_or_default();
@@ -95,40 +94,40 @@ fn relative_key(key: &Key, prefix: &[u8]) -> String {
 
 fn render_metadata(item: &ListItem, now_ms: u64) -> Markup {
     html! {
-        td.number { (bytes(item.size)) }
+        td.number { (format_bytes(item.size)) }
         td { bdi { (item.content_type.as_deref().unwrap_or("\u{2013}")) } @if item.siblings > 1 { " " span.state.differs { (item.siblings) " siblings" } } }
         td { (time_ago(item.dot.hlc.millis(), now_ms)) }
     }
 }
 
-/// One key.
+/// Renders the siblings of a key, and the forms for writing and deleting it.
 pub(super) fn render_key(key: &Key, entry: Option<&GetResponse>, now_ms: u64) -> Markup {
     let siblings = entry.map(|entry| entry.siblings.as_slice()).unwrap_or_default();
     let precondition = WritePrecondition::from_entry(entry);
     html! {
         section #key {
-            nav.path aria-label="folder" { a href="/dashboard/keys" { "all keys" } (render_key_breadcrumbs(key)) }
+            nav.path aria-label="breadcrumb" { a href="/dashboard/keys" { "all keys" } (render_key_breadcrumbs(key)) }
             h1 { bdi { (format::display_key(key)) } }
             @match siblings {
-                [] => p { @if entry.is_some() { "It was deleted." } @else { "Nothing is stored under this key." } },
+                [] => p { @if entry.is_some() { "This key was deleted." } @else { "Nothing is stored under this key." } },
                 [only] => (render_sibling(only, key, now_ms, true)),
                 versions => {
                     p.note.differs {
-                        (pluralize(versions.len() as u64, "value", "values")) " were written at the same time, and none knew of the others. "
-                        "All of them are kept until one is written in their place."
+                        (pluralize(versions.len() as u64, "value", "values")) " were written concurrently. "
+                        "They are kept as siblings until a write replaces them."
                     }
                     div.siblings { @for (index, version) in versions.iter().enumerate() { (render_sibling(version, key, now_ms, index == 0)) } }
                 }
             }
         }
         section #write {
-            h2 { (match siblings.len() { 0 => "Write it", 1 => "Write another value", _ => "Write one value in place of all" }) }
+            h2 { (match siblings.len() { 0 => "Write a value", 1 => "Replace the value", _ => "Replace all siblings with one value" }) }
             (render_write_form(Some(key), siblings.first(), &precondition))
             @if !siblings.is_empty() {
                 details data-script hidden {
                     summary { "Delete this key" }
                     form data-writes data-remove=(key.to_percent()) data-context=[precondition.context] data-match=[precondition.etags.as_deref()] {
-                        p { "It is deleted on every member." }
+                        p { "The key will be deleted on every member." }
                         button.danger { "Delete" }
                         output role="status" {}
                     }
@@ -150,36 +149,36 @@ fn render_key_breadcrumbs(key: &Key) -> Markup {
     }
 }
 
-/// One sibling. A plain GET answers with the `first`.
+/// Renders one sibling. Only the winner, which is the sibling that a plain GET returns, has a download link.
 fn render_sibling(version: &Version, key: &Key, now_ms: u64, is_winner: bool) -> Markup {
     let (size, text) = (version.value.len(), editable_text(version));
     html! {
         article.value data-kind=[version.content_type.as_deref()] data-crlf[text.is_some_and(|text| text.contains('\r'))]
             data-left=[version.expires_ms.map(|expires_ms| expires_ms.saturating_sub(now_ms))] data-until=[version.expires_ms.map(|expires_ms| utc_time(expires_ms, now_ms))] {
             @match preview_text(&version.value) {
-                // The first line break in it is not part of its text.
+                // HTML parsers drop the first newline in a `pre`, so this extra one protects the value's own.
                 Some(text) => pre tabindex="0" { "\n" (text) },
                 None => pre.hex tabindex="0" { (hex_dump(&version.value)) },
             }
             @if size == 0 { p.quiet { "The value is empty." } }
             p.quiet {
-                (bytes(size as u64)) ", " bdi { (version.content_type.as_deref().unwrap_or("no type given")) } ", written "
+                (format_bytes(size as u64)) ", " bdi { (version.content_type.as_deref().unwrap_or("no content type")) } ", written "
                 (time_ago(version.dot.hlc.millis(), now_ms))
                 @if let Some(expires_ms) = version.expires_ms { ", expires " (utc_time(expires_ms, now_ms)) }
                 "."
                 @if is_winner { " " a href={ "/v1/kv?key=" (key.to_percent()) } download="value" { "Download" } }
             }
-            @if text.is_some() { button.use type="button" data-script hidden { "Begin with this one" } }
+            @if text.is_some() { button.use type="button" data-script hidden { "Edit this value" } }
         }
     }
 }
 
-/// A value as text, or the beginning of one; none where it is no text.
+/// Returns the start of a value as text, or `None` if it is not valid UTF-8.
 fn preview_text(value: &[u8]) -> Option<&str> {
     let preview = value.get(..VALUE_PREVIEW_BYTES).unwrap_or(value);
     match std::str::from_utf8(preview) {
         Ok(text) => Some(text),
-        // A letter that is cut in two.
+        // The preview ends in the middle of a multi-byte character.
         Err(error) if preview.len() < value.len() && error.error_len().is_none() => {
             std::str::from_utf8(preview.get(..error.valid_up_to())?).ok()
         }
@@ -187,8 +186,10 @@ fn preview_text(value: &[u8]) -> Option<&str> {
     }
 }
 
-/// A value that may be written again from a form: whole, and text that comes back as it was. A form makes all ends of lines alike,
-/// so that the script can put back the one kind that there was; and no page can hold a NUL.
+/// Returns the value as text if it can be displayed in full and survives a round trip through a form.
+///
+/// A form normalizes line endings, and the script can restore only one style, so the value must use either LF
+/// or CRLF throughout. HTML cannot contain NUL characters.
 fn editable_text(version: &Version) -> Option<&str> {
     let full_value = Some(&version.value).filter(|value| value.len() <= VALUE_PREVIEW_BYTES)?;
     let text = std::str::from_utf8(full_value).ok().filter(|text| !text.contains('\0'))?;
@@ -208,12 +209,12 @@ fn hex_dump(value: &[u8]) -> String {
     text
 }
 
-/// What a person has seen of a key, so that what they write replaces nothing else.
+/// Identifies the values that the page displayed, so that a write from the page replaces only those.
 #[derive(Default)]
 struct WritePrecondition<'a> {
     context: Option<&'a str>,
-    /// Where no token says it (some siblings have expired): the tags of those shown, as `If-Match` takes them. Without either
-    /// nothing was there.
+    /// The ETags of the displayed siblings, formatted for `If-Match`. They are used if there is no context
+    /// token because some siblings have expired. If both fields are `None`, the key had no value.
     etags: Option<String>,
 }
 
@@ -234,7 +235,8 @@ impl<'a> WritePrecondition<'a> {
     }
 }
 
-/// A form that writes by the API: only a script can send what that asks for, so that no page of another origin can.
+/// Renders a form that the script submits through the HTTP API. A plain form cannot send such a request,
+/// which prevents cross-site request forgery.
 fn render_write_form(
     key: Option<&Key>,
     current: Option<&Version>,
@@ -242,9 +244,10 @@ fn render_write_form(
 ) -> Markup {
     let content_type = current.map_or(Some("text/plain"), |version| version.content_type.as_deref());
     let text = current.and_then(editable_text);
-    // What cannot be shown here is not to be replaced by nothing, with a click.
+    // If the current value cannot be edited, the text area is empty. It is then required, so that a single
+    // click cannot overwrite the value with an empty one.
     let is_uneditable = current.is_some() && text.is_none();
-    let hidden = "The value is no text that could be changed here. What you write takes its place.";
+    let placeholder = "The current value cannot be edited as text. What you enter here replaces it.";
     html! {
         form.write data-writes data-script hidden data-put=[key.map(Key::to_percent)] data-context=[precondition.context] data-match=[precondition.etags.as_deref()] {
             @if key.is_none() {
@@ -252,13 +255,13 @@ fn render_write_form(
                 input #name name="key" required maxlength="1024" autocomplete="off" spellcheck="false";
             }
             label for="value" { "Value" }
-            // The first line break in it is not part of its text.
-            textarea #value name="value" rows="6" spellcheck="false" required[is_uneditable] placeholder=[is_uneditable.then_some(hidden)] {
+            // HTML parsers drop the first newline in a `textarea`, so an extra one protects the value's own.
+            textarea #value name="value" rows="6" spellcheck="false" required[is_uneditable] placeholder=[is_uneditable.then_some(placeholder)] {
                 "\n" (text.unwrap_or_default())
             }
             label for="type" { "Type" }
             input #type name="type" value=[content_type] maxlength="256" autocomplete="off" spellcheck="false";
-            label.keeps hidden { input type="checkbox" name="keeps" checked; " It expires as before: " span {} }
+            label.keeps hidden { input type="checkbox" name="keeps" checked; " Keep the current expiry: " span {} }
             button { "Write" }
             output role="status" {}
         }

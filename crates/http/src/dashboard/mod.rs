@@ -1,19 +1,20 @@
-//! The dashboard: pages for people, made of the same views as the API, by the node that is asked.
+//! The web dashboard. Each node renders it on the server, from the same views as the JSON API.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | this file | what every page has around it, and what a browser may do with it |
-//! | `overview` | the first page: its first sentences, members, charts, and deletes that wait |
-//! | `differences` | where two members differ |
-//! | `keys` | keys and values |
-//! | `sign_in` | where the node asks for access tokens |
-//! | `format` | numbers, times and keys as people read them |
+//! | this file | routing, the page layout, static assets and security headers |
+//! | `overview` | the home page: status summary, members, charts and garbage collection |
+//! | `differences` | the comparison of this node with another member |
+//! | `keys` | the key browser and editor |
+//! | `sign_in` | the sign-in form, for nodes that require access tokens |
+//! | `format` | formatting of numbers, times and keys |
 //!
-//! All that is shown is escaped by [`maud`], keys and values first of all: whoever may write a key may be hostile. Pages
-//! only read. What they write goes through the API, by a script that sends what no page of another origin may.
+//! [`maud`] escapes all content. This matters most for keys and values, which come from untrusted clients.
+//! The page handlers only read data. A script sends writes through the HTTP API, with requests that browsers
+//! do not allow from other origins.
 //!
-//! There is no build step and no framework. One script brings an open page up to date: it fetches the page again and changes only
-//! what differs.
+//! There is no build step and no framework. To keep the overview up to date, the script receives new HTML as
+//! server-sent events and patches the parts of the DOM that differ.
 
 mod differences;
 mod format;
@@ -50,12 +51,12 @@ use crate::target::{self, Query};
 use crate::tree;
 use crate::view::NodeView;
 
-/// An open page is shown how things stand this often.
+/// The interval between updates of an open overview page.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest name of a member that is looked for, in bytes.
+/// The maximum length of a member name in a query.
 const NAME_BYTES_MAX: usize = 256;
 
-/// A page, a file that goes with it, or what an open page is told.
+/// Serves a dashboard page, a static asset, or the stream of live updates.
 pub(crate) async fn dashboard<S: Service>(
     State(app): State<Arc<App<S>>>,
     AdmittedRequest { access, .. }: AdmittedRequest,
@@ -79,7 +80,7 @@ pub(crate) async fn dashboard<S: Service>(
         "key" => (Tab::Keys, key_page(app, parts, access).await),
         name => return asset_response(name).ok_or_else(route_not_found),
     };
-    // A person is told what went wrong on a page like any other.
+    // Errors are rendered as normal pages rather than as JSON.
     let (status, title, main) = match rendered {
         Ok((title, main)) => (StatusCode::OK, title, main),
         Err(problem) => {
@@ -114,7 +115,6 @@ async fn load_overview_data<S: Service>(service: &S, access: &Access) -> Overvie
     }
 }
 
-/// The member that is looked for.
 fn parse_member_filter(parts: &Parts) -> Result<String, Problem> {
     take_member_name(&mut Query::parse(parts.uri.query(), &["member"])?, "member")
 }
@@ -128,7 +128,8 @@ fn take_member_name(query: &mut Query, parameter: &str) -> Result<String, Proble
     Ok(String::from_utf8_lossy(&name).into_owned())
 }
 
-/// Shows an open page again and again how things stand, until the node stops serving.
+/// Streams the rendered overview as server-sent events, until the node shuts down or the access token is
+/// revoked.
 fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> Result<Response, Problem> {
     let (member_filter, permit) = (parse_member_filter(parts)?, app.try_acquire_stream_permit()?);
     let service = Arc::clone(&app.service);
@@ -139,7 +140,7 @@ fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
             tokio::time::sleep(REFRESH_INTERVAL).await;
             let markup =
                 render_overview(&load_overview_data(&*service, &access).await, &member_filter).into_string();
-            // As JSON it has no line break, which would end the event.
+            // JSON encoding escapes line breaks, which would otherwise end the event.
             let event = format!("data: {}\n\n", serde_json::Value::String(markup));
             Some((Ok::<_, Infallible>(event), (service, member_filter, access, permit)))
         },
@@ -149,6 +150,7 @@ fn stream_overview<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
     Ok(build_response(StatusCode::OK, body, "text/event-stream", "no-store"))
 }
 
+/// The title and the main content of a page.
 type PageResult = Result<(String, Markup), Problem>;
 
 async fn differences_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> PageResult {
@@ -167,7 +169,7 @@ async fn keys_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> 
     let mut query = Query::parse(parts.uri.query(), &["prefix", "start"])?;
     let (prefix, start) = (query.take("prefix").unwrap_or_default(), query.take("start"));
     if prefix.len() > KEY_BYTES_MAX || start.as_ref().is_some_and(|start| start.len() > KEY_BYTES_MAX) {
-        let detail = format!("A key has at most {KEY_BYTES_MAX} bytes, and so has what it begins with.");
+        let detail = format!("A key or prefix has at most {KEY_BYTES_MAX} bytes.");
         return Err(Problem::new(ProblemKind::BadParameter, detail));
     }
     access.check_prefix(Permission::Read, &prefix)?;
@@ -190,19 +192,19 @@ async fn key_page<S: Service>(app: &App<S>, parts: &Parts, access: &Access) -> P
     Ok((format::display_key(&key), keys::render_key(&key, entry.as_ref(), now_ms())))
 }
 
-// What every page has around it, the files that go with it, and what a browser may do with both.
+// The page layout, static assets and security headers.
 
 const STYLE: &str = include_str!("style.css");
 const SCRIPT: &str = include_str!("script.js");
 const ICON: &str = include_str!("icon.svg");
 
-/// Nothing from anywhere else, nothing written into a page, and no page of another origin around this one.
+/// Forbids resources from other origins, inline scripts and styles, and embedding in frames.
 const CONTENT_SECURITY_POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; \
      base-uri 'none'; frame-ancestors 'none'",
 );
 
-/// The pages that each one links to.
+/// An item of the navigation bar.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tab {
     Overview,
@@ -216,7 +218,6 @@ const TABS: [(Tab, &str, &str); 3] = [
     (Tab::Keys, "/dashboard/keys", "Keys"),
 ];
 
-/// What every page begins with.
 fn render_head(title: &str, live: bool) -> Markup {
     html! {
         head {
@@ -231,7 +232,7 @@ fn render_head(title: &str, live: bool) -> Markup {
     }
 }
 
-/// A page for whom the node does not know: it tells nothing of it.
+/// Renders a page for an unauthenticated user. It reveals nothing about the node.
 fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
     html! {
         (DOCTYPE)
@@ -242,7 +243,7 @@ fn render_anonymous_page(title: &str, main: &Markup) -> Markup {
     }
 }
 
-/// A whole page. One that is `live` goes on showing how things stand.
+/// Renders a complete page around `main`. A `live` page updates itself.
 fn render_layout(
     (node, access): (&NodeView, &Access),
     tab: Tab,
@@ -255,7 +256,7 @@ fn render_layout(
         html lang="en" {
             (render_head(&format!("{title} \u{2013} {}", node.name), live))
             body {
-                a.skip href="#main" { "To the content" }
+                a.skip href="#main" { "Skip to content" }
                 header {
                     p.name { "Mangrove on " (node.name) }
                     nav aria-label="pages" {
@@ -265,7 +266,7 @@ fn render_layout(
                 }
                 main #main data-live=[live.then_some("/dashboard/live")] { (main) }
                 footer {
-                    (node.name) " speaks for itself and for what it has heard of the others. Times are those of its clock."
+                    "This page shows the cluster as seen by " (node.name) ". All times are based on its clock."
                     @if let Some(name) = &access.name { (sign_in::render_sign_out(name)) }
                 }
             }
@@ -273,7 +274,8 @@ fn render_layout(
     }
 }
 
-/// The path of a file, which changes with what is in it.
+/// Returns the URL of an asset. It includes a hash of the content, so that browsers can cache the asset
+/// indefinitely.
 fn asset_url(name: &str, content: &str) -> String {
     // FNV-1a.
     let hash = content.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -282,7 +284,7 @@ fn asset_url(name: &str, content: &str) -> String {
     format!("/dashboard/{name}?{hash:016x}")
 }
 
-/// One of the files that go with the pages.
+/// Serves a static asset, or returns `None` if the name is unknown.
 fn asset_response(name: &str) -> Option<Response> {
     let (content, content_type) = match name {
         "style.css" => (STYLE, "text/css; charset=utf-8"),
@@ -331,11 +333,11 @@ pub(crate) mod spec {
             Get,
             OperationSpec::tool(
                 "dashboard",
-                "The dashboard, for people",
-                "Whether the members agree, what is being done about it, and the keys.",
+                "The web dashboard",
+                "Shows whether the members are in sync, the progress of repairs, and the stored keys.",
             )
             .parameters([take::member_filter()])
-            .response(StatusCode::OK, "A page.", &[], [text("text/html")])
+            .response(StatusCode::OK, "An HTML page.", &[], [text("text/html")])
             .problems(&[&[Overloaded, BadParameter, DuplicateParameter]]),
         )]
     }

@@ -1,5 +1,7 @@
-//! The first page of the dashboard. Its first sentence says whether the members hold the same, since when, and what is being
-//! done about it; the rest says why.
+//! The dashboard's home page.
+//!
+//! The summary at the top states whether the members are in sync, since when, and which repair is running.
+//! The sections below it give the details.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -7,39 +9,39 @@ use std::fmt::Write;
 use api::{Brake, Liveness, RepairMethod, RepairOutcome, RepairPhase, RepairSession, Repairs, WaitsWhy};
 use maud::{Markup, PreEscaped, html};
 
-use super::format::{bytes, duration, format_count, join_names, pluralize, time_ago, utc_time};
+use super::format::{duration, format_bytes, format_count, join_names, pluralize, time_ago, utc_time};
 use crate::view::{
     ClusterView, GcBlockerView, MemberView, PairView, SAMPLE_INTERVAL, SAMPLES_MAX, SampleView, UnixMillis,
     divergence_grace_ms, may_differ,
 };
 
-/// Characters of a root that are shown: enough to compare by eye.
+/// The number of characters of a root hash that are displayed, which is enough to compare by eye.
 const ROOT_CHARS: usize = 12;
-/// Ended repairs that are shown.
+/// The number of finished repairs that are displayed.
 const FINISHED_REPAIRS_MAX: usize = 5;
 
-/// All that the first page is made of.
+/// The data from which the overview is rendered.
 pub(super) struct OverviewData {
     pub cluster: ClusterView,
     pub pairs: Vec<PairView>,
     pub repairs: Repairs,
     pub history: Vec<SampleView>,
-    /// Until when the node is held apart by a drill, milliseconds since 1970.
+    /// The time at which the running drill ends, in milliseconds since the Unix epoch.
     pub isolated_until_ms: Option<u64>,
 }
 
-/// What changes while somebody looks.
+/// Renders the main content of the overview, which is also the payload of each live update.
 pub(super) fn render_overview(data: &OverviewData, member_filter: &str) -> Markup {
     let (view, now_ms) = (&data.cluster, data.repairs.now_ms);
-    let verdict = summarize_status(view, &data.repairs);
+    let summary = summarize_status(view, &data.repairs);
     html! {
-        section #verdict class=(verdict.severity.css_class()) {
-            h1 { (verdict.title) }
-            @for sentence in &verdict.detail { p { (sentence) } }
+        section #verdict class=(summary.severity.css_class()) {
+            h1 { (summary.title) }
+            @for sentence in &summary.detail { p { (sentence) } }
             @if let Some(until) = data.isolated_until_ms {
-                p { strong { "A drill holds " (view.node.name) " apart from the others until " (utc_time(until, now_ms)) "." } }
+                p { strong { "A drill is isolating " (view.node.name) " from the other members until " (utc_time(until, now_ms)) "." } }
             }
-            (render_timeline(&data.history, verdict.severity, now_ms))
+            (render_timeline(&data.history, summary.severity, now_ms))
         }
         @if !view.members.is_empty() {
             (render_members(view, now_ms, member_filter))
@@ -68,15 +70,15 @@ fn render_repairs(view: &Repairs) -> Markup {
                 }
             }
             @if running.is_empty() {
-                p.quiet { "Nothing is being repaired. " (pluralize(view.checks, "check", "checks")) " found equal members since the start." }
+                p.quiet { "No repair is running. Since this node started, " (pluralize(view.checks, "check", "checks")) " found no differences." }
             }
             @if let Some(governor) = view.governor.as_ref().filter(|governor| governor.brake != Brake::None) {
-                p { "Held to " (governor.limit_bytes_per_second.map_or_else(String::new, bytes)) " a second: " (governor.reason) "." }
+                p { "Throttled to " (governor.limit_bytes_per_second.map_or_else(String::new, format_bytes)) " per second: " (governor.reason) "." }
             }
             @if !finished.is_empty() {
                 div.scrolls {
                     table {
-                        thead { tr { th { "with" } th { "when" } th { "outcome" } th.number { "keys" } th.number { "bytes" } th { "found by" } } }
+                        thead { tr { th { "peer" } th { "started" } th { "outcome" } th.number { "keys" } th.number { "bytes" } th { "method" } } }
                         tbody { @for session in finished.iter().take(FINISHED_REPAIRS_MAX) { (render_finished_repair(session, view.now_ms)) } }
                     }
                 }
@@ -87,8 +89,8 @@ fn render_repairs(view: &Repairs) -> Markup {
 
 fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
     let (class, outcome) = match session.outcome {
-        Some(RepairOutcome::Identical) => ("same", "equal"),
-        Some(RepairOutcome::More) => ("differs", "went on"),
+        Some(RepairOutcome::Identical) => ("same", "in sync"),
+        Some(RepairOutcome::More) => ("differs", "continued"),
         Some(RepairOutcome::Busy) => ("quiet", "busy"),
         Some(RepairOutcome::Aborted | RepairOutcome::Failed | RepairOutcome::Unknown) => ("away", "failed"),
         None => ("differs", "running"),
@@ -99,13 +101,13 @@ fn render_finished_repair(session: &RepairSession, now_ms: u64) -> Markup {
             td { (time_ago(session.started_ms, now_ms)) }
             td { span.state.(class) { (outcome) } @if let Some(reason) = &session.failure { " " small { (reason) } } }
             td.number { (format_count(session.sent + session.received)) }
-            td.number { (bytes(session.bytes_total())) }
+            td.number { (format_bytes(session.bytes_total())) }
             td { (session.method.map_or("\u{2013}", RepairMethod::name)) }
         }
     }
 }
 
-/// The node that answers.
+/// Renders the details of the node that serves the page.
 fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
     let node = &view.node;
     html! {
@@ -113,40 +115,40 @@ fn render_node(view: &ClusterView, now_ms: u64) -> Markup {
             h2 { "This node" }
             dl {
                 div { dt { "keys" } dd { a href="/dashboard/keys" { (format_count(view.keys)) } } }
-                div { dt { "root" } dd { code { (view.root.get(..ROOT_CHARS).unwrap_or(&view.root)) } } }
-                div { dt { "up for" } dd { (duration(node.uptime_ms)) } }
+                div { dt { "root hash" } dd { code { (view.root.get(..ROOT_CHARS).unwrap_or(&view.root)) } } }
+                div { dt { "uptime" } dd { (duration(node.uptime_ms)) } }
                 div { dt { "version" } dd { (node.version) } }
                 @if let Some(age) = view.scrub.as_ref().and_then(|scrub| scrub.oldest_unverified_age_ms) {
-                    div { dt { "disk read again within" } dd { (duration(age)) } }
+                    div { dt { "all data scrubbed within" } dd { (duration(age)) } }
                 }
                 @if view.quarantine_bytes > 0 {
-                    div { dt { "in quarantine" } dd { (bytes(view.quarantine_bytes)) ": " code { "mangrove quarantine" } } }
+                    div { dt { "in quarantine" } dd { (format_bytes(view.quarantine_bytes)) ": " code { "mangrove quarantine" } } }
                 }
             }
             @if view.disk_nearly_full {
-                p.note.away { "Its disk is nearly full: it refuses values, and accepts only deletes and repair." }
+                p.note.away { "The disk is nearly full. This node rejects new values, and accepts only deletes and repairs." }
             }
             @if let Some(damage) = &view.damage {
                 p.note.(if damage.healed { "differs" } else { "away" }) {
                     "Records were lost" @if let Some(time) = damage.found_at { ", " (time_ago(time.0, now_ms)) } ": " (damage.what) ". "
-                    @if damage.healed { "They were fetched again from the other members." }
-                    @else { "They are being fetched again from the other members." }
+                    @if damage.healed { "They were restored from the other members." }
+                    @else { "They are being restored from the other members." }
                 }
             }
         }
     }
 }
 
-// The first sentences.
+// The status summary.
 
-/// How things stand, as a colour shows it, from best to worst.
+/// The health of the cluster, from best to worst. It determines the color of the summary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Severity {
-    /// All hold the same, but for the last moments.
+    /// All members are in sync, except for the most recent writes.
     Same,
-    /// They differ, and are being made equal.
+    /// The members differ and are being repaired.
     Differs,
-    /// Somebody is missing.
+    /// A member is unreachable, or this node is not serving.
     Away,
 }
 
@@ -160,16 +162,16 @@ impl Severity {
     }
 }
 
-/// What the dashboard says first.
+/// The headline at the top of the overview.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct StatusSummary {
     pub severity: Severity,
     pub title: String,
-    /// Sentences under it.
+    /// The sentences below the title.
     pub detail: Vec<String>,
 }
 
-/// The same of a moment that is past: so many members, so many of them away, so old a difference.
+/// Returns the severity of a sample from the history.
 fn sample_severity(
     member_count: usize,
     unreachable_count: usize,
@@ -188,7 +190,7 @@ fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
     let reason: Vec<String> = view.node.reason.iter().map(|reason| capitalize(reason)).collect();
     if local.is_none() {
         let state =
-            if view.cluster.is_none() { "belongs to no cluster yet" } else { "is no member any more" };
+            if view.cluster.is_none() { "has not joined a cluster yet" } else { "is no longer a member" };
         return StatusSummary {
             severity: Severity::Away,
             title: format!("{} {state}.", view.node.name),
@@ -202,8 +204,8 @@ fn summarize_status(view: &ClusterView, repairs: &Repairs) -> StatusSummary {
         unreachable => summarize_some_unreachable(view, unreachable, now_ms),
     };
     if view.node.ready != Some(true) {
-        // Whoever looks at this node wants to know that first.
-        let title = format!("{} does not serve its clients now.", view.node.name);
+        // This node's own readiness takes precedence over the state of the cluster.
+        let title = format!("{} is not serving clients.", view.node.name);
         let cluster_title = std::mem::replace(&mut summary.title, title);
         summary.detail.splice(0..0, reason.into_iter().chain([cluster_title]));
         summary.severity = Severity::Away;
@@ -221,19 +223,18 @@ fn is_unreachable(member: &MemberView) -> bool {
 
 fn summarize_single_node(view: &ClusterView) -> StatusSummary {
     let detail = format!(
-        "{} is the only member: nobody holds a copy of its {}. `mangrove serve --join {}` on another machine makes one.",
+        "{} is the only member: no other node has a copy of its {}. To add a replica, run `mangrove serve --join {}` on another machine.",
         view.node.name,
         pluralize(view.keys, "key", "keys"),
         view.node.gossip
     );
     StatusSummary {
         severity: Severity::Same,
-        title: "One member, and nobody to agree with.".to_owned(),
+        title: "This cluster has a single member.".to_owned(),
         detail: vec![detail],
     }
 }
 
-/// All members answer.
 fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     let member_count = view.members.len();
     let subject = if member_count == 2 {
@@ -242,13 +243,12 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
         format!("All {} members", format_count(member_count as u64))
     };
     let Some(converged_at) = view.converged_at else {
-        let detail = "That all of them hold the same was not proven yet.".to_owned();
-        let title = format!("{subject} answer, and are being compared.");
+        let detail = "They have not been verified in sync yet.".to_owned();
+        let title = format!("{subject} are reachable and are being compared.");
         return StatusSummary { severity: Severity::Differs, title, detail: vec![detail] };
     };
     let (time, elapsed) = (utc_time(converged_at.0, now_ms), duration(converged_at.age_ms(now_ms)));
-    let verified =
-        format!("Everything written until {time}, {elapsed} ago, is proven to be on each of them.");
+    let verified = format!("All writes up to {time} ({elapsed} ago) are verified to be on every member.");
     match view.difference_age_ms {
         None => StatusSummary {
             severity: Severity::Same,
@@ -256,11 +256,11 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
             detail: vec![verified],
         },
         Some(age) if age <= divergence_grace_ms(member_count) => {
-            let title = format!("{subject} agree, but for the last moments.");
+            let title = format!("{subject} are in sync, except for the most recent writes.");
             StatusSummary {
                 severity: Severity::Same,
                 title,
-                detail: vec![verified, "What came later is on its way.".to_owned()],
+                detail: vec![verified, "Later writes are being replicated.".to_owned()],
             }
         }
         Some(_) => {
@@ -269,7 +269,7 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
                 (format!("The members have differed for {elapsed}."), describe_lagging_members(view))
             } else {
                 let verb = if stale.len() == 1 { "has" } else { "have" };
-                let later_writes = "It answers, and no session with it comes to its end: what came later may be missing there, or here.";
+                let later_writes = "Heartbeats arrive, but no repair session completes. Later writes may be missing on either side.";
                 (
                     format!("{} {verb} not been compared for {elapsed}.", join_names(&stale)),
                     later_writes.to_owned(),
@@ -280,7 +280,8 @@ fn summarize_all_reachable(view: &ClusterView, now_ms: u64) -> StatusSummary {
     }
 }
 
-/// Where all roots are equal as last heard: of whom that was too long ago to say anything.
+/// Returns the members whose last reported root is too old to show that they are in sync. Returns an empty
+/// list if any root is known to differ.
 fn stale_members(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     let member_count = view.members.len();
     let Some(local) = view.own() else { return Vec::new() };
@@ -291,7 +292,7 @@ fn stale_members(view: &ClusterView, now_ms: u64) -> Vec<&str> {
     stale.map(|member| member.name.as_str()).collect()
 }
 
-/// Who may lack something that was written since all were equal.
+/// Returns a sentence that names the members that are lagging the most.
 fn describe_lagging_members(view: &ClusterView) -> String {
     let oldest = view.members.iter().map(|member| member.holds_until).min().flatten();
     let lagging: Vec<&str> = view
@@ -300,20 +301,19 @@ fn describe_lagging_members(view: &ClusterView) -> String {
         .filter(|member| member.holds_until <= oldest)
         .map(|member| member.name.as_str())
         .collect();
-    format!("What came later may be missing on {}.", join_names(&lagging))
+    format!("Later writes may be missing on {}.", join_names(&lagging))
 }
 
-/// Some do not answer.
 fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], now_ms: u64) -> StatusSummary {
     let reachable_count = view.members.len() - unreachable.len();
     let unreachable_names: Vec<&str> = unreachable.iter().map(|member| member.name.as_str()).collect();
     let is_singular = unreachable.len() == 1;
     let title = match reachable_count {
-        1 if view.members.len() > 2 => "No other member answers.".to_owned(),
+        1 if view.members.len() > 2 => "No other member is reachable.".to_owned(),
         _ => format!(
-            "{} {} not answer.",
+            "{} {} unreachable.",
             join_names(&unreachable_names),
-            if is_singular { "does" } else { "do" }
+            if is_singular { "is" } else { "are" }
         ),
     };
     let mut detail = Vec::new();
@@ -325,32 +325,31 @@ fn summarize_some_unreachable(view: &ClusterView, unreachable: &[&MemberView], n
     let reachable_names =
         join_names(&reachable.iter().map(|member| member.name.as_str()).collect::<Vec<_>>());
     detail.push(match reachable_count {
-        1 => format!("{} goes on alone: what is written here is on no other disk.", view.node.name),
+        1 => format!("{} continues on its own: writes to this node are not replicated.", view.node.name),
         _ if in_sync => format!("{reachable_names} hold the same data."),
-        _ => format!("{reachable_names} are becoming equal."),
+        _ => format!("{reachable_names} are synchronizing."),
     });
     let subject = if is_singular { unreachable_names.concat() } else { "Each of them".to_owned() };
     if let Some(synced_until) = unreachable.iter().map(|member| member.holds_until).min().flatten() {
         let (time, elapsed) = (utc_time(synced_until.0, now_ms), duration(synced_until.age_ms(now_ms)));
-        let catch_up = if is_singular { "it gets when it returns" } else { "they get when they return" };
+        let on_return = if is_singular { "it returns" } else { "they return" };
         detail.push(format!(
-            "{subject} has everything written until {time}, {elapsed} ago; what came later {catch_up}."
+            "{subject} has all writes up to {time} ({elapsed} ago). Later writes will be replicated when {on_return}."
         ));
     }
     StatusSummary { severity: Severity::Away, title, detail }
 }
 
-/// What repair does at this moment.
 fn describe_running_repair(session: &RepairSession) -> String {
     let peer = &session.peer;
     match session.phase {
-        RepairPhase::Opening | RepairPhase::Finding => format!("Being compared with {peer} now."),
+        RepairPhase::Opening | RepairPhase::Finding => format!("Comparing with {peer}."),
         _ => {
             let exchanged = pluralize(session.sent + session.received, "key", "keys");
-            let rate = bytes(session.rate_bytes_per_second);
+            let rate = format_bytes(session.rate_bytes_per_second);
             let remaining =
                 session.remaining_ms.map(|ms| format!(", {} left", duration(ms + 999))).unwrap_or_default();
-            format!("Repairing with {peer} now: {exchanged} exchanged, {rate} a second{remaining}.")
+            format!("Repairing with {peer}: {exchanged} exchanged, {rate} per second{remaining}.")
         }
     }
 }
@@ -360,9 +359,10 @@ fn capitalize(text: &str) -> String {
     chars.next().map(|first| first.to_uppercase().chain(chars).collect()).unwrap_or_default()
 }
 
-// Deletes that cannot be forgotten yet, for whom they wait, and how to end that.
+// Garbage collection of tombstones.
 
-/// A watermark that lies this far back is waited for; before that it is on its way.
+/// Tombstones are collected up to the watermark. If the watermark lags by more than this, the page names the
+/// member that blocks it. A shorter lag is normal.
 const WATERMARK_LAG_WARNING_MS: u64 = 120_000;
 
 fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
@@ -376,25 +376,25 @@ fn render_gc(view: &ClusterView, now_ms: u64) -> Markup {
         section #deletes {
             h2 { "Deletes" }
             @if backlog.tombstones == 0 && backlog.purged == 0 {
-                p.quiet { "No delete waits to be forgotten." }
+                p.quiet { "No tombstones are waiting for garbage collection." }
             } @else {
                 p {
-                    (pluralize(backlog.tombstones, "delete waits", "deletes wait")) " until every member is known to have "
-                    (if backlog.tombstones == 1 { "it" } else { "them" }) " (" (bytes(backlog.tombstone_bytes)) ")"
+                    (pluralize(backlog.tombstones, "tombstone is", "tombstones are")) " kept until every member is known to have "
+                    (if backlog.tombstones == 1 { "it" } else { "them" }) " (" (format_bytes(backlog.tombstone_bytes)) ")"
                     @if backlog.purged > 0 {
-                        "; " (pluralize(backlog.purged, "more leaves", "more leave")) " the disk after the grace ("
-                        (bytes(backlog.purged_bytes)) ")"
+                        "; " (pluralize(backlog.purged, "more tombstone", "more tombstones")) " will be purged from disk after the grace period ("
+                        (format_bytes(backlog.purged_bytes)) ")"
                     }
                     "."
                 }
             }
             @if !gc.on {
-                p { "This node remembers deletes for ever (" code { "--forget-deletes off" } "), and so do the others." }
+                p { "Garbage collection is disabled on this node (" code { "--forget-deletes off" } "), so all members keep their tombstones indefinitely." }
             } @else if let Some(blocker) = blocker {
                 (render_gc_blocker(blocker, now_ms))
             }
             @if let Some(watermark) = gc.watermark.filter(|_| gc.on) {
-                p.quiet { "All that was deleted up to " (time_ago(watermark.0, now_ms)) " is forgotten." }
+                p.quiet { "Tombstones of deletes up to " (time_ago(watermark.0, now_ms)) " have been collected." }
             }
         }
     }
@@ -404,38 +404,38 @@ fn render_gc_blocker(blocker: &GcBlockerView, now_ms: u64) -> Markup {
     let name = &blocker.name;
     html! {
         p.note.differs {
-            "They wait for " strong { (name) }
-            @if let Some(since) = blocker.since { ", last heard of " (time_ago(since.0, now_ms)) }
+            "Garbage collection is waiting for " strong { (name) }
+            @if let Some(since) = blocker.since { ", last heard from " (time_ago(since.0, now_ms)) }
             ": "
             @match blocker.why {
                 Some(WaitsWhy::Down) => {
-                    "it does not answer. If it never returns, " code { "mangrove evict " (name) } " ends that."
+                    "it is unreachable. If it will never return, run " code { "mangrove evict " (name) } "."
                 }
-                Some(WaitsWhy::Wire) => { "it runs a program that speaks another wire version. Run one version everywhere." }
-                Some(WaitsWhy::Behind) => { "it is behind, and fetches what it lacks first." }
-                Some(WaitsWhy::Silent) => { "it answers, but does not say what it holds yet." }
-                Some(WaitsWhy::Started) => { "it has started, and has to meet another member first." }
-                Some(WaitsWhy::Slow) => { "what it said last is old. Check its clock." }
-                Some(WaitsWhy::Apart | WaitsWhy::Unknown) | None => { "it has not been proven identical to some member since." }
+                Some(WaitsWhy::Wire) => { "it uses an incompatible wire version. Run the same version on all members." }
+                Some(WaitsWhy::Behind) => { "it is behind and must catch up first." }
+                Some(WaitsWhy::Silent) => { "it is reachable, but has not yet reported which writes it has." }
+                Some(WaitsWhy::Started) => { "it has restarted and must first sync with another member." }
+                Some(WaitsWhy::Slow) => { "its last report is old. Check its clock." }
+                Some(WaitsWhy::Apart | WaitsWhy::Unknown) | None => { "it has not been verified in sync with one of the members since then." }
             }
         }
     }
 }
 
-// Who belongs, who answers, and since when each two hold the same.
+// The member table and the sync matrix.
 
-/// Members that are shown at once: those in trouble first.
+/// The maximum number of rows in the member table. In a larger cluster, unhealthy members are listed first.
 const MEMBER_ROWS_MAX: usize = 40;
-/// Up to so many members the agreement of each two is a table that can be read.
+/// The largest cluster whose sync matrix is a table. Larger clusters get a heatmap.
 const MATRIX_TABLE_MEMBERS_MAX: usize = 10;
-/// Two that were proven identical within this time agree ...
+/// A pair counts as in sync if it was verified within this time, plus `IN_SYNC_PER_MEMBER_MS` for each
+/// member.
 const IN_SYNC_BASE_MS: u64 = 60_000;
-/// ... and for so much longer for each member there is.
 const IN_SYNC_PER_MEMBER_MS: u64 = 10_000;
-/// Pairs that are named where there is no table.
+/// The number of pairs that are listed next to the heatmap.
 const STALEST_PAIRS_MAX: usize = 8;
 
-/// The members; where there are many, those whose names hold `wanted`.
+/// Renders the table of the members whose names contain `member_filter`.
 fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Markup {
     let mut matching: Vec<&MemberView> = view
         .members
@@ -453,7 +453,7 @@ fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Marku
         section #members {
             h2 { "Members" }
             @if is_large_cluster {
-                p { (format_count(reachable_count as u64)) " of " (format_count(view.members.len() as u64)) " answer. Those in trouble come first." }
+                p { (format_count(reachable_count as u64)) " of " (format_count(view.members.len() as u64)) " are reachable. Unhealthy members are listed first." }
             }
             @if is_large_cluster || !member_filter.is_empty() {
                 form role="search" {
@@ -462,10 +462,10 @@ fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Marku
                     button { "Find" }
                 }
             }
-            @if matching.is_empty() { p { "No member has a name with that in it." } }
+            @if matching.is_empty() { p { "No member name matches." } }
             div.scrolls {
                 table {
-                    thead { tr { th { "name" } th { "state" } th { "has all that was written until" } th { "last equal to " (view.node.name) } } }
+                    thead { tr { th { "name" } th { "state" } th { "has all writes up to" } th { "last in sync with " (view.node.name) } } }
                     tbody { @for member in matching.iter().take(MEMBER_ROWS_MAX) { (render_member_row(member, view, now_ms)) } }
                 }
             }
@@ -476,7 +476,8 @@ fn render_members(view: &ClusterView, now_ms: u64, member_filter: &str) -> Marku
     }
 }
 
-/// A member that serves HTTPS says so itself.
+/// Returns the URL of a member's dashboard. The address of a member that serves HTTPS already includes the
+/// scheme.
 fn dashboard_url(http: &str) -> String {
     if http.contains("://") { format!("{http}/") } else { format!("http://{http}/") }
 }
@@ -485,9 +486,9 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
     let is_local = member.id == view.node.id;
     let (class, state) = match member.liveness {
         Liveness::Alive if is_local && view.node.ready != Some(true) => ("away", "not ready"),
-        Liveness::Alive => ("same", "answers"),
-        Liveness::Suspect => ("differs", "silent for a moment"),
-        Liveness::Down => ("away", "does not answer"),
+        Liveness::Alive => ("same", "alive"),
+        Liveness::Suspect => ("differs", "suspect"),
+        Liveness::Down => ("away", "unreachable"),
         Liveness::Left | Liveness::Unknown => ("away", "has left"),
     };
     html! {
@@ -502,9 +503,9 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
                 @if member.leaving { " " small { "leaving" } }
                 @if member.repair.is_some() { " " small { "being repaired" } }
                 @if let Some(refused) = &member.refused { " " small { (refused) } }
-                @if member.clock_ahead_ms > 0 { " " small { "its clock is " (duration(member.clock_ahead_ms)) " ahead" } }
+                @if member.clock_ahead_ms > 0 { " " small { "clock is " (duration(member.clock_ahead_ms)) " ahead" } }
             }
-            td { @if let Some(time) = member.holds_until { (time_ago(time.0, now_ms)) } @else { "not known" } }
+            td { @if let Some(time) = member.holds_until { (time_ago(time.0, now_ms)) } @else { "unknown" } }
             td {
                 @if is_local { span.quiet { "this node" } }
                 @else if let Some(time) = member.last_identical { (time_ago(time.0, now_ms)) }
@@ -514,7 +515,7 @@ fn render_member_row(member: &MemberView, view: &ClusterView, now_ms: u64) -> Ma
     }
 }
 
-/// The other members, to choose one from: by its name, or where there are many by typing it.
+/// Renders a drop-down list of the reachable peers, or a text input in a large cluster.
 pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Markup {
     let peers = || view.members.iter().filter(|member| member.id != view.node.id && !is_unreachable(member));
     html! {
@@ -527,7 +528,7 @@ pub(super) fn render_peer_picker(view: &ClusterView, selected_peer: &str) -> Mar
     }
 }
 
-/// Whether two members agree that were last proven equal then, and what to call that.
+/// Returns the CSS class for a pair of members that was last verified in sync at `verified_at`.
 fn pair_css_class(
     pair: [&MemberView; 2],
     verified_at: Option<UnixMillis>,
@@ -543,20 +544,20 @@ fn pair_css_class(
     }
 }
 
-/// Since when each two members hold the same.
+/// Renders the time at which each pair of members was last verified in sync.
 fn render_sync_matrix(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
     if view.members.len() < 3 || pairs.is_empty() {
         return html! {};
     }
     html! {
         section #agreement {
-            h2 { "Last proven equal, each two of them" }
+            h2 { "Last verified in sync, by pair" }
             @if view.members.len() <= MATRIX_TABLE_MEMBERS_MAX { (render_matrix_table(view, pairs, now_ms)) } @else { (render_heatmap(view, pairs, now_ms)) }
         }
     }
 }
 
-/// By their names, of which no two members have the same.
+/// The last verification time of each pair, keyed by member names, which are unique.
 type PairSyncTimes<'a> = BTreeMap<[&'a str; 2], Option<UnixMillis>>;
 
 fn pair_sync_times(pairs: &[PairView]) -> PairSyncTimes<'_> {
@@ -598,7 +599,7 @@ fn render_matrix_cell(pair: [&MemberView; 2], sync_times: &PairSyncTimes<'_>, no
     }
 }
 
-/// A table of dozens as a picture, and the pairs in words that have waited longest.
+/// Renders the sync matrix as a heatmap, with a list of the pairs that were verified least recently.
 fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup {
     let (sync_times, member_count) = (pair_sync_times(pairs), view.members.len());
     let squares = |css_class: &str| {
@@ -618,11 +619,11 @@ fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup
     stalest.sort_by_key(|pair| pair.last_identical);
     html! {
         div.map {
-            svg viewBox={ "0 1 " (member_count) " " (member_count - 1) } role="img" aria-label="each two members as a square, in the order of their names" {
+            svg viewBox={ "0 1 " (member_count) " " (member_count - 1) } role="img" aria-label="one square for each pair of members, sorted by name" {
                 @for class in ["same", "differs", "away"] { path class=(class) d=(PreEscaped(squares(class))) {} }
             }
             div {
-                p { "Each square is two members. These have waited longest:" }
+                p { "Each square is a pair of members. These pairs were verified least recently:" }
                 ul { @for pair in stalest.iter().take(STALEST_PAIRS_MAX) {
                     li { (pair.names.join(" and ")) ": " @if let Some(verified_at) = pair.last_identical { (time_ago(verified_at.0, now_ms)) } @else { "never" } }
                 } }
@@ -631,15 +632,15 @@ fn render_heatmap(view: &ClusterView, pairs: &[PairView], now_ms: u64) -> Markup
     }
 }
 
-// The last hour as pictures: a ribbon of how things stood, and two rates.
+// Charts of the last hour: a health timeline and two rates.
 
-/// A sample is one unit wide.
+/// The width of a chart in SVG units, one per sample.
 const WIDTH: u64 = SAMPLES_MAX as u64;
 const HEIGHT: u64 = 60;
-/// Trouble is drawn at least this wide. On a phone one unit is less than a pixel.
+/// The minimum width of an incident on the timeline. On a phone, one unit is less than a pixel.
 const INCIDENT_WIDTH_MIN: u64 = 8;
 
-/// How things stood in each part of the last hour, and how they stand now, at the right.
+/// Renders the cluster's health over the last hour, with the current state at the right edge.
 fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u64) -> Markup {
     let interval_ms = SAMPLE_INTERVAL.as_millis() as u64;
     let past = history.iter().filter_map(|sample| {
@@ -649,7 +650,7 @@ fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u
     let mut segments: Vec<(Severity, u64, u64)> = Vec::new();
     for (severity, right) in past.chain([(current_severity, WIDTH)]) {
         match segments.last_mut() {
-            // A sample that is late leaves no gap.
+            // The tolerance prevents a late sample from leaving a gap.
             Some((last, _, end)) if *last == severity && right <= *end + 3 => *end = right,
             _ => segments.push((severity, right.saturating_sub(1), right)),
         }
@@ -663,15 +664,15 @@ fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u
     let period =
         if covered_width >= WIDTH - 1 { "hour".to_owned() } else { duration(covered_width * interval_ms) };
     let caption = match unhealthy_width {
-        0 => format!("No trouble in the last {period}."),
+        0 => format!("No incidents in the last {period}."),
         unhealthy_width => {
-            format!("Trouble for {} of the last {period}.", duration(unhealthy_width * interval_ms))
+            format!("Degraded for {} of the last {period}.", duration(unhealthy_width * interval_ms))
         }
     };
     for (_, from, to) in segments.iter_mut().filter(|(severity, ..)| *severity != Severity::Same) {
         *from = (*from).min(to.saturating_sub(INCIDENT_WIDTH_MIN));
     }
-    // Where widened parts overlap, the worse one is on top.
+    // Sorting draws the more severe segment on top where widened segments overlap.
     segments.sort_by_key(|(severity, ..)| *severity);
     html! {
         figure.ribbon {
@@ -686,7 +687,7 @@ fn render_timeline(history: &[SampleView], current_severity: Severity, now_ms: u
     }
 }
 
-/// What clients asked and what repair moved.
+/// Renders the charts of the client request rate and of repair traffic.
 fn render_rates(history: &[SampleView]) -> Markup {
     let requests = |sample: &SampleView| sample.requests_per_second;
     let repair = |sample: &SampleView| sample.repair_bytes_per_second;
@@ -694,8 +695,8 @@ fn render_rates(history: &[SampleView]) -> Markup {
         section #rates {
             h2 { "The last hour" }
             div.charts {
-                (render_chart(history, "Clients' reads and writes here", &requests, &|rate| format!("{} a second", format_count(rate))))
-                (render_chart(history, "Sessions, both directions", &repair, &|rate| format!("{} a second", bytes(rate))))
+                (render_chart(history, "Client requests to this node", &requests, &|rate| format!("{} per second", format_count(rate))))
+                (render_chart(history, "Repair traffic, sent and received", &repair, &|rate| format!("{} per second", format_bytes(rate))))
             }
         }
     }
@@ -718,7 +719,7 @@ fn render_chart(
     let _ = write!(path, "V{HEIGHT}z");
     html! {
         figure.chart {
-            figcaption { (title) ": " strong { (format_rate(current)) } " now, " (format_rate(peak)) " at most" }
+            figcaption { (title) ": " strong { (format_rate(current)) } " now, " (format_rate(peak)) " at peak" }
             svg viewBox={ "0 0 " (WIDTH) " " (HEIGHT) } preserveAspectRatio="none" aria-hidden="true" {
                 path d=(PreEscaped(path)) {}
             }
@@ -755,10 +756,10 @@ pub(crate) mod tests {
         };
         let markup = render(&history, Severity::Same);
         assert_eq!(markup.matches("<rect").count(), 4, "{markup}");
-        assert!(markup.contains("Trouble for 5 min of the last hour."), "{markup}");
-        assert!(render(&history[394..], Severity::Same).contains("No trouble in the last 1 min."));
-        assert!(render(&history[394..], Severity::Away).contains("Trouble for 10 s of the last 1 min."));
-        assert!(render(&[], Severity::Same).contains("No trouble in the last 10 s."));
+        assert!(markup.contains("Degraded for 5 min of the last hour."), "{markup}");
+        assert!(render(&history[394..], Severity::Same).contains("No incidents in the last 1 min."));
+        assert!(render(&history[394..], Severity::Away).contains("Degraded for 10 s of the last 1 min."));
+        assert!(render(&[], Severity::Same).contains("No incidents in the last 10 s."));
     }
 
     #[test]
@@ -772,7 +773,7 @@ pub(crate) mod tests {
         for part in [r#"class="away" x="301" width="8""#, r#"class="away" x="352" width="8""#] {
             assert!(on_top.contains(part), "{markup}");
         }
-        assert!(markup.contains("Trouble for 20 s"), "{markup}");
+        assert!(markup.contains("Degraded for 20 s"), "{markup}");
     }
 
     #[test]
@@ -786,12 +787,12 @@ pub(crate) mod tests {
             let path = path.split_once("V60z").unwrap().0;
             let heights: Vec<i64> =
                 path.split('L').map(|point| point.split_once(' ').unwrap().1.parse().unwrap()).collect();
-            assert_eq!(heights.len(), 721, "two for each sample, and where it begins");
-            assert!(heights.iter().all(|height| (0..=60).contains(height)), "beyond the frame: {heights:?}");
+            assert_eq!(heights.len(), 721, "two points per sample, plus the starting point");
+            assert!(heights.iter().all(|height| (0..=60).contains(height)), "out of bounds: {heights:?}");
         }
     }
 
-    // What the first sentences say, and how much there is to load.
+    // Tests of the status summary and the page size.
 
     pub(crate) const NOW: u64 = 1_700_000_000_000;
 
@@ -903,7 +904,7 @@ pub(crate) mod tests {
         let with_third = |third| vec![member(1, Alive, 9_000), member(2, Alive, 9_000), third];
         let partitioned = vec![member(1, Alive, 9_000), member(2, Down, 60_000), member(3, Down, 61_000)];
         let mut behind = cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false);
-        (behind.node.ready, behind.node.reason) = (Some(false), Some("joined, and behind.".into()));
+        (behind.node.ready, behind.node.reason) = (Some(false), Some("behind (newly joined).".into()));
         let mut unjoined = cluster_view(Vec::new(), 0, false);
         (unjoined.cluster, unjoined.converged_at) = (None, None);
         (unjoined.node.ready, unjoined.node.reason) = (Some(false), Some("no seed answers.".into()));
@@ -917,7 +918,8 @@ pub(crate) mod tests {
             summary_text(&cluster_view(with_third(member(3, Alive, 9_000)), 9_000, false), None),
             summary_text(&cluster_view(with_third(member(3, Alive, 30_000)), 30_000, true), None),
             summary_text(&cluster_view(with_third(other_root), 600_000, true), Some(running_session())),
-            // Heartbeats go on, and sessions do not: the root that was heard last is no sign of agreement.
+            // Heartbeats continue but sessions fail, so the last reported root does not show that n3 is in
+            // sync.
             summary_text(&cluster_view(with_third(member(3, Alive, 600_000)), 600_000, true), None),
             summary_text(&cluster_view(with_third(refused), 600_000, true), None),
             summary_text(&never_converged, None),
@@ -931,7 +933,7 @@ pub(crate) mod tests {
         insta::assert_snapshot!(summaries.join("\n\n"));
     }
 
-    /// Page weight is what a person waits for, most of all in a large cluster in trouble.
+    /// The page size determines the load time, which matters most in a large, unhealthy cluster.
     #[test]
     fn large_cluster_page_is_small_and_shows_unhealthy_members() {
         for member_count in [3, 10, 50, 1_000] {
@@ -967,7 +969,7 @@ pub(crate) mod tests {
             };
             let page = render_overview(&data, "").into_string();
             assert!(page.len() < 100_000, "{member_count} members: {} bytes", page.len());
-            assert!(page.contains("does not answer"), "{member_count} members");
+            assert!(page.contains(">unreachable<"), "{member_count} members");
             assert!(
                 render_overview(&data, &format!("n{member_count}"))
                     .into_string()

@@ -1,109 +1,109 @@
 "use strict";
 
-const opened = Date.now();
+const loadedAt = Date.now();
 
-// Makes `now` like `then` and touches only what differs: focus, selection and scrolling stay where they are.
-function become(now, then) {
-  for (const { name } of [...now.attributes]) if (!then.hasAttribute(name)) now.removeAttribute(name);
-  for (const { name, value } of then.attributes) if (now.getAttribute(name) !== value) now.setAttribute(name, value);
-  const parts = [...then.childNodes];
-  while (now.childNodes.length > parts.length) now.lastChild.remove();
-  parts.forEach((part, at) => {
-    const old = now.childNodes[at];
-    if (!old) now.append(part);
-    else if (old.nodeName !== part.nodeName || old.id !== part.id) old.replaceWith(part);
-    else if (part.nodeType === Node.ELEMENT_NODE) become(old, part);
-    else if (old.data !== part.data) old.data = part.data;
+// Patches `current` to match `next`. Only nodes that differ are changed, which preserves focus, selection and scroll position.
+function patchElement(current, next) {
+  for (const { name } of [...current.attributes]) if (!next.hasAttribute(name)) current.removeAttribute(name);
+  for (const { name, value } of next.attributes) if (current.getAttribute(name) !== value) current.setAttribute(name, value);
+  const children = [...next.childNodes];
+  while (current.childNodes.length > children.length) current.lastChild.remove();
+  children.forEach((child, index) => {
+    const old = current.childNodes[index];
+    if (!old) current.append(child);
+    else if (old.nodeName !== child.nodeName || old.id !== child.id) old.replaceWith(child);
+    else if (child.nodeType === Node.ELEMENT_NODE) patchElement(old, child);
+    else if (old.data !== child.data) old.data = child.data;
   });
 }
 
-// The first page goes on by itself, as long as somebody can see it.
-function follow(main) {
+// Updates the overview from server-sent events while the page is visible.
+function startLiveUpdates(main) {
   const stale = document.querySelector("#stale");
-  let events, seen = new Date();
-  const end = () => events?.close();
-  const begin = () => {
-    end();
+  let events, updatedAt = new Date();
+  const disconnect = () => events?.close();
+  const connect = () => {
+    disconnect();
     events = new EventSource(main.dataset.live + location.search);
     events.onmessage = ({ data }) => {
-      const then = new DOMParser().parseFromString(`<main>${JSON.parse(data)}</main>`, "text/html").querySelector("main");
-      for (const { name, value } of main.attributes) then.setAttribute(name, value);
-      become(main, then);
-      seen = new Date();
+      const next = new DOMParser().parseFromString(`<main>${JSON.parse(data)}</main>`, "text/html").querySelector("main");
+      for (const { name, value } of main.attributes) next.setAttribute(name, value);
+      patchElement(main, next);
+      updatedAt = new Date();
       document.body.classList.remove("stale");
     };
     events.onerror = () => {
-      stale.textContent = `This node does not answer. What you see is from ${seen.toLocaleTimeString()}; it is asked again.`;
+      stale.textContent = `This node is not responding. The page was last updated at ${updatedAt.toLocaleTimeString()}. Reconnecting.`;
       document.body.classList.add("stale");
-      // After some failures a browser gives up.
-      if (events.readyState === EventSource.CLOSED) setTimeout(begin, 2000);
+      // After some kinds of failure, the browser does not reconnect by itself.
+      if (events.readyState === EventSource.CLOSED) setTimeout(connect, 2000);
     };
   };
-  document.addEventListener("visibilitychange", () => (document.hidden ? end() : begin()));
-  addEventListener("pagehide", end);
-  begin();
+  document.addEventListener("visibilitychange", () => (document.hidden ? disconnect() : connect()));
+  addEventListener("pagehide", disconnect);
+  connect();
 }
 
-// What is written in place of a value keeps its type, the ends of its lines, and when it expires.
-function goOn(form, { kind = "", crlf, left, until = "" }) {
-  form.elements.type.value = kind;
-  form.like = { crlf: crlf !== undefined, left };
-  const keeps = form.querySelector(".keeps");
-  keeps.hidden = left === undefined;
-  keeps.querySelector("span").textContent = until;
+// Copies a sibling's content type, line ending style and expiry from its data attributes to the form, so that an edit preserves them.
+function copyMetadata(form, { kind: contentType = "", crlf, left: ttlMs, until: expiresAt = "" }) {
+  form.elements.type.value = contentType;
+  form.original = { crlf: crlf !== undefined, ttlMs };
+  const keepExpiry = form.querySelector(".keeps");
+  keepExpiry.hidden = ttlMs === undefined;
+  keepExpiry.querySelector("span").textContent = expiresAt;
 }
 
-// The body and the time to live of what is written.
-function written({ like = {}, elements }) {
-  const text = like.crlf ? elements.value.value.replaceAll("\n", "\r\n") : elements.value.value;
-  // Of no type, which a text would have.
+// Returns the body and the TTL query parameter of a PUT. `ttl` is undefined if the expiry to preserve has already passed.
+function buildPut({ original = {}, elements }) {
+  const text = original.crlf ? elements.value.value.replaceAll("\n", "\r\n") : elements.value.value;
+  // The body is a Blob because `fetch` would add a default content type to a string.
   const body = new Blob([text]);
-  if (like.left === undefined || !elements.keeps.checked) return { body, ttl: "" };
-  const left = like.left - (Date.now() - opened);
-  return { body, ttl: left > 0 ? `&ttl=${left}ms` : undefined };
+  if (original.ttlMs === undefined || !elements.keeps.checked) return { body, ttl: "" };
+  const remainingMs = original.ttlMs - (Date.now() - loadedAt);
+  return { body, ttl: remainingMs > 0 ? `&ttl=${remainingMs}ms` : undefined };
 }
 
-// Writes go the way of the API: what it asks for no page of another origin can send.
-async function write(form) {
+// Submits a write or a delete through the HTTP API. Browsers do not allow such requests from other origins.
+async function submitWrite(form) {
   const { put, remove, context, match } = form.dataset;
   const key = remove ?? put ?? encodeURIComponent(form.elements.key.value);
-  // What was not shown is not replaced.
+  // These headers ensure that the request replaces only the values that the page displayed.
   const headers = context ? { "Mangrove-Context": context } : match ? { "If-Match": match } : { "If-None-Match": "*" };
   const output = form.querySelector("output");
   output.textContent = "";
-  const { body, ttl } = remove === undefined ? written(form) : { ttl: "" };
+  const { body, ttl } = remove === undefined ? buildPut(form) : { ttl: "" };
   if (ttl === undefined) {
-    output.textContent = "The value has expired meanwhile, and nothing was written.";
+    output.textContent = "The value has expired since this page was loaded, so nothing was written.";
     return;
   }
   if (body && form.elements.type.value) headers["Content-Type"] = form.elements.type.value;
   try {
-    const answer = await fetch(`/v1/kv?key=${key}${ttl}`, { method: body ? "PUT" : "DELETE", headers, body });
-    if (answer.ok) location.assign(`/dashboard/key?key=${key}`);
-    else if (answer.status === 412) {
+    const response = await fetch(`/v1/kv?key=${key}${ttl}`, { method: body ? "PUT" : "DELETE", headers, body });
+    if (response.ok) location.assign(`/dashboard/key?key=${key}`);
+    else if (response.status === 412) {
       const link = Object.assign(document.createElement("a"), { href: `/dashboard/key?key=${key}`, textContent: "Look at it" });
-      output.replaceChildren("The key has another value than this page shows, and nothing was written. ", link, " first.");
-    } else output.textContent = (await answer.json()).detail;
+      output.replaceChildren("The key has a value that this page does not show, so nothing was written. ", link, " first.");
+    } else output.textContent = (await response.json()).detail;
   } catch {
-    output.textContent = "This node does not answer. Nothing may have been written; look at the key, or try again.";
+    output.textContent = "This node is not responding, so the write may not have been stored. Check the key, or try again.";
   }
 }
 
-for (const hidden of document.querySelectorAll("[data-script]")) hidden.hidden = false;
+for (const element of document.querySelectorAll("[data-script]")) element.hidden = false;
 document.addEventListener("submit", (event) => {
   if (!event.target.matches("[data-writes]")) return;
   event.preventDefault();
-  write(event.target);
+  submitWrite(event.target);
 });
 document.addEventListener("click", (event) => {
   if (!event.target.matches(".use")) return;
-  const [area, value] = [document.querySelector("#value"), event.target.closest("article")];
-  area.value = value.querySelector("pre").textContent;
-  area.required = false;
-  goOn(area.form, value.dataset);
-  area.focus();
+  const [textarea, sibling] = [document.querySelector("#value"), event.target.closest("article")];
+  textarea.value = sibling.querySelector("pre").textContent;
+  textarea.required = false;
+  copyMetadata(textarea.form, sibling.dataset);
+  textarea.focus();
 });
-const [form, latest] = ["form[data-put]", "article.value"].map((wanted) => document.querySelector(wanted));
-if (form && latest) goOn(form, latest.dataset);
+const [form, latest] = ["form[data-put]", "article.value"].map((selector) => document.querySelector(selector));
+if (form && latest) copyMetadata(form, latest.dataset);
 const main = document.querySelector("main[data-live]");
-if (main) follow(main);
+if (main) startLiveUpdates(main);

@@ -1,5 +1,7 @@
-//! Signing in, where a node asks for access tokens: the browser keeps the token in a cookie that no script and no other site can
-//! use, and shows it as any client does. Once it is revoked the cookie opens nothing.
+//! The sign-in form for nodes that require access tokens.
+//!
+//! The browser stores the access token in a cookie that scripts and other sites cannot use. The node checks
+//! it like any other client's token, so revoking the token also invalidates the cookie.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,18 +22,17 @@ use crate::target::{NoQuery, Query};
 
 use super::{asset_response, html_response, render_anonymous_page};
 
-/// Longest form, in bytes: many times that of a token.
+/// The size limit for the form data, which is many times the size of an access token.
 const FORM_BYTES_MAX: usize = 1_024;
 
-/// Longest time for it: whoever sends one is a stranger.
+/// The time limit for receiving the form. It is short because the sender is not authenticated.
 const FORM_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Shows the form.
 pub(crate) async fn sign_in_page(_: NoQuery) -> Response {
     html_response(StatusCode::OK, render_anonymous_page("Sign in", &render_form(None)))
 }
 
-/// Takes what was written into the form. An empty token signs out.
+/// Handles the submitted form. An empty access token signs the user out.
 pub(crate) async fn sign_in<S: Service>(
     _: NoQuery,
     State(app): State<Arc<App<S>>>,
@@ -39,7 +40,7 @@ pub(crate) async fn sign_in<S: Service>(
     headers: HeaderMap,
 ) -> Result<Response, Problem> {
     if !is_same_origin(&headers) {
-        let detail = "Another site has sent this form. Open the node's own page to sign in or out.";
+        let detail = "This form was submitted from another site. Open the node's own page to sign in or out.";
         return Err(Problem::new(ProblemKind::Forbidden, detail));
     }
     let limits =
@@ -53,7 +54,7 @@ pub(crate) async fn sign_in<S: Service>(
             Ok(_) => {}
             Err(problem) if problem.kind == ProblemKind::Unauthorized => {
                 return Ok(sign_in_prompt(Some(
-                    "That is no access token of this cluster, or it was revoked.",
+                    "This access token is not valid for this cluster, or it was revoked.",
                 )));
             }
             Err(problem) => return Err(problem),
@@ -67,7 +68,8 @@ pub(crate) async fn sign_in<S: Service>(
     Ok(response)
 }
 
-/// Whether a page of this node sent a form, as browsers tell: another one could sign its reader out, or in as somebody else.
+/// Returns false if the browser reports that the form came from another origin. This prevents cross-site
+/// request forgery, which could sign the user out, or in with an attacker's token.
 fn is_same_origin(headers: &HeaderMap) -> bool {
     let header_text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     match (header_text("sec-fetch-site"), header_text("origin")) {
@@ -77,7 +79,8 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-/// What is shown to whom the node does not know: the form in place of each page.
+/// Handles a dashboard request that failed authentication. Pages are replaced by the sign-in form, and static
+/// assets are still served.
 pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Response, Problem> {
     let name = path.strip_prefix("/dashboard/").unwrap_or_default();
     match (name, problem.kind) {
@@ -88,7 +91,7 @@ pub(crate) fn handle_unauthenticated(path: &str, problem: Problem) -> Result<Res
     }
 }
 
-/// The form in place of what was asked for.
+/// Returns the sign-in form with status 401.
 fn sign_in_prompt(error: Option<&str>) -> Response {
     let mut response =
         html_response(StatusCode::UNAUTHORIZED, render_anonymous_page("Sign in", &render_form(error)));
@@ -96,12 +99,12 @@ fn sign_in_prompt(error: Option<&str>) -> Response {
     response
 }
 
-/// What of a page ends it.
+/// Renders the sign-out form for the page footer.
 pub(super) fn render_sign_out(name: &str) -> Markup {
     html! {
         form method="post" action="/dashboard/sign-in" {
             input type="hidden" name="token" value="";
-            p { "You are signed in by the access token " b { (name) } "." }
+            p { "You are signed in with the access token " b { (name) } "." }
             button { "Sign out" }
         }
     }
@@ -111,7 +114,7 @@ fn render_form(error: Option<&str>) -> Markup {
     html! {
         section #sign-in {
             h1 { "Sign in" }
-            p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, " code { "mangrove token new" } " makes others." }
+            p { "This node needs an access token. " code { "mangrove token operator SECRET-FILE" } " prints the first one, and " code { "mangrove token new" } " creates more." }
             @if let Some(error) = error { p.note.differs role="alert" { (error) } }
             form.write method="post" action="/dashboard/sign-in" {
                 label for="token" { "Access token" }

@@ -1,8 +1,11 @@
-//! Access tokens as the cluster keeps them: each under a key of its own that is reserved for it. So they come to every member as
-//! all data does, a revoked one stays revoked as a deleted key stays deleted, and one that ends by itself expires.
+//! Creates, lists, checks and revokes access tokens.
 //!
-//! A table of their own would need rumors, repair and deletes of its own: a second chance for each mistake. If two nodes that
-//! cannot hear each other make tokens of one name, both are valid, as siblings, and revoking that name ends both.
+//! Each token is stored under a reserved key, so it is replicated like any other data. Revocation is a
+//! delete, and expiry is a TTL. A separate table would have to duplicate rumors, repair and tombstones, along
+//! with their potential for bugs.
+//!
+//! If both sides of a partition create a token with the same name, the two become siblings. Both are valid,
+//! and revoking the name revokes both.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,16 +27,15 @@ use super::{NodeService, store_error, to_put_change};
 use crate::access_token::{AccessToken, OPERATOR_NAME};
 use crate::driver::state::ActiveMember;
 
-/// Tokens are listed so many at a time.
 const PAGE_ROWS: usize = 1_000;
 
 /// How long a revocation waits for other members.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What is kept of a token, in JSON. Beginnings of keys are percent-encoded.
+/// The JSON value that is stored for an access token. Key prefixes are percent-encoded.
 #[derive(Debug, Serialize, Deserialize)]
 struct StoredAccessToken {
-    /// Of its secret, in hex.
+    /// The hash of the token's secret, in hex.
     hash: String,
     read: Vec<String>,
     write: Vec<String>,
@@ -51,7 +53,7 @@ impl StoredAccessToken {
         }
     }
 
-    /// None where it was written by nobody who knows how.
+    /// Returns the hash and the rights, or `None` if the value is malformed.
     fn decode(sibling: &Sibling) -> Option<(Hash, Rights)> {
         let record: Self = serde_json::from_slice(sibling.value()).ok()?;
         let decode_prefixes = |encoded: &[String]| {
@@ -70,26 +72,25 @@ fn encode_prefixes(prefixes: &[Vec<u8>]) -> Vec<String> {
     prefixes.iter().map(|prefix| prefix_to_percent(prefix)).collect()
 }
 
-/// How the keys of tokens begin; their names follow.
+/// Returns the prefix of the tokens' keys. The token's name follows the prefix.
 fn key_prefix() -> Vec<u8> {
     [RESERVED_PREFIX, b"token/"].concat()
 }
 
-/// None for a name that no token can have.
+/// Returns the key that stores the token `name`, or `None` if the name is invalid.
 fn storage_key(name: &str) -> Option<Key> {
     Key::new([key_prefix().as_slice(), name.as_bytes()].concat()).ok().filter(|_| !name.is_empty())
 }
 
 fn unknown_token_error() -> ServiceError {
-    ServiceError::BadAccessToken {
-        reason: "this cluster does not know that access token: it has ended, or was revoked".into(),
-    }
+    ServiceError::BadAccessToken { reason: "unknown access token: it has expired or was revoked".into() }
 }
 
-/// What a token allows now. Two of one name, made while the nodes that made them could not hear each other, hold both.
+/// Verifies an access token and returns its rights. If several tokens share a name as siblings, each of them
+/// is valid.
 pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Access, ServiceError> {
     let access_token = AccessToken::parse(text).ok_or_else(|| ServiceError::BadAccessToken {
-        reason: "that is no access token as `mangrove token new` makes them, or it was cut".into(),
+        reason: "the access token is malformed or truncated; `mangrove token new` creates one".into(),
     })?;
     let hash = access_token.hash();
     if access_token.name == OPERATOR_NAME {
@@ -98,11 +99,13 @@ pub(crate) async fn authenticate(service: &NodeService, text: &str) -> Result<Ac
         return match operator_hashes.contains(&hash) {
             true => Ok(Access { name: Some(access_token.name), rights }),
             false => Err(ServiceError::BadAccessToken {
-                reason: "that access token is made from another cluster secret than this node has".into(),
+                reason: "the access token was derived from a different cluster secret than this node's"
+                    .into(),
             }),
         };
     }
-    // Also of one that does not serve: who looks after nodes needs it most then. Keys are refused later.
+    // Authentication also works on a node that is not serving, which is when operators need it most. Requests
+    // for keys are rejected later.
     let member = service.node_state.member().ok_or_else(|| service.not_ready_error())?;
     let Some(key) = storage_key(&access_token.name) else { return Err(unknown_token_error()) };
     let result = member.blocking.run(|| member.store.get(&key)).await;
@@ -148,9 +151,10 @@ pub(crate) async fn create(
         error => error,
     })?;
     let view = entry.siblings().last().and_then(|sibling| to_view(&name, sibling, member.expiry_time()));
-    let view =
-        view.ok_or_else(|| ServiceError::Internal { reason: "a token was stored and is not there".into() })?;
-    tracing::info!(target: "audit", token = %name, "an access token was made");
+    let view = view.ok_or_else(|| ServiceError::Internal {
+        reason: "the access token is missing after it was stored".into(),
+    })?;
+    tracing::info!(target: "audit", token = %name, "an access token was created");
     Ok(NewAccessToken { view, token: access_token.encode() })
 }
 
@@ -159,7 +163,7 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
     let key = storage_key(name).ok_or_else(missing_error)?;
     let conditions = Preconditions { if_match: Some(Tags::Any), ..Preconditions::default() };
     let local_options = WriteOptions { conditions, ..WriteOptions::default() };
-    // On most disks where that can be: what is revoked must stay so, whichever node is lost.
+    // The delete uses a quorum if possible, so that the revocation survives the loss of any node.
     let options = WriteOptions { w: HowMany::Quorum, timeout: Some(REVOKE_TIMEOUT), ..local_options.clone() };
     let result = match service.write(&key, None, &options, &WriteOp::Delete).await {
         Err(ServiceError::TooFewMembers { .. }) => {
@@ -168,7 +172,7 @@ pub(crate) async fn revoke(service: &NodeService, name: &str) -> Result<(), Serv
         result => result,
     };
     match result {
-        // It is stored, and comes to the others.
+        // With too few copies, the revocation is still stored locally and reaches the other members later.
         Ok(_) | Err(ServiceError::TooFewCopies { .. }) => {}
         Err(ServiceError::ConditionFailed { .. }) => return Err(missing_error()),
         Err(error) => return Err(error),

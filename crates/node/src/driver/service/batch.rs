@@ -1,4 +1,7 @@
-//! Batches: one operation after the other, one wait for the disk, and one for other members.
+//! Executes batch requests.
+//!
+//! The operations run in order. The batch then waits once for the disk and once for replication, rather than
+//! after each write.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,30 +20,31 @@ use super::quorum::Quorum;
 use super::{NodeService, ServingMember, apply_write, store_error, to_put_change, to_version};
 use crate::driver::state::ActiveMember;
 
-/// What the values read in one batch may weigh together, in bytes: one of the greatest size.
+/// The maximum total size of the values that one batch reads. It equals the largest possible value.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
-/// Batches that are done at a time, whether or not their clients are still there. Others wait.
+/// The maximum number of running batches, including those whose clients have disconnected. Further batches
+/// wait.
 pub(crate) const CONCURRENT_BATCHES_MAX: usize = 8;
 
-/// Keys of all batches that wait for other members at a time.
+/// The maximum number of keys that are replicated concurrently, across all batches.
 pub(crate) const REPLICATIONS_MAX: usize = 512;
-/// ... and of one batch.
+/// The maximum number of keys that one batch replicates concurrently.
 const REPLICATIONS_PER_BATCH_MAX: usize = 128;
 
-/// How far a batch is.
 #[derive(Default)]
 struct BatchProgress {
     outcomes: BatchOutcomes,
-    /// The places of those that have written, or rest on what was written, and their keys.
+    /// The index in `outcomes` and the key of each successful write, including writes that changed nothing.
     write_indexes: Vec<(usize, Key)>,
-    /// What the last write of each key has made of its entry, and whether any has changed it.
+    /// For each written key, the entry after its last write, and whether any of the writes changed the entry.
     written_entries: BTreeMap<Key, (Entry, bool)>,
     last_seq: Option<Seq>,
     response_bytes: usize,
 }
 
-/// Writes that nobody has been told of. What is left when this is dropped is news.
+/// Writes that have not been sent to peers yet. On drop, the remaining changed keys are queued to be spread
+/// as rumors.
 struct UnannouncedWrites {
     member: Arc<ActiveMember>,
     written_entries: BTreeMap<Key, (Entry, bool)>,
@@ -60,7 +64,8 @@ pub(crate) async fn run_batch(
     let permit = Arc::clone(&service.batch_permits).acquire_owned().await;
     let permit = permit.map_err(|error| internal(error.to_string()))?;
     let task_service = service.clone();
-    // A client that goes away must not leave it half done; nor may it leave more behind than there are places.
+    // A separate task finishes the batch even if the client disconnects. The task owns the permit, so
+    // abandoned batches still count towards the limit.
     let task = tokio::spawn(async move {
         let _permit = permit;
         run_operations(&task_service, request).await
@@ -72,7 +77,7 @@ pub(crate) async fn run_batch(
     Ok(progress.outcomes)
 }
 
-/// Does all operations. What others are to store, too, comes back with it.
+/// Runs all operations locally. Also returns the writes to replicate, if the quorum includes other members.
 async fn run_operations(
     service: &NodeService,
     request: BatchRequest,
@@ -159,7 +164,8 @@ impl BatchProgress {
         self.outcomes.push(outcome);
     }
 
-    /// Waits once for all writes, and gives them to be told to others. Where it fails none of them is acknowledged.
+    /// Waits until all writes of the batch can be acknowledged, and returns them for announcement to peers.
+    /// If the flush fails, all writes are marked as failed.
     async fn wait_durable(
         &mut self,
         member: &Arc<ActiveMember>,
@@ -168,7 +174,7 @@ impl BatchProgress {
         let seq = self.last_seq?;
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(seq).await,
-            // What is sent to others is on this node's disk, whenever its own clients are answered.
+            // A write must be on the local disk before it is replicated, even with `--durability interval`.
             false => member.flusher.wait_durable(seq).await,
         };
         if let Err(error) = result {
@@ -182,10 +188,11 @@ impl BatchProgress {
         })
     }
 
-    /// Waits until so many members store each key's entry as the last write has left it, which has seen all before it.
+    /// Waits until a quorum stores the final entry of each written key. That entry supersedes the batch's
+    /// earlier writes to the key.
     async fn replicate(&mut self, service: &NodeService, quorum: Quorum, mut unannounced: UnannouncedWrites) {
         let member = Arc::clone(&unannounced.member);
-        // There is nothing to store of a delete that found nothing.
+        // A delete of an absent key leaves a blank entry, which needs no replication.
         let mut entries: Vec<(Key, Entry)> = unannounced
             .written_entries
             .iter()
@@ -199,12 +206,12 @@ impl BatchProgress {
         });
         let results = stream::iter(replications).buffer_unordered(REPLICATIONS_PER_BATCH_MAX);
         let failures: BTreeMap<Key, ServiceError> = results.filter_map(std::future::ready).collect().await;
-        // They were told by that.
+        // Replication has already announced these writes.
         unannounced.written_entries.clear();
         self.fail_writes(|key| failures.get(key).cloned());
     }
 
-    /// Says of writes that they have failed.
+    /// Replaces the outcome of each write for whose key `error_for` returns an error.
     fn fail_writes(&mut self, error_for: impl Fn(&Key) -> Option<ServiceError>) {
         for (index, key) in &self.write_indexes {
             if let (Some(outcome), Some(error)) = (self.outcomes.get_mut(*index), error_for(key)) {
@@ -227,7 +234,7 @@ fn read_key(member: &ActiveMember, key: &Key) -> Result<BatchGetResponse, Servic
     };
     let time = member.expiry_time();
     let visible = coordinator::visible_siblings(&entry, time.now_ms);
-    // No token covers what is not shown.
+    // A context token must not cover siblings that the client did not receive.
     let is_complete = visible.len() == entry.siblings().len() && visible.len() < 2;
     Ok(BatchGetResponse {
         winner: visible.last().map(|winner| to_version(winner, time)),

@@ -1,5 +1,5 @@
-//! Drills: a node that is told to hold itself apart from the others for a bounded time, so that its operators can
-//! practise a partition.
+//! Drills, which isolate this node from its peers for a limited time so that operators can rehearse a network
+//! partition.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use transport::Transport;
 
 use crate::driver::runtime::clock::wall_ms;
 
-/// The drills of one node.
+/// Starts drills and reports their state.
 pub struct DrillController {
     node: String,
     allowed: bool,
@@ -18,20 +18,20 @@ pub struct DrillController {
 }
 
 impl DrillController {
-    /// Of the node of this name. None runs yet.
     pub fn new(node: String, allowed: bool, transport: Transport) -> Self {
         Self { node, allowed, transport, until_ms: Arc::default() }
     }
 
-    /// Holds the node apart from all others for this long, in place of a drill that runs; HTTP goes on. Called within a tokio runtime.
+    /// Isolates the node from all peers for `duration`, replacing any running drill. HTTP is not affected.
+    /// Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// Drills are not allowed, or not for this long. Nothing has changed.
+    /// Returns an error, and changes nothing, if drills are not allowed or `duration` is out of range.
     pub fn isolate(&self, duration: Duration) -> Result<api::Drills, ServiceError> {
         if !self.allowed {
             return Err(ServiceError::DrillsNotAllowed);
         }
-        // The API lets no other time through.
+        // The HTTP layer has already validated the duration.
         if !(DRILL_DURATION_MIN..=DRILL_DURATION_MAX).contains(&duration) {
             return Err(ServiceError::Internal { reason: format!("no drill may last {duration:?}") });
         }
@@ -40,25 +40,25 @@ impl DrillController {
         *until_ms = wall_ms().saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
         tracing::warn!(
             seconds = duration.as_secs_f64(),
-            "a drill: this node holds itself apart from all others"
+            "drill started: this node is isolated from all other members"
         );
         self.spawn_end_log(duration, *until_ms);
         drop(until_ms);
         Ok(self.view())
     }
 
-    /// Says so in the log when this drill is over, if no other has taken its place.
+    /// Spawns a task that logs the end of this drill, unless another drill has replaced it by then.
     fn spawn_end_log(&self, duration: Duration, expected_until_ms: u64) {
         let until_ms = Arc::clone(&self.until_ms);
         tokio::spawn(async move {
             tokio::time::sleep(duration).await;
             if *until_ms.lock().unwrap_or_else(PoisonError::into_inner) == expected_until_ms {
-                tracing::warn!("the drill is over: this node takes part again");
+                tracing::warn!("the drill is over: this node is no longer isolated");
             }
         });
     }
 
-    /// What a drill does to the node now.
+    /// Returns the current drill state.
     pub fn view(&self) -> api::Drills {
         let until_ms = *self.until_ms.lock().unwrap_or_else(PoisonError::into_inner);
         let until_ms = self.transport.is_isolated().then_some(until_ms);
@@ -100,6 +100,6 @@ mod tests {
         let sooner = drills.isolate(Duration::from_secs(1)).unwrap().isolated_until_ms.unwrap();
         assert!(sooner < until);
         tokio::time::sleep(Duration::from_millis(1_050)).await;
-        assert_eq!(drills.view().isolated_until_ms, None, "it ends by itself");
+        assert_eq!(drills.view().isolated_until_ms, None, "the drill must end automatically");
     }
 }

@@ -1,4 +1,4 @@
-//! Entries on their way to a file, and back.
+//! Streams the store's entries in the export format, and imports exported entries.
 
 use std::sync::Arc;
 
@@ -21,16 +21,17 @@ use super::{reserve_clock, store_error};
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::ActiveMember;
 
-/// Exports that are made at once.
 pub const CONCURRENT_EXPORTS_MAX: usize = 4;
-/// Pieces of an export that wait for its reader.
+/// The maximum number of chunks that are buffered for the client.
 const QUEUED_CHUNKS_MAX: usize = 2;
-/// A piece ends with the entry that brings it to this many bytes, or to so many entries.
+/// A chunk ends once it reaches `CHUNK_BYTES` or `CHUNK_ROWS`.
 const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_ROWS: usize = 2_048;
 
-/// Streams all entries of a member that have a value, in token order; those of a prefix in key order, so that no others
-/// are read. Made by a thread that waits for whoever reads, and ends when nobody does.
+/// Streams all entries that have a value.
+///
+/// A full export is in token order. An export of a prefix is in key order, which avoids reading other keys. A
+/// blocking thread produces the chunks at the client's pace, and exits when the stream is dropped.
 pub fn export(member: Arc<ActiveMember>, prefix: Vec<u8>, permit: OwnedSemaphorePermit) -> ExportStream {
     let (chunk_tx, chunk_rx) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tokio::task::spawn_blocking(move || {
@@ -42,7 +43,6 @@ pub fn export(member: Arc<ActiveMember>, prefix: Vec<u8>, permit: OwnedSemaphore
     stream::unfold(chunk_rx, |mut chunk_rx| async move { Some((chunk_rx.recv().await?, chunk_rx)) }).boxed()
 }
 
-/// An export under way.
 struct Exporter<'a> {
     store: &'a Store,
     digest_key: &'a [u8; 32],
@@ -50,7 +50,7 @@ struct Exporter<'a> {
     writer: ExportWriter,
     buffer: Vec<u8>,
     total_digest: RangeDigest,
-    /// By the first byte of the token.
+    /// The digest of each token range, indexed by the first byte of the token.
     range_digests: Vec<RangeDigest>,
 }
 
@@ -71,7 +71,7 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Until the end, or until nobody reads any more.
+    /// Sends chunks until the export is complete or the receiver is dropped.
     fn run(mut self, chunk_tx: &mpsc::Sender<Result<Bytes, ServiceError>>) -> Result<(), StoreError> {
         let mut cursor = None;
         loop {
@@ -80,7 +80,8 @@ impl<'a> Exporter<'a> {
             } else {
                 self.read_in_key_order(&mut cursor)?
             };
-            // A store that met a damaged record may have it taken out meanwhile: then something is missing.
+            // A store that has found a damaged record may have removed it, which would leave the export
+            // incomplete.
             if let Some(reason) = self.store.stop_reason() {
                 return Err(StoreError::Stopped(reason.into()));
             }
@@ -102,7 +103,8 @@ impl<'a> Exporter<'a> {
         Ok(())
     }
 
-    /// Adds the next entries in token order. `place` is the last key that was read. False at the end.
+    /// Appends the next page in token order, and returns true if more pages follow. `cursor` is the last key
+    /// that was read.
     fn read_in_token_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let page = self.store.read_range(cursor.as_ref(), 0, u64::MAX, CHUNK_BYTES, CHUNK_ROWS)?;
         for (key, stored) in &page.rows {
@@ -112,10 +114,12 @@ impl<'a> Exporter<'a> {
         Ok(page.has_more)
     }
 
-    /// Adds the next entries in key order. `place` is where to go on. False at the end.
+    /// Appends the next page in key order, and returns true if more pages follow. `cursor` is the next key to
+    /// read.
     fn read_in_key_order(&mut self, cursor: &mut Option<Key>) -> Result<bool, StoreError> {
         let start = cursor.as_ref().map(|key| key.as_bytes().to_vec());
-        // What has expired and is still in the store is part of its root, too.
+        // The default query includes expired entries that are still stored, because they contribute to the
+        // root hash.
         let listing = ListingQuery {
             prefix: self.prefix.clone(),
             start,
@@ -146,7 +150,7 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Takes back what an export has, each entry for itself, and answers once all is durable.
+/// Imports exported entries one by one, not atomically, and returns once all of them can be acknowledged.
 pub async fn import(
     member: &Arc<ActiveMember>,
     watermark: Hlc,
@@ -167,7 +171,7 @@ pub async fn import(
         if let Err(error) = importer.import_entry(exported).await {
             return Err(importer.partial_import_error(error));
         }
-        // There may be thousands, and others wait for this thread.
+        // An import can have thousands of entries, and must not starve other tasks.
         tokio::task::yield_now().await;
     }
     if let Err(error) = member.wait_until_acknowledgeable(importer.last_seq).await {
@@ -177,15 +181,15 @@ pub async fn import(
     Ok(importer.report)
 }
 
-/// Why an entry was not written.
 enum ImportWriteError {
-    /// The clock may go no further yet.
+    /// The clock must persist a new reservation before it can issue a timestamp.
     ReservationNeeded(ReservationRequired),
-    /// No entry may become so.
+    /// The resulting entry would violate a write limit.
     Refused(WriteLimitError),
 }
 
-/// An entry with these values, each as a write of its own: beside what it holds, or, where they `replace`, the first of them in its place.
+/// Adds each of `siblings` to `entry` as a separate write. If `replace` is set, the first write replaces the
+/// existing values; otherwise they remain as siblings.
 fn write_siblings<'a>(
     member: &ActiveMember,
     watermark: Hlc,
@@ -226,20 +230,24 @@ struct Importer<'a> {
 impl Importer<'_> {
     async fn import_entry(&mut self, exported: &ExportEntry) -> Result<(), ServiceError> {
         let ExportEntry { key, entry, hash } = exported;
-        // An export has access tokens, for its root to be the cluster's. Back they would open what was closed since, or let in
-        // those of another cluster.
+        // An export includes access tokens so that its root hash matches the cluster's. Importing them would
+        // restore revoked tokens, or grant access to another cluster's tokens.
         if key.is_reserved() {
             return Ok(());
         }
         let member = self.member;
-        // Its dots are to count as seen: nobody may make them up.
+        // The dots of an entry from this cluster are added to the key's context, so the keyed hash must prove
+        // that they are not forged.
         if self.is_same_cluster
             && entry_hash(entry.digest(key, &member.digest_key), &member.digest_key.0) != *hash
         {
-            self.reject(key, "it says that it is of this cluster, and no member of it wrote that".to_owned());
+            self.reject(
+                key,
+                "the entry claims to come from this cluster, but its hash is not valid".to_owned(),
+            );
             return Ok(());
         }
-        // As the API takes them from clients, since it gives them back as a header.
+        // Content types are returned in a header, so they must pass the same check as in a PUT.
         let is_printable = |content_type: &str| content_type.bytes().all(|byte| matches!(byte, b' '..=b'~'));
         if !entry.siblings().iter().filter_map(Sibling::content_type).all(is_printable) {
             self.reject(key, "a content type is not printable ASCII".to_owned());
@@ -273,7 +281,8 @@ impl Importer<'_> {
         }
     }
 
-    /// The entry held with those values that come; none where none does.
+    /// Returns the stored entry with the imported values added, or `None` if there is nothing to write.
+    /// Stores the status of each exported sibling in `classes`.
     fn merge_exported(
         &self,
         stored_entry: Entry,
@@ -328,7 +337,7 @@ impl Importer<'_> {
         *counter += 1;
     }
 
-    /// Names a key that would be written.
+    /// In a dry run, adds the key to the report if the import would write it.
     fn record_dry_run_change(&mut self, key: &Key, classes: &[ImportStatus]) {
         let Some(class) = classes.iter().find(|class| self.should_import(**class)) else { return };
         if self.dry_run && self.report.changes.len() < DRY_RUN_CHANGES_MAX {
@@ -345,14 +354,14 @@ impl Importer<'_> {
         self.report.refused.push(Refused { key: key.to_percent(), reason });
     }
 
-    /// A failure that leaves a part stored must say so.
+    /// Wraps `error` to report how many entries were already stored, if any.
     fn partial_import_error(&self, error: ServiceError) -> ServiceError {
         if self.changed_keys.is_empty() {
             return error;
         }
         let stored_count = self.changed_keys.len();
         let reason = format!(
-            "{stored_count} entries of this import were stored, and then: {error}; the same import again stores none twice"
+            "the import failed after storing {stored_count} entries: {error}; repeating it is safe and stores no duplicates"
         );
         ServiceError::Timeout { reason }
     }

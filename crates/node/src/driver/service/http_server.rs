@@ -1,4 +1,4 @@
-//! The API before the node, and what looks after the node as long as it serves.
+//! Starts the HTTP server and the background tasks that run alongside it.
 
 use std::sync::Arc;
 
@@ -18,7 +18,10 @@ use crate::driver::telemetry::history;
 use crate::settings::Settings;
 
 impl Node {
-    /// Serves clients until `draining`, and keeps watch over what that takes. Ends once the last of them is served.
+    /// Spawns the HTTP server, the history sampler, the disk space monitor and the systemd notifier.
+    ///
+    /// All of them run until `draining` is cancelled. The returned task finishes when the last connection has
+    /// closed.
     pub(crate) fn spawn_http_server(
         &self,
         listener: TcpListener,
@@ -50,13 +53,12 @@ impl Node {
         tokio::spawn(async {
             let aborted = server.await;
             if aborted > 0 {
-                tracing::warn!(connections = aborted, "cut off connections that did not end in time");
+                tracing::warn!(connections = aborted, "aborted connections that did not close in time");
             }
         })
     }
 }
 
-/// How connections are kept.
 fn serve_options(settings: &Settings, limits: &ConnectionLimits) -> ServeOptions {
     ServeOptions {
         connections_max: limits.connections,
@@ -72,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// What nginx and the load balancers of clouds keep theirs for.
+    /// The usual idle timeout of nginx and of cloud load balancers.
     const PROXY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]

@@ -1,5 +1,7 @@
-//! What an operator does about who belongs: this node leaves, another member is removed. Made of what the protocol
-//! answers, in words that say what would be lost and what to do.
+//! Handles operators' requests to make this node leave the cluster, or to evict another member.
+//!
+//! The protocol makes the decisions. This module turns its responses into messages that explain which data is
+//! at risk and what to do next.
 
 use std::time::Duration;
 
@@ -18,16 +20,17 @@ use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::readiness::pending_quarantine_note;
 use crate::node_lookup::find_node;
 
-/// How long the protocol may take to answer: longer than it tries to evict.
+/// How long to wait for the protocol's response. This exceeds the protocol's own eviction timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a request to leave waits for the end; then it answers how far it is.
+/// How long a leave request waits for completion before it returns the current progress.
 const LEAVE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is read of the store in one step, to count what nobody else is known to hold.
+/// The page size of the scan for unreplicated keys.
 const SCAN_PAGE_BYTES: usize = 1 << 20;
 const SCAN_PAGE_ROWS: usize = 1_024;
 
 impl ActiveMember {
-    /// How far this node is that leaves, or what it would leave behind. Changes nothing.
+    /// Returns the progress of a leave, and the number of keys that may exist only on this node. Has no side
+    /// effects.
     pub async fn leave_status(&self) -> Result<Leave, ServiceError> {
         let status = self.status.borrow().clone();
         if status.leaving.is_none() && status.serving == ServingState::Removed {
@@ -37,9 +40,10 @@ impl ActiveMember {
         Ok(leave_view(&status, unreplicated))
     }
 
-    /// This node leaves its cluster, or goes on leaving. Answers once it has left, or after some seconds.
+    /// Starts or continues to leave the cluster. Returns once the node has left, or after
+    /// `LEAVE_WAIT_TIMEOUT`.
     pub async fn leave(&self, force: bool) -> Result<Leave, ServiceError> {
-        // Before, since nothing is known of the others afterwards.
+        // The keys are counted first, because a node that has left no longer knows what its peers store.
         let replicated = self.status.borrow().replicated;
         let unreplicated = if force { self.count_unreplicated_keys(replicated).await? } else { None };
         let request = |reply| Event::LeaveRequest { reply, force };
@@ -82,13 +86,14 @@ impl ActiveMember {
         };
         let keys = self.blocking.run_now(|| self.store.counts()).keys;
         let detail = format!(
-            "{refusal}. Its {keys} keys would be kept in its data directory and be served by nobody. Let another node \
-             join first; or force it (mangrove leave --force), which puts them into a quarantine file there."
+            "{refusal}. Its {keys} keys would remain in its data directory, but no node would serve them. Let another node \
+             join first, or run `mangrove leave --force`, which moves them to a quarantine file in that directory."
         );
         ServiceError::AdminActionRefused { kind, detail }
     }
 
-    /// How many keys have values that no other member is known to hold.
+    /// Counts the keys with a value that no other member is known to have. Returns `None` if the store cannot
+    /// be read.
     async fn count_unreplicated_keys(
         &self,
         replicated: ReplicatedBound,
@@ -96,11 +101,11 @@ impl ActiveMember {
         let store = self.store.clone();
         let result = tokio::task::spawn_blocking(move || scan_unreplicated_keys(&store, replicated)).await;
         let result = result.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
-        // A store that has stopped cannot be counted; to leave it is all the more reason.
+        // A stopped store cannot be scanned, but that must not prevent the node from leaving.
         Ok(result.ok())
     }
 
-    /// Removes the member of this name or id for ever.
+    /// Permanently removes the member with this name or ID.
     pub async fn evict(&self, name_or_id: &str, force: bool) -> Result<http_api::EvictionView, ServiceError> {
         if self.status.borrow().serving == ServingState::Removed {
             return Err(self.leave_error(LeaveError::NotAMember));
@@ -112,7 +117,8 @@ impl ActiveMember {
             Ok(CoreResponse::Evict(Err(EvictError::TargetIsSelf))) => {
                 Err(self.self_eviction_error(&name).await?)
             }
-            // Somebody else has removed it meanwhile: of this very one, whoever has its name by now.
+            // The member was removed concurrently. The lookup uses its ID, because a new member may have
+            // taken its name.
             Ok(CoreResponse::Evict(Err(EvictError::NotAMember))) => {
                 Err(no_such_member_error(&self.status.borrow(), &target.to_string()))
             }
@@ -130,7 +136,7 @@ impl ActiveMember {
             .ok_or_else(|| no_such_member_error(&status, name_or_id))
     }
 
-    /// A node is asked to evict itself.
+    /// Builds the error for a request to evict this node itself.
     async fn self_eviction_error(&self, name: &str) -> Result<ServiceError, ServiceError> {
         let (is_last, replicated) = {
             let status = self.status.borrow();
@@ -141,14 +147,14 @@ impl ActiveMember {
         }
         let data_at_risk = match self.count_unreplicated_keys(replicated).await? {
             Some(keys) => {
-                format!("up to {keys} of its keys have values that nobody else is known to hold, which")
+                format!("the values that no other member is known to have (up to {keys} keys)")
             }
-            None => "what nobody else is known to hold".to_owned(),
+            None => "the values that no other member is known to have".to_owned(),
         };
         let detail = format!(
-            "{name} is this node itself. Have it leave (mangrove leave), which hands over what it holds. Forced (--force), \
-             it leaves at once and hands nothing over: {data_at_risk} would go into a quarantine file in its data directory, and \
-             be lost to the others."
+            "{name} is this node itself. Use `mangrove leave`, which hands over its data first. With --force, it leaves \
+             immediately without a handover: {data_at_risk} would be moved to a quarantine file in its data directory and be \
+             lost to the others."
         );
         Ok(ServiceError::AdminActionRefused { kind: ProblemKind::CannotEvictSelf, detail })
     }
@@ -160,14 +166,14 @@ impl ActiveMember {
             let member = status.members.iter().find(|member| member.name == name);
             let timestamp = member.and_then(|member| member.last_identical_ms).and_then(http_api::rfc3339);
             timestamp.map_or_else(
-                || "and told nobody".to_owned(),
-                |timestamp| format!("since it was last proven identical ({timestamp})"),
+                || "but did not replicate".to_owned(),
+                |timestamp| format!("since it was last verified in sync ({timestamp})"),
             )
         };
         let force_note = format!(
-            "Forced (--force), it is removed without asking anybody: what {name} took {last_verified} may then be lost to the \
-             others; it stays in its data directory; if it comes back it puts that into a quarantine file and serves \
-             nothing"
+            "With --force, it is removed without a vote. Writes that {name} accepted {last_verified} may then be lost to the \
+             others. They remain in its data directory; if it returns, it moves them to a quarantine file and does not serve \
+             requests"
         );
         match refusal {
             EvictError::NotReady | EvictError::Behind | EvictError::TargetIsSelf | EvictError::NotAMember => {
@@ -176,8 +182,8 @@ impl ActiveMember {
             EvictError::TargetNotDown => to_error(
                 ProblemKind::MemberReachable,
                 format!(
-                    "{name} answers, or was not looked for long enough. Have it leave (mangrove leave), or stop it first \
-                     and ask again. {force_note}."
+                    "{name} is reachable, or has not been down for long enough. Run `mangrove leave` on it, or stop it and try \
+                     again. {force_note}."
                 ),
             ),
             EvictError::NoMajority(..)
@@ -185,15 +191,15 @@ impl ActiveMember {
             | EvictError::PromiseConflict(_) => to_error(
                 ProblemKind::NoMajority,
                 format!(
-                    "{}. More than half of all members must promise it, those that are down counted in, so that two \
-                     halves of a cluster never remove each other. Bring members back, or ask again. {force_note}.",
+                    "{}. More than half of all members, counting those that are down, must agree, so that two halves of a \
+                     cluster can never evict each other. Bring members back online, or try again. {force_note}.",
                     self.describe_refusal(refusal)
                 ),
             ),
         }
     }
 
-    /// The refusal, with the names of those who refused.
+    /// Formats an eviction error, with the name and reason of each member that rejected the eviction.
     fn describe_refusal(&self, refusal: &EvictError) -> String {
         let EvictError::TooFewPromises { rejections: refusals, .. } = refusal else {
             return refusal.to_string();
@@ -212,19 +218,20 @@ fn no_response_error(error: NoResponseError) -> ServiceError {
             ServiceError::NotReady { reason: "this node is stopping, or busy with other requests".into() }
         }
         NoResponseError::TimedOut => ServiceError::Timeout {
-            reason: "this node did not come to an answer in time. See `mangrove members`, here and at another node"
-                .into(),
+            reason:
+                "the request timed out on this node. Check `mangrove members` on this node and on another one"
+                    .into(),
         },
     }
 }
 
-/// With a capital first.
 fn capitalize(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().map(|first| first.to_uppercase().chain(letters).collect()).unwrap_or_default()
 }
 
-/// No member has this name or id. One that was removed is said to be, when and by whom.
+/// Builds the error for an unknown name or ID. If it belongs to a removed member, the error says when and by
+/// which member it was removed.
 pub(crate) fn no_such_member_error(status: &Status, name_or_id: &str) -> ServiceError {
     let removed = find_node(status.removed.iter(), name_or_id, |removed| (removed.id, &removed.name));
     ServiceError::NoSuchMember {
@@ -232,12 +239,12 @@ pub(crate) fn no_such_member_error(status: &Status, name_or_id: &str) -> Service
         members: status.members.iter().map(|member| member.name.clone()).collect(),
         removal_notice: removed.map(|removed| {
             let timestamp = http_api::rfc3339(removed.removed_at.millis()).unwrap_or_default();
-            let RemovedStatus { id, name, removed_by: by, .. } = removed;
-            // Whoever leaves removes itself.
-            if name == by {
-                format!("{name} ({id}) is no member any more: it left at {timestamp}")
+            let RemovedStatus { id, name, removed_by, .. } = removed;
+            // A member that leaves is recorded as having removed itself.
+            if name == removed_by {
+                format!("{name} ({id}) is no longer a member: it left at {timestamp}")
             } else {
-                format!("{name} ({id}) is no member any more: {by} removed it at {timestamp}")
+                format!("{name} ({id}) is no longer a member: {removed_by} removed it at {timestamp}")
             }
         }),
     }
@@ -278,15 +285,15 @@ fn leave_view(status: &Status, unreplicated_keys: Option<u64>) -> Leave {
     }
 }
 
-/// Whom a node waits for that is leaving, and a sentence of it.
+/// Returns the names of the members that a leaving node is waiting for, and a description of its progress.
 pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
     let others = || status.members.iter().filter(|member| member.id != status.node);
     let handoff_targets: Vec<_> = others().filter(|member| !member.leaving).collect();
     let names = || handoff_targets.iter().map(|member| member.name.clone()).collect::<Vec<_>>();
     let any_reachable = handoff_targets.iter().any(|member| member.state != LivenessState::Down);
-    // A name that begins a sentence would be given a capital.
+    // A sentence must not start with the node's name, which would then be capitalized.
     let node = format!("Node {}", status.name);
-    let prefix = format!("{node} is leaving the cluster, and takes no writes any more");
+    let prefix = format!("{node} is leaving the cluster and no longer accepts writes");
     match status.leaving {
         None => (Vec::new(), format!("{node} is not leaving.")),
         Some(LeavingStatus::Left) => {
@@ -295,30 +302,32 @@ pub(crate) fn leave_progress(status: &Status) -> (Vec<String>, String) {
         Some(LeavingStatus::Announcing) => (
             names(),
             format!(
-                "{node} has left the cluster, and tells the others until one has heard it.{}",
+                "{node} has left the cluster and is announcing this until another member confirms it.{}",
                 pending_quarantine_note(status)
             ),
         ),
-        Some(LeavingStatus::ClosingWrites) => (Vec::new(), format!("{prefix}; some are still under way.")),
+        Some(LeavingStatus::ClosingWrites) => {
+            (Vec::new(), format!("{prefix}; some writes are still in flight."))
+        }
         Some(LeavingStatus::HandingOver) if matches!(status.serving, ServingState::Stopped(_)) => (
             Vec::new(),
             format!(
-                "{prefix}; its store has stopped, so it can hand nothing over. Restart it, or use --force."
+                "{prefix}; its store has stopped, so it cannot hand over its data. Restart it, or use --force."
             ),
         ),
         Some(LeavingStatus::HandingOver) if handoff_targets.is_empty() => (
             Vec::new(),
-            format!("{prefix}; nobody is left to hand over to. Let a node join, or use --force."),
+            format!("{prefix}; no member remains to take over its data. Let a node join, or use --force."),
         ),
         Some(LeavingStatus::HandingOver) if !any_reachable => (
             names(),
             format!(
-                "{prefix}; it waits for one of {} to answer, and goes on by itself then. --force ends the waiting.",
+                "{prefix}; it will continue automatically once one of {} is reachable. Use --force to stop waiting.",
                 names().join(", ")
             ),
         ),
         Some(LeavingStatus::HandingOver) => {
-            (names(), format!("{prefix}; it hands over what it holds to one of {}.", names().join(", ")))
+            (names(), format!("{prefix}; it is handing over its data to one of {}.", names().join(", ")))
         }
     }
 }
@@ -332,8 +341,8 @@ fn evict_view(
     let promises = evicted.promise_counts;
     http_api::EvictionView {
         detail: format!(
-            "{name} is no member any more, for ever. What it took since it was last proven identical and told nobody is in \
-             its data directory; if it comes back it puts that into a quarantine file and serves nothing."
+            "{name} was permanently removed from the cluster. Any writes that it did not replicate since it was last verified \
+             in sync remain in its data directory. If it returns, it moves them to a quarantine file and does not serve requests."
         ),
         member: name,
         member_id: target,

@@ -1,4 +1,4 @@
-//! What clients ask about many keys: listings, counts, and the deletion of a range.
+//! Lists, counts and deletes ranges of keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,13 +14,13 @@ use storage::{LIST_BYTES_MAX, ListingPage, ListingQuery, ListingRow};
 use super::{NodeService, ServingMember, apply_write, store_error};
 use crate::driver::state::ActiveMember;
 
-/// Keys counted between two looks at whether anybody still waits.
+/// The number of keys counted per page. A cancelled request stops at the next page.
 const COUNT_PAGE_KEYS: usize = 16 * 1024;
-/// Keys deleted with one flush.
+/// The number of keys deleted per flush.
 const DELETE_PAGE_KEYS: usize = 1_024;
-/// After this time a deletion answers with how far it is.
+/// After this time, a range delete stops and returns the key at which to continue.
 const DELETE_TIME_BUDGET: Duration = Duration::from_secs(5);
-/// Writes between two pauses for other requests.
+/// The number of writes after which a request yields to other tasks.
 pub(crate) const WRITES_PER_YIELD: usize = 32;
 
 pub(crate) async fn list(service: &NodeService, request: ListRequest) -> Result<ListPage, ServiceError> {
@@ -56,14 +56,17 @@ pub(crate) async fn count(service: &NodeService, range: KeyRange) -> Result<u64,
     }
 }
 
-/// Once a part of it is done a failure is told as where to go on: whoever does meets it.
+/// Deletes up to `limit` keys of a range.
+///
+/// If an error occurs after some progress, this returns the progress and the key at which to continue. The
+/// client gets the error when it continues from there.
 pub(crate) async fn delete_range(
     service: &NodeService,
     range: KeyRange,
     limit: u64,
 ) -> Result<RangeDeleted, ServiceError> {
     let deadline = Instant::now() + DELETE_TIME_BUDGET;
-    // What has expired here may be shown elsewhere: it is deleted, too.
+    // Expired values are deleted too, because they may still be visible on other nodes.
     let mut listing = ListingQuery { now: Hlc::ZERO, ..to_listing(range) };
     let (mut deleted, mut remaining) = (RangeDeleted::default(), limit);
     loop {
@@ -85,8 +88,10 @@ pub(crate) async fn delete_range(
     }
 }
 
-/// Deletes the first keys of a listing, with one flush: how many had something to show, how many there were, and
-/// where the next ones begin.
+/// Deletes the first page of a listing with a single flush.
+///
+/// Returns the number of deleted keys that had a visible value, the number of keys scanned, and the first key
+/// of the next page.
 async fn delete_page(
     service: &NodeService,
     listing: &ListingQuery,
@@ -131,7 +136,7 @@ fn to_listing(range: KeyRange) -> ListingQuery {
     ListingQuery { prefix, start, end, ..ListingQuery::default() }
 }
 
-/// Reads a page, and makes of it what is wanted, off the runtime's threads.
+/// Reads and converts a page on a blocking thread.
 async fn read_page<T: Send + 'static>(
     member: Arc<ActiveMember>,
     listing: ListingQuery,
@@ -145,7 +150,7 @@ async fn read_page<T: Send + 'static>(
         .map_err(|error| store_error(&error))
 }
 
-/// What a listing shows of an entry; none where all of it has expired.
+/// Converts an entry to a listing item. Returns `None` if all of its values have expired.
 fn to_list_item(entry: &Entry, time: ExpiryTime, show: Show) -> Option<ListItem> {
     let visible = coordinator::visible_siblings(entry, time.now_ms);
     let winner = *visible.last()?;

@@ -1,7 +1,7 @@
-//! What the HTTP API asks of this node: clients' reads and writes, and what people see.
+//! Implements the `Service` trait, through which the HTTP API reads, writes and inspects this node.
 //!
-//! A write is coordinated in the store's critical section, acknowledged when it is durable, and then
-//! handed to the protocol as news.
+//! A write is applied in the store's critical section, acknowledged once it is durable, and then passed to
+//! the gossip protocol, which spreads it as a rumor.
 
 pub(super) mod access_tokens;
 pub(super) mod batch;
@@ -42,26 +42,23 @@ use self::tree::TREE_READS_MAX;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 
-/// The node as the HTTP API sees it.
+/// The node's implementation of `Service`.
 #[derive(Clone)]
 pub struct NodeService {
     pub(crate) node_state: Arc<NodeState>,
-    /// Ends when the node begins to stop.
+    /// Cancelled when the node starts to shut down.
     draining: CancellationToken,
-    /// Places for readers of ranges, and for exports.
     tree_read_permits: Arc<Semaphore>,
     export_permits: Arc<Semaphore>,
-    /// Places for batches.
     pub(crate) batch_permits: Arc<Semaphore>,
-    /// Places for their keys that wait for other members.
+    /// Limits the number of keys, across all batches, that are waiting for replication.
     pub(crate) replication_permits: Arc<Semaphore>,
 }
 
-/// The member that takes a write, and by what it was found fit to.
+/// An active member, and the snapshot of its serving state that admitted the request.
 pub(crate) type ServingMember = (Arc<ActiveMember>, ServingSnapshot);
 
 impl NodeService {
-    /// Over whatever the node is at the time of each request, until `draining`.
     pub fn new(node_state: Arc<NodeState>, draining: CancellationToken) -> Self {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
         let (tree_read_permits, export_permits) =
@@ -76,12 +73,12 @@ impl NodeService {
         }
     }
 
-    /// The member that answers clients, or why there is none.
+    /// Returns the active member, or an error if the node cannot serve reads.
     pub(crate) fn member_for_read(&self) -> Result<Arc<ActiveMember>, ServiceError> {
         Ok(self.member_for(AccessKind::Read)?.0)
     }
 
-    /// The same where it takes writes, too.
+    /// Returns the active member, or an error if the node cannot accept writes.
     pub(crate) fn member_for_write(&self) -> Result<ServingMember, ServiceError> {
         if let Some(reason) = self.node_state.watchdog.hang_reason() {
             return Err(ServiceError::NotReady { reason });
@@ -89,12 +86,12 @@ impl NodeService {
         self.member_for(AccessKind::Write)
     }
 
-    /// Runs a request that may write, and gives it up if the disk begins to hang meanwhile.
+    /// Runs a request that may write, and aborts it if the disk starts to hang.
     async fn abort_on_disk_hang<T>(
         &self,
         request: impl Future<Output = Result<T, ServiceError>>,
     ) -> Result<T, ServiceError> {
-        // If it hangs already, the request is refused before it writes, or it only reads.
+        // If the disk already hangs, the request is either read-only or rejected before it writes.
         let was_healthy = self.node_state.watchdog.hang_reason().is_none();
         tokio::select! {
             biased;
@@ -109,7 +106,8 @@ impl NodeService {
         snapshot.map(|snapshot| (member, snapshot)).ok_or_else(|| self.not_ready_error())
     }
 
-    /// Whether the disk has room for what clients write; deletes and repair take what is kept free for them.
+    /// Returns an error if the disk is too full for client writes. Deletes and repair skip this check and use
+    /// the free space that is reserved for them.
     pub(crate) fn check_disk_space(&self) -> Result<(), ServiceError> {
         self.node_state.disk_space.check_available()
     }
@@ -120,7 +118,10 @@ impl NodeService {
         }
     }
 
-    /// Makes a client's write, if its conditions hold, and makes it durable, here and at as many members as its options say.
+    /// Applies a client's write if its preconditions hold, and waits until it is durable on as many members
+    /// as `options` requires.
+    ///
+    /// Returns the member, whether the write created the key, and the resulting entry.
     pub(crate) async fn write(
         &self,
         key: &Key,
@@ -145,7 +146,7 @@ impl NodeService {
         let write_permit = member.write_gate.enter().ok_or_else(|| self.not_ready_error())?;
         let (created, updated) =
             apply_write(&writer, key, context_token, &options.conditions, change).await?;
-        // What is sent to others is on this node's disk, whenever its own clients are answered.
+        // A write must be on the local disk before it is replicated, even with `--durability interval`.
         let result = match quorum.is_local_only() {
             true => member.wait_until_acknowledgeable(updated.seq).await,
             false => member.flusher.wait_durable(updated.seq).await,
@@ -154,7 +155,8 @@ impl NodeService {
         if updated.changed && quorum.is_local_only() {
             member.written_keys.push(key.clone());
         }
-        // What waits for others from here on is no sign of a busy node, and no write that is still to come.
+        // The local write is complete. Waiting for replicas must count neither as a write in flight nor as
+        // latency, which would make the node look busy.
         drop((write_permit, timer));
         if !quorum.is_local_only() && !updated.entry.is_blank() {
             member.replicate_write(quorum, key.clone(), updated.entry.clone()).await?;
@@ -163,7 +165,9 @@ impl NodeService {
     }
 }
 
-/// Makes a client's write, and says whether nothing was shown there before. It is not durable yet, and nobody has been told.
+/// Applies a client's write to the store, without waiting for the disk or notifying peers.
+///
+/// The returned flag is true if the key had no visible value before.
 pub(crate) async fn apply_write(
     (member, snapshot): &ServingMember,
     key: &Key,
@@ -201,13 +205,13 @@ pub(crate) async fn apply_write(
     }
 }
 
-/// What a PUT does to its key.
 pub(crate) fn to_put_change(request: PutRequest) -> WriteOp {
     let PutRequest { value, content_type, add, ttl, .. } = request;
     WriteOp::Put { value, content_type, ttl, add }
 }
 
-/// Puts a reservation for the clock on disk, off the runtime's threads.
+/// Persists a new clock reservation (an upper bound for the timestamps that the clock may issue) on a
+/// blocking thread.
 pub(crate) async fn reserve_clock(
     member: &Arc<ActiveMember>,
     needed: ReservationRequired,
@@ -230,7 +234,7 @@ fn write_rejection_error(refusal: WriteLimitError) -> ServiceError {
         WriteLimitError::InvalidTtl { .. } => ServiceError::BadTtl { reason: refusal.to_string() },
         WriteLimitError::TooManySiblings { max, .. } => ServiceError::TooManySiblings { limit: max },
         WriteLimitError::ContextTooLarge { max, .. } => ServiceError::ContextTooLarge { limit: max },
-        // The API lets none through that is longer.
+        // The HTTP layer has already rejected overlong content types.
         WriteLimitError::ContentTypeTooLong => ServiceError::Internal { reason: refusal.to_string() },
     }
 }
@@ -271,7 +275,7 @@ impl Service for NodeService {
         };
         let has_seen_context = client_context.as_ref().is_none_or(is_covered);
         drop(timer);
-        // Asking other members takes the protocol's thread, which waits for the disk.
+        // A read from other members goes through the protocol thread, which blocks on a hung disk.
         if let Some(reason) = (!has_seen_context || !quorum.is_local_only())
             .then(|| self.node_state.watchdog.hang_reason())
             .flatten()
@@ -285,7 +289,8 @@ impl Service for NodeService {
         }
         let Some(entry) = stored_entry else { return Ok(None) };
         let siblings = visible_versions(&entry, member.expiry_time());
-        // No token covers what is not shown. Another node's clock may be right, and show it.
+        // A context token must not cover siblings that the client did not receive. A sibling that has expired
+        // here may still be visible on a node whose clock is more accurate.
         let context =
             (siblings.len() == entry.siblings().len()).then(|| member.issue_context_token(&key, &entry));
         Ok(Some(GetResponse { siblings, context }))
@@ -335,7 +340,7 @@ impl Service for NodeService {
         let permit =
             Arc::clone(&self.export_permits).try_acquire_owned().map_err(|_| ServiceError::NotReady {
                 reason: format!(
-                    "{CONCURRENT_EXPORTS_MAX} exports are being made here, which is as many as there may be"
+                    "{CONCURRENT_EXPORTS_MAX} exports are already running on this node, which is the limit"
                 ),
             })?;
         Ok(export_import::export(member, prefix, permit))
@@ -425,7 +430,7 @@ impl Service for NodeService {
     fn majority_sync_time_ms(&self) -> Option<u64> {
         let member = self.node_state.member()?;
         let status = member.status.borrow();
-        // Who is alone is most of its members.
+        // A single node is its own majority.
         let agreed_ms = if status.members.len() == 1 { Some(wall_ms()) } else { status.majority_synced_ms };
         agreed_ms.filter(|time_ms| *time_ms <= wall_ms())
     }
@@ -452,9 +457,7 @@ impl Service for NodeService {
     }
 }
 
-// What a read or a write came to, as its client is told.
-
-/// What clients are shown of an entry now, the sibling of the greatest dot first.
+/// Returns the unexpired siblings of an entry, ordered by descending dot.
 pub(crate) fn visible_versions(entry: &Entry, time: ExpiryTime) -> Vec<Version> {
     coordinator::visible_siblings(entry, time.now_ms)
         .into_iter()
@@ -474,12 +477,12 @@ pub(crate) fn to_version(sibling: &Sibling, time: ExpiryTime) -> Version {
 }
 
 impl ActiveMember {
-    /// By what values expire here now.
+    /// Returns the current time for deciding whether values have expired.
     pub(crate) fn expiry_time(&self) -> ExpiryTime {
         self.clock.expiry_time(self.store.gc_bounds().horizon, self.timeline.now(), self.limits.rules)
     }
 
-    /// A failed write stops the store; the protocol must know.
+    /// Converts a write error. If the error has stopped the store, also notifies the protocol.
     pub(crate) fn handle_write_error(&self, error: &StoreError) -> ServiceError {
         if let Some(reason) = self.store.stop_reason() {
             let _ = self.events.try_send(Event::StoreStopped { reason });
@@ -487,7 +490,7 @@ impl ActiveMember {
         store_error(error)
     }
 
-    /// What a PUT came to that left this entry.
+    /// Builds the response to a PUT that resulted in `entry`.
     pub(crate) fn put_response(&self, key: &Key, created: bool, entry: &Entry) -> PutResponse {
         let time = self.expiry_time();
         let own_sibling = entry
@@ -504,7 +507,7 @@ impl ActiveMember {
         }
     }
 
-    /// What a DELETE came to that left this entry.
+    /// Builds the response to a DELETE that resulted in `entry`.
     pub(crate) fn delete_response(&self, key: &Key, entry: &Entry) -> DeleteResponse {
         let siblings = coordinator::visible_siblings(entry, self.expiry_time().now_ms).len();
         DeleteResponse { siblings, context: self.context_token_for_writer(key, entry, 0) }
@@ -525,7 +528,10 @@ impl ActiveMember {
         )
     }
 
-    /// The client is told of the value that a GET would show. A token only comes where there is none, for it has seen nothing.
+    /// Builds the error for a failed precondition, with the ETag of the value that a GET would return.
+    ///
+    /// The error includes a context token only if the key has no siblings, because the client has not seen
+    /// their values.
     pub(crate) fn condition_failed_error(&self, key: &Key, stored_entry: &Entry) -> ServiceError {
         let visible = coordinator::visible_siblings(stored_entry, self.expiry_time().now_ms);
         ServiceError::ConditionFailed {
@@ -535,7 +541,8 @@ impl ActiveMember {
         }
     }
 
-    /// A token for a client that has just written, if it knows every sibling there is: its own alone, or none.
+    /// Issues a context token after a write, but only if the client knows all siblings: either the entry
+    /// contains just the client's own value, or it contains none.
     fn context_token_for_writer(&self, key: &Key, entry: &Entry, own_sibling_count: usize) -> Option<String> {
         (entry.siblings().len() == own_sibling_count && !entry.is_blank())
             .then(|| self.issue_context_token(key, entry))

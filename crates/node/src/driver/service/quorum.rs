@@ -1,5 +1,7 @@
-//! Reads and writes that several members take part in: how many, whether as many answer, and what the protocol finds out
-//! from them.
+//! Quorum reads and writes: requests that involve other members through the `r` or `w` parameter.
+//!
+//! A quorum read first compares digests with its peers, and runs the full read protocol only if a peer
+//! differs or is slow.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,18 +23,20 @@ use crate::driver::runtime::pending_requests::NoResponseError;
 use crate::driver::state::{ActiveMember, NodeState};
 use crate::driver::telemetry::traces::ReplicaSpan;
 
-/// How long a request may wait for other members where it does not say.
+/// How long a request waits for other members, unless the client specifies a timeout.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The protocol answers in time itself; one that has stopped does not.
+/// Added to the request's timeout. The protocol enforces that timeout itself, so the margin only matters if
+/// the protocol has stopped.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(2);
 
-/// How many members are to take part in a request, until when, and for which span.
+/// The number of members that a request needs, with the request's timeout and trace span.
 #[derive(Debug, Clone, Copy)]
 pub struct Quorum {
-    /// How many, this node counted in: 1 or more.
+    /// The number of members, including this node. At least 1.
     pub required: usize,
-    /// The same as the client said it, and the membership by which it was reckoned.
+    /// The client's `r` or `w` parameter.
     requested: HowMany,
+    /// The membership version from which `required` was computed.
     membership: MembershipVersion,
     started_at: Instant,
     timeout: Duration,
@@ -40,7 +44,7 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// Whether this node alone is enough.
+    /// Returns true if the request needs no other member.
     pub fn is_local_only(&self) -> bool {
         self.required <= 1
     }
@@ -51,10 +55,11 @@ impl Quorum {
 }
 
 impl ActiveMember {
-    /// How many members that are, unless it is known already that as many do not answer.
+    /// Converts the client's `r` or `w` parameter to a number of members.
     ///
     /// # Errors
-    /// [`ServiceError::ClusterTooSmall`] and [`ServiceError::TooFewMembers`].
+    /// Returns [`ServiceError::ClusterTooSmall`] if the cluster has fewer members than required, and
+    /// [`ServiceError::TooFewMembers`] if too few of them are alive.
     pub fn resolve_quorum(
         &self,
         requested: HowMany,
@@ -76,10 +81,11 @@ impl ActiveMember {
         Ok(Quorum { required, requested, membership, started_at: Instant::now(), timeout, trace })
     }
 
-    /// Waits until so many members store what a write has made of an entry. They and the others are told of it by that.
+    /// Replicates an entry and waits until a quorum has stored it. This also announces the write to the
+    /// remaining members.
     ///
     /// # Errors
-    /// [`ServiceError::TooFewCopies`].
+    /// Returns [`ServiceError::TooFewCopies`] if too few members confirm the write in time.
     pub async fn replicate_write(&self, quorum: Quorum, key: Key, entry: Entry) -> Result<(), ServiceError> {
         let (members, timeout, trace) = (quorum.requested, quorum.remaining(), quorum.trace);
         let announced_key = key.clone();
@@ -91,7 +97,7 @@ impl ActiveMember {
             Ok(CoreResponse::Write(Ok(()))) => return Ok(()),
             Ok(CoreResponse::Write(Err(QuorumError::TooFewResponses(stored)))) => stored,
             _ => {
-                // Nobody may have been told of it yet.
+                // The protocol may not have received the write, so it is queued as a rumor.
                 self.written_keys.push(announced_key);
                 1
             }
@@ -99,11 +105,13 @@ impl ActiveMember {
         Err(ServiceError::TooFewCopies { stored, required: quorum.required })
     }
 
-    /// What so many members hold of a key, of which this one holds `held`, with all that was seen. Most often they hold the same,
-    /// and say so at once; only where one does not has the protocol something to do.
+    /// Reads a key from a quorum, given this node's `local_entry`.
+    ///
+    /// Replicas usually agree, so this first compares digests by direct RPC. It starts a full read through
+    /// the protocol only if a digest differs or a response is slow.
     ///
     /// # Errors
-    /// As [`ActiveMember::full_quorum_read`].
+    /// Returns the same errors as [`ActiveMember::full_quorum_read`].
     pub async fn quorum_read(
         &self,
         quorum: Quorum,
@@ -127,14 +135,14 @@ impl ActiveMember {
         };
         tokio::select! {
             biased;
-            // On a long way that comes once the protocol has begun to ask, too.
+            // On a slow link, the digests may match after the full read has started.
             true = digest_read => Ok(local_entry),
             result = full_read => result,
         }
     }
 
-    /// Whether so many members hold the same of a key as this one. Not, too, where they cannot be asked in this way. Rings
-    /// where that takes long.
+    /// Returns true if enough peers to form a quorum have the same digest for the key as this node, and false
+    /// if they differ or cannot be queried. Notifies `slow_response` if a peer is slow.
     async fn digests_match(
         &self,
         quorum: Quorum,
@@ -157,7 +165,7 @@ impl ActiveMember {
             return false;
         }
         let payload = digest_request.encode();
-        // All are asked before the first is waited for.
+        // All requests are sent before the first response is awaited.
         let responses: Vec<_> =
             peers.iter().map(|id| self.transport.send_rpc(*id, payload.clone())).collect();
         for response in responses {
@@ -174,15 +182,19 @@ impl ActiveMember {
                 return false;
             }
         }
-        // Who has fallen behind since the client asked cannot know (H22), and who was removed counts for nothing (H13).
+        // The result is invalid if this node has fallen behind since the request started
+        // (`Rule::BehindNodeRejectsClients`), or if a responding peer may have been removed
+        // (`Rule::ResyncAfterReconfiguration`).
         let status = self.status.borrow();
         can_answer_quorum_reads(&status) && status.membership == quorum.membership
     }
 
-    /// What is held of a key once so many members have said what they hold, and all that was seen is known.
+    /// Reads a key through the protocol. Returns the merged entry once a quorum has responded and the entry
+    /// includes all writes in `client_context`.
     ///
     /// # Errors
-    /// [`ServiceError::TooFewResponses`], [`ServiceError::ContextNotReplicated`] and [`ServiceError::NotReady`].
+    /// Returns [`ServiceError::TooFewResponses`] or [`ServiceError::ContextNotReplicated`] if either
+    /// condition is not met in time, and [`ServiceError::NotReady`] if the protocol cannot run the read.
     pub async fn full_quorum_read(
         &self,
         quorum: Quorum,
@@ -215,7 +227,7 @@ impl ActiveMember {
     }
 }
 
-/// Answers members that ask whether this node holds the same of a key, on the runtime from which this is called.
+/// Creates the RPC handler for peers' digest requests. The handler runs on the caller's runtime.
 pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     let node_state = Arc::downgrade(node_state);
     RpcHandler::new(move |from, payload| {
@@ -223,7 +235,8 @@ pub fn digest_request_handler(node_state: &Arc<NodeState>) -> RpcHandler {
     })
 }
 
-/// None: whoever asks is no member, or asks something else.
+/// Returns the response and the sequence number that must be durable before it is sent. Returns `None` if the
+/// sender is not a member or the payload is not a digest request.
 fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -> Option<(Bytes, Seq)> {
     let received_at = Instant::now();
     let member = node_state.member()?;
@@ -233,7 +246,8 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
         status.members.iter().find(|member| member.id == from)?;
         can_answer_quorum_reads(&status)
     };
-    // A store that has stopped says so itself, and a no is never wrong: it only has more asked.
+    // A store error counts as a mismatch, which is always safe because it only causes a full read. The store
+    // reports its own failure.
     let compare =
         || member.blocking.run_now(|| digest_request.matches_store(&member.store, &member.digest_key).ok());
     let comparison = is_authoritative.then(compare).flatten();
@@ -248,7 +262,8 @@ fn handle_digest_request(node_state: &NodeState, from: NodeId, payload: &[u8]) -
     Some((DigestCheck::encode_response(is_match), after))
 }
 
-/// Who is behind does not (H22), nor does one whose store has stopped, or who has lost records.
+/// Returns false if this node is behind (`Rule::BehindNodeRejectsClients`), has lost records, or its store
+/// has stopped.
 fn can_answer_quorum_reads(status: &Status) -> bool {
     status.has_complete_data && matches!(status.serving, ServingState::Ready | ServingState::Leaving)
 }

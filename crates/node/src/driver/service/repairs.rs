@@ -1,4 +1,4 @@
-//! What people see of repair, and how they begin one.
+//! Reports repair sessions, and starts a session at an operator's request.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::driver::state::{ActiveMember, NodeState};
 use crate::node_lookup::find_node;
 
 impl NodeState {
-    /// The sessions of this node; none before it is a member.
+    /// Returns this node's repair sessions and statistics, which are empty until the node is a member.
     pub fn repairs_view(&self) -> Repairs {
         let mut view = Repairs {
             node: self.name.clone(),
@@ -43,10 +43,10 @@ impl NodeState {
 }
 
 impl ActiveMember {
-    /// Asks for a session with the member of this name or id.
+    /// Requests a repair session with the member that has this name or ID.
     pub async fn start_repair(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let started = self.find_live_peer(name_or_id)?;
-        // The protocol takes what waits in its mailbox all the time: this is full under load, and for moments.
+        // The protocol drains its event queue continuously, so the queue is full only briefly and under load.
         let send = self.events.send(Event::RepairRequest { peer: started.peer_id });
         match tokio::time::timeout(Duration::from_secs(5), send).await {
             Ok(Ok(())) => Ok(started),
@@ -55,7 +55,7 @@ impl ActiveMember {
         }
     }
 
-    /// Another member of this name or id that answers.
+    /// Looks up a member by name or ID. Returns an error if the member is unknown, down, or this node itself.
     pub fn find_live_peer(&self, name_or_id: &str) -> Result<RepairBegun, ServiceError> {
         let status = self.status.borrow();
         if let ServingState::Stopped(reason) = &status.serving {

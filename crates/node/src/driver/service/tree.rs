@@ -1,7 +1,8 @@
-//! What this node holds in a range of tokens, for people and tools: counts and keyed hashes, never the digests themselves.
+//! Inspects a token range of the Merkle tree, and compares a range with a peer.
 //!
-//! All of an answer is of one instant, and follows from the entries and the marks alone: where the range is finer than the
-//! leaves of this node's tree its digests are added up from the entries.
+//! Responses contain counts and keyed hashes, never raw digests, which would let a client forge an equal
+//! root. Each response is read from one snapshot, and depends only on the entries and the garbage collection
+//! bounds. If a range is smaller than a leaf of this node's tree, its digests are computed from the entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,16 +20,17 @@ use tokio::sync::Semaphore;
 use super::store_error;
 use crate::driver::state::ActiveMember;
 
-/// Ranges that are read at once: the store has few frozen views, and sessions need them.
+/// The maximum number of concurrent range reads. The store allows only a few snapshots, and repair sessions
+/// need them too.
 pub const TREE_READS_MAX: usize = 2;
-/// Of a range with more entries only its parts are told.
+/// A range with more entries than this is reported without its entries.
 const ENTRIES_MAX: u64 = 1_024;
 const DIGIT_BITS: u8 = 4;
 
-/// How long another member may take to say what it holds.
+/// How long to wait for a peer's summary of a range.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A frozen view that is given back however its reading ends.
+/// Releases a store snapshot on drop.
 struct SnapshotGuard<'a> {
     store: &'a Store,
     id: SnapshotId,
@@ -40,7 +42,7 @@ impl Drop for SnapshotGuard<'_> {
     }
 }
 
-/// Reads one range.
+/// Returns the count and hash of a range and of its subranges, and the entries if there are few enough.
 pub async fn read_tree_range(
     member: Arc<ActiveMember>,
     (node_id, node): (NodeId, String),
@@ -53,7 +55,7 @@ pub async fn read_tree_range(
     Ok(TreeRange { cluster, node_id, node, path: path.to_hex(), count, hash, parts, entries })
 }
 
-/// Where this member differs from another in one range, which that one is asked for.
+/// Requests a peer's summary of a range, and compares it with this node's.
 pub async fn compare(
     member: Arc<ActiveMember>,
     peer: &str,
@@ -65,7 +67,9 @@ pub async fn compare(
     let request = |reply| Event::RangeQuery(RangeQuery { reply, peer: peer_id, prefix: range });
     let response = member.pending_requests.request(&member.events, PEER_TIMEOUT, request).await;
     let Ok(CoreResponse::Range(Some(remote))) = response else {
-        return Err(ServiceError::NotReady { reason: format!("{peer} does not say what it holds") });
+        return Err(ServiceError::NotReady {
+            reason: format!("{peer} did not return a summary of the range"),
+        });
     };
     let local = read_range(member, range, LISTED_ENTRIES_MAX, permits).await?;
     Ok(build_comparison(peer, path, local, *remote))
@@ -102,10 +106,10 @@ fn build_comparison(
 
 fn to_prefix(path: TreePath) -> Result<TokenPrefix, ServiceError> {
     let range = TokenPrefix::new(path.digits.saturating_mul(DIGIT_BITS), path.value);
-    range.ok_or_else(|| ServiceError::Internal { reason: format!("no range is {path:?}") })
+    range.ok_or_else(|| ServiceError::Internal { reason: format!("invalid range {path:?}") })
 }
 
-/// Reads a range of this node's store, off the runtime's threads.
+/// Summarizes a range of the local store on a blocking thread.
 async fn read_range(
     member: Arc<ActiveMember>,
     range: TokenPrefix,
@@ -115,7 +119,7 @@ async fn read_range(
     let permit = Arc::clone(permits).acquire_owned().await;
     let permit = permit.map_err(|error| ServiceError::Internal { reason: error.to_string() })?;
     let task = tokio::task::spawn_blocking(move || {
-        // It goes on although its client has gone away.
+        // The closure owns the permit because it keeps running if the client disconnects.
         let _permit = permit;
         let (id, _) = member.store.take_snapshot().map_err(|error| store_error(&error))?;
         let snapshot = SnapshotGuard { store: &member.store, id };
@@ -129,16 +133,17 @@ async fn read_range(
 fn snapshot_error(error: &SnapshotError) -> ServiceError {
     match error {
         SnapshotError::Unreadable(reason) => ServiceError::Stopped { reason: reason.clone() },
-        SnapshotError::Overflowed => {
-            ServiceError::NotReady { reason: "more is written just now than can be looked at".to_owned() }
-        }
+        SnapshotError::Overflowed => ServiceError::NotReady {
+            reason: "the write rate is currently too high to read a snapshot".to_owned(),
+        },
         _ => ServiceError::Internal { reason: error.to_string() },
     }
 }
 
+/// The whole range, its subranges, and its entries if they were listed.
 type HashedRange = (TreePart, Vec<TreePart>, Option<Vec<TreeEntry>>);
 
-/// As people are shown it.
+/// Replaces the digests in a summary with keyed hashes, which are safe to show to clients.
 fn to_hashed_range(contents: RangeSummary, digest_key: &[u8; 32]) -> HashedRange {
     let to_part = |digest: RangeDigest| TreePart { count: digest.count, hash: digest.root_hash(digest_key) };
     let to_entry = |(key, digest)| TreeEntry { key, hash: entry_hash(digest, digest_key) };
@@ -146,7 +151,7 @@ fn to_hashed_range(contents: RangeSummary, digest_key: &[u8; 32]) -> HashedRange
     (to_part(contents.total), contents.subranges.into_iter().map(to_part).collect(), entries)
 }
 
-/// What people are shown of one entry's digest: what they would be of a range that holds it alone.
+/// Returns the keyed hash of an entry. It equals the hash of a range that contains only that entry.
 pub fn entry_hash(digest: u128, digest_key: &[u8; 32]) -> ShownHash {
     RangeDigest::from_entry(digest).root_hash(digest_key)
 }
@@ -187,7 +192,8 @@ mod tests {
         )
     }
 
-    /// Down to single tokens, far below the leaves: each part is told as its parent told it, and the entries add up.
+    /// Descends to a single token, far below the tree's leaves, and checks the hashes and counts at each
+    /// level.
     #[test]
     fn subranges_match_the_parts_reported_by_their_parent() {
         let store = store(3_000);
@@ -211,7 +217,7 @@ mod tests {
         }
         assert!(
             (0..40).all(|_| store.take_snapshot().map(|(id, _)| store.release_snapshot(id)).is_ok()),
-            "views are given back"
+            "snapshots must be released"
         );
     }
 }

@@ -1,4 +1,5 @@
-//! What people see of this node and its cluster: made of what the protocol published last, at each request.
+//! Builds the JSON views of this node and its cluster. Each request reads the latest status that the protocol
+//! has published.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,6 @@ use crate::driver::state::NodeState;
 use crate::driver::telemetry::connectivity::PeerRefusals;
 
 impl NodeState {
-    /// What this node knows of itself and its cluster.
     pub(crate) fn cluster_view(&self) -> ClusterView {
         let reason = self.not_ready_reason();
         let node_view = |id, name: &str| NodeView {
@@ -80,21 +80,23 @@ impl NodeState {
         }
     }
 
-    /// When each two members were last proven identical.
+    /// Returns, for each pair of members, the time at which they were last verified in sync.
     pub(crate) fn pair_views(&self) -> Vec<PairView> {
         self.member().map(|member| build_pair_views(&member.status.borrow())).unwrap_or_default()
     }
 }
 
-/// Since when all members hold the same, and how old a difference may be, where there may be one. Who is alone agrees.
+/// Returns the time at which all members were last verified in sync and, if they may differ now, the maximum
+/// age of a difference. A single node is always in sync.
 fn convergence(status: &Status, members: &[MemberView], now_ms: u64) -> (Option<UnixMillis>, Option<u64>) {
     if members.len() == 1 {
         return (Some(UnixMillis(now_ms)), None);
     }
-    // The clock may have been set back since: then nobody knows how long ago that was.
+    // If the clock was set back, a timestamp may be in the future, and its age is then unknown.
     let is_past = |time_ms: &u64| *time_ms <= now_ms;
     let Some(converged_ms) = status.converged_ms.filter(is_past) else {
-        // Without a proof they may have differed since the last one came: with an empty disk, or one that has lost something.
+        // Without a verification, the members may have differed since the latest join or restart, because
+        // that member's disk may have been empty or incomplete.
         let arrival_times = status.members.iter().flat_map(|member| [member.joined_ms, member.started_ms]);
         return (None, arrival_times.flatten().filter(is_past).max().map(|arrival_ms| now_ms - arrival_ms));
     };
@@ -123,26 +125,26 @@ fn removed_view(removed: &RemovedStatus) -> RemovedView {
 
 fn gc_view(status: &Status, tombstone_stats: TombstoneStats, now_ms: u64, refusals: &PeerRefusals) -> GcView {
     let gc = &status.gc;
-    let to_moment = |timestamp: Hlc| (timestamp != Hlc::ZERO).then(|| UnixMillis(timestamp.millis()));
+    let to_time = |timestamp: Hlc| (timestamp != Hlc::ZERO).then(|| UnixMillis(timestamp.millis()));
     let name =
         |id: NodeId| status.members.iter().find(|member| member.id == id).map(|member| member.name.clone());
     let waits_for = gc.blocker.map(|blocker| GcBlockerView {
         id: blocker.member,
         name: name(blocker.member).unwrap_or_else(|| blocker.member.to_string()),
-        since: to_moment(blocker.since),
+        since: to_time(blocker.since),
         why: Some(match refusals.reason_for(blocker.member) {
             Some(_) => WaitsWhy::Wire,
             None => gc.blocker_reason.unwrap_or(WaitsWhy::Apart),
         }),
     });
-    // Where this node does not forget, a watermark that it has heard of holds nothing up.
-    let active_watermark = to_moment(gc.watermark).filter(|_| gc.enabled);
+    // With garbage collection disabled on this node, a lagging watermark delays nothing.
+    let active_watermark = to_time(gc.watermark).filter(|_| gc.enabled);
     GcView {
         on: gc.enabled,
-        watermark: to_moment(gc.watermark),
+        watermark: to_time(gc.watermark),
         watermark_lag_ms: active_watermark.map(|watermark| watermark.age_ms(now_ms)),
         waits_for,
-        horizon: to_moment(gc.horizon),
+        horizon: to_time(gc.horizon),
         behind: gc.behind_reason.map(|cause| cause.to_string()),
         resurrections_blocked: gc.resurrections_blocked,
         quarantined: gc.quarantined,
@@ -169,7 +171,7 @@ fn member_view(
         leaving: member.leaving,
         joined: member.joined_ms.map(UnixMillis),
         root: if is_local { Some(local_root.to_owned()) } else { member.root.as_ref().map(|root| hex(root)) },
-        // A node is identical to itself as of the moment it is asked.
+        // A node is always in sync with itself.
         last_identical: if is_local { Some(wall_ms()) } else { member.last_identical_ms }.map(UnixMillis),
         holds_until: member.complete_until_ms.map(UnixMillis),
         clock_ahead_ms: member.skew_ms,
@@ -189,7 +191,7 @@ mod tests {
 
     const NOW: u64 = 1_700_000_000_000;
 
-    /// Three members that agreed a moment ago, as this node, 1, knows it.
+    /// Returns node 1's view of three members that were recently verified in sync.
     fn converged_cluster() -> (Status, Vec<MemberView>) {
         let member = |id: u64| MemberStatus {
             id: NodeId(id),
@@ -218,7 +220,7 @@ mod tests {
     fn stale_root_does_not_imply_convergence() {
         let (mut status, views) = converged_cluster();
         assert_eq!(convergence(&status, &views, NOW), (Some(UnixMillis(NOW - 12_000)), None));
-        // Heartbeats of 3 go on, and no session has got through for five minutes.
+        // Node 3 still sends heartbeats, but has not completed a session for five minutes.
         let verified_ms = NOW - 300_000;
         let mut stale = views.clone();
         (stale[2].last_identical, stale[2].holds_until) =
@@ -236,13 +238,14 @@ mod tests {
         for unverified in [None, Some(NOW + 1)] {
             status.converged_ms = unverified;
             assert_eq!(convergence(&status, &views, NOW), (None, Some(5_000_001)));
-            // By a clock that is wrong one has joined in the time to come.
+            // A wrong clock has put one member's join time in the future.
             status.members[0].joined_ms = Some(NOW + 60_000);
         }
-        assert_eq!(convergence(&status, &views[..1], NOW), (Some(UnixMillis(NOW)), None), "alone");
+        assert_eq!(convergence(&status, &views[..1], NOW), (Some(UnixMillis(NOW)), None), "a single node");
     }
 
-    /// What others have said goes on rising, or not, whatever this node makes of it: no alarm is to go off for that.
+    /// With garbage collection disabled, the watermark received from peers is irrelevant, so its lag must not
+    /// trigger an alert.
     #[test]
     fn reports_watermark_lag_only_when_gc_is_enabled() {
         let mut status = test_status();

@@ -1,4 +1,5 @@
-//! Why this node has met no other member for a while, or meets some by their connections alone: in words, for people.
+//! Diagnoses and logs connectivity problems: isolation from all peers, blocked UDP heartbeats, and
+//! connections that peers refuse.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,40 +14,44 @@ use transport::{Refusal, RefusalCode};
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::{ActiveMember, NodeState};
 
-/// Heartbeats that come later than this do not get through: they take longer than connections only at a start.
+/// How long a connected peer may go without heartbeats before they count as blocked. Heartbeats lag behind
+/// connections only at startup.
 const HEARTBEAT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The log is told this late at most.
+/// The interval between checks, and thus the longest delay before a problem is logged.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Of other causes for the same the log is told this often at most: what a connection fails of may change with each attempt.
+/// The minimum time between log lines about a changed cause of isolation. The connection error may differ on
+/// every attempt.
 const CAUSE_CHANGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// So many members are named, and the others counted.
+/// The number of members that a message lists by name. The rest are only counted.
 const LISTED_NAMES_MAX: usize = 3;
 
-/// A node that has met nobody for a while.
+/// A period in which this node has exchanged no data with any other member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Isolation {
-    /// Since when, milliseconds since 1970.
+    /// The start of the isolation, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Why, as far as this node knows: a clause, without a full stop.
+    /// The cause as far as this node knows it, as a clause without a full stop.
     pub reason: String,
 }
 
 impl Isolation {
-    /// All of it, as `/readyz`, `/v1/cluster` and the log say it: a sentence without a full stop.
+    /// Returns the message for `/readyz`, `/v1/cluster` and the log, without a full stop.
     pub fn message(&self) -> String {
         format!(
-            "nothing is exchanged with any other member, and what is written here is on no other disk: {}",
+            "nothing is exchanged with any other member, so writes to this node are not replicated: {}",
             self.reason
         )
     }
 }
 
 impl NodeState {
-    /// Since when this node has exchanged nothing with any other member, and why; none where it has, or has nobody to meet.
-    /// It may serve all the same: what it is told meanwhile it keeps to itself.
+    /// Returns the start and the cause of this node's isolation, or `None` if it is not isolated or has no
+    /// peers.
+    ///
+    /// An isolated node may still serve clients, but it cannot replicate their writes.
     pub fn isolation(&self) -> Option<Isolation> {
         let member = self.member()?;
         let now = member.timeline.now().mono;
@@ -57,18 +62,20 @@ impl NodeState {
         Some(Isolation { since_ms: wall_ms().saturating_sub(elapsed_ms), reason })
     }
 
-    /// Which members answer by their connections alone, since no heartbeat gets through: a sentence without a full stop. All is
-    /// replicated, but a machine that dies is found out late.
+    /// Returns a warning, without a full stop, that names the members that are reachable by TCP but whose
+    /// heartbeats are blocked.
+    ///
+    /// Replication still works in this state, but a failed machine takes longer to detect.
     pub fn blocked_heartbeats_message(&self) -> Option<String> {
         let member = self.member()?;
         let names = members_without_heartbeats(&member);
         (!names.is_empty()).then(|| {
             let names = join_truncated(&names);
-            format!("no heartbeat gets through between this node and {names}: let UDP pass at the gossip port, both ways, as TCP does")
+            format!("no heartbeat gets through between this node and {names}: allow UDP as well as TCP on the gossip port, in both directions")
         })
     }
 
-    /// Whether heartbeats of another member come.
+    /// Returns true if heartbeats arrive from at least one other member.
     fn receives_heartbeats(&self) -> bool {
         let Some(member) = self.member() else { return false };
         let status = member.status.borrow();
@@ -81,18 +88,18 @@ impl NodeState {
     }
 }
 
-/// What the log was told of this.
+/// Logs isolation, stalled repair and blocked heartbeats when they start and when they end.
 #[derive(Debug, Default)]
 pub struct ConnectivityLogger {
     last_check: Option<Instant>,
-    /// That nobody is met, and when that was told.
+    /// The last isolation message and the time at which it was logged.
     last_isolation: Option<(String, Instant)>,
     heartbeats_blocked: bool,
     repair_stalled: bool,
 }
 
 impl ConnectivityLogger {
-    /// Tells the log when it begins, when its cause is another one, and when it ends. To be called now and then.
+    /// Logs the changes since the last check, including a changed cause of isolation. Call this periodically.
     pub fn poll(&mut self, node_state: &NodeState) {
         let now = Instant::now();
         if self.last_check.is_some_and(|checked_at| now.duration_since(checked_at) < CHECK_INTERVAL) {
@@ -102,13 +109,15 @@ impl ConnectivityLogger {
         let isolation = node_state.isolation().map(|isolation| isolation.message());
         match isolation {
             Some(message) if self.should_log(&message, now) => tracing::warn!("{message}"),
-            None if self.last_isolation.take().is_some() => tracing::info!("other members are met again"),
+            None if self.last_isolation.take().is_some() => {
+                tracing::info!("this node is no longer isolated from the other members")
+            }
             _ => {}
         }
         let stall = node_state.repair_stall();
         match (std::mem::replace(&mut self.repair_stalled, stall.is_some()), stall) {
             (false, Some(stall)) => tracing::warn!("{}", stall.description),
-            (true, None) => tracing::info!("repairs with a majority complete again"),
+            (true, None) => tracing::info!("repairs with a majority are completing again"),
             _ => {}
         }
         match (self.heartbeats_blocked, node_state.blocked_heartbeats_message()) {
@@ -116,16 +125,16 @@ impl ConnectivityLogger {
                 self.heartbeats_blocked = true;
                 tracing::warn!("{reason}");
             }
-            // Where nobody answers nobody can tell.
+            // The warning also disappears when all peers are down, which does not show that UDP works.
             (true, None) if node_state.receives_heartbeats() => {
                 self.heartbeats_blocked = false;
-                tracing::info!("heartbeats (UDP) get through to every member that answers");
+                tracing::info!("heartbeats (UDP) get through to every reachable member again");
             }
             _ => {}
         }
     }
 
-    /// Whether the log is to be told this now. Then it counts as told.
+    /// Returns true if an isolation message should be logged now, and if so records it as logged.
     fn should_log(&mut self, message: &str, now: Instant) -> bool {
         let should_log = self.last_isolation.as_ref().is_none_or(|(previous, logged_at)| {
             previous != message && now.duration_since(*logged_at) >= CAUSE_CHANGE_LOG_INTERVAL
@@ -137,10 +146,10 @@ impl ConnectivityLogger {
     }
 }
 
-/// The names of the members that connections reach and heartbeats do not.
+/// Returns the names of the members that are reachable by TCP but not by heartbeats.
 fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
     let now = member.timeline.now().mono;
-    // A long repair over a thin link crowds out heartbeats, which is no fault of a firewall.
+    // A long repair over a slow link can crowd out heartbeats, which does not indicate a firewall problem.
     let is_long = |session: SessionStatus| {
         u128::from(wall_ms().saturating_sub(session.started_ms)) >= HEARTBEAT_GRACE_PERIOD.as_millis()
     };
@@ -149,7 +158,7 @@ fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
             && !peer.session.is_some_and(is_long)
     };
     let status = member.status.borrow();
-    // The others send none to one that was removed.
+    // Peers send no heartbeats to a removed node.
     let is_member = status.serving != ServingState::Removed;
     status
         .members
@@ -160,12 +169,12 @@ fn members_without_heartbeats(member: &ActiveMember) -> Vec<String> {
         .collect()
 }
 
-/// This node's own connection to another member.
+/// The state of this node's outgoing connection to a peer.
 pub(crate) enum PeerConnection {
     Connected,
-    /// None can be made, and why.
+    /// The last connection attempt failed with this error.
     Failed(String),
-    /// There is none, or was none yet.
+    /// There is no connection, and no attempt has failed.
     Unknown,
 }
 
@@ -182,8 +191,7 @@ impl PeerConnection {
 fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerConnection) -> String {
     let peers = status.members.iter().filter(|peer| peer.id != status.node);
     let local = status.members.iter().find(|member| member.id == status.node);
-    let local_address =
-        local.and_then(|local_address| local_address.gossip.as_deref()).unwrap_or("its address");
+    let local_address = local.and_then(|member| member.gossip.as_deref()).unwrap_or("its address");
     let describe_peer = |peer: &MemberStatus| {
         let name = &peer.name;
         match (peer.state, connection_to(peer.id)) {
@@ -191,21 +199,21 @@ fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerCon
                 format!("{name} cannot be reached ({error})")
             }
             (LivenessState::Down, PeerConnection::Connected) => format!(
-                "{name} can be reached, and does not reach this node at {local_address}: see that this is right (--advertise), and let UDP and \
-                 TCP pass there"
+                "{name} is reachable, but cannot reach this node at {local_address}: check that address (--advertise), and allow UDP \
+                 and TCP to it"
             ),
             (LivenessState::Down, PeerConnection::Unknown) => format!("{name} is down"),
             (_, PeerConnection::Failed(error)) => {
                 format!(
-                    "heartbeats of {name} come, and no connection can be made ({error}): let TCP pass at the gossip port"
+                    "heartbeats arrive from {name}, but connecting to it fails ({error}): allow TCP on the gossip port"
                 )
             }
             (_, _) => {
                 match status.majority_repair.last_error.as_ref().filter(|error| error.peer == peer.id) {
                     Some(error) => {
-                        format!("{name} answers, and no session with it completes ({})", error.message)
+                        format!("{name} is reachable, but no session with it completes ({})", error.message)
                     }
-                    None => format!("{name} answers, and no session with it completes"),
+                    None => format!("{name} is reachable, but no session with it completes"),
                 }
             }
         }
@@ -213,7 +221,7 @@ fn describe_isolation(status: &Status, connection_to: &dyn Fn(NodeId) -> PeerCon
     join_truncated(&peers.map(describe_peer).collect::<Vec<_>>())
 }
 
-/// The first of these, and how many there are beside them.
+/// Joins the first `LISTED_NAMES_MAX` items and appends the number of omitted items.
 pub(crate) fn join_truncated(items: &[String]) -> String {
     let listed: Vec<&str> = items.iter().take(LISTED_NAMES_MAX).map(String::as_str).collect();
     match items.len().saturating_sub(LISTED_NAMES_MAX) {
@@ -222,11 +230,11 @@ pub(crate) fn join_truncated(items: &[String]) -> String {
     }
 }
 
-// Which peers take no connection of this node for a reason that does not pass by itself: the two speak no common wire
-// version. Nothing else shows it, since heartbeats go on, and deletes wait for such a pair. And whether they have another
-// process in this one's place.
-
-/// What such peers said last.
+/// Tracks connection refusals that do not resolve by themselves.
+///
+/// A peer may have no wire version in common with this node. Heartbeats continue in that case, so nothing
+/// else reveals the problem, although it blocks the garbage collection of tombstones. A peer may also report
+/// a duplicate node: another process with this node's identity.
 #[derive(Debug, Default)]
 pub struct PeerRefusals {
     reasons: Mutex<BTreeMap<NodeId, String>>,
@@ -234,22 +242,23 @@ pub struct PeerRefusals {
 }
 
 impl PeerRefusals {
-    /// A peer has refused a connection.
+    /// Records a peer's refusal if the cause is an incompatible wire version.
     pub fn record_refusal(&self, peer: NodeId, refusal: &Refusal) {
         if refusal.code == RefusalCode::NoCommonVersion {
             self.reasons.lock().unwrap_or_else(PoisonError::into_inner).insert(peer, refusal.reason.clone());
         }
     }
 
-    /// This member has another process in this one's place.
+    /// Records that `reporter` knows another process with this node's identity.
     pub fn record_duplicate(&self, reporter: NodeId) {
         self.duplicate_reporter.send_replace(Some(reporter));
     }
 
-    /// Waits until a member has, mostly for ever, and names it once.
+    /// Waits until a member reports a duplicate of this node, which normally never happens, and returns that
+    /// member. Each report is returned once.
     pub async fn wait_for_duplicate_report(&self) -> NodeId {
         loop {
-            // The sender lives in `self`.
+            // This cannot fail, because `self` owns the sender.
             let _ = self.duplicate_reporter.subscribe().wait_for(Option::is_some).await;
             if let Some(reporter) = self.duplicate_reporter.send_replace(None) {
                 return reporter;
@@ -257,12 +266,12 @@ impl PeerRefusals {
         }
     }
 
-    /// A peer has taken one.
+    /// Clears the refusal of a peer that has accepted a connection.
     pub fn clear_refusal(&self, peer: NodeId) {
         self.reasons.lock().unwrap_or_else(PoisonError::into_inner).remove(&peer);
     }
 
-    /// What a peer said that takes none.
+    /// Returns the reason that a peer gave, if it is refusing connections.
     pub fn reason_for(&self, peer: NodeId) -> Option<String> {
         self.reasons.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).cloned()
     }
@@ -304,15 +313,15 @@ mod tests {
         };
         assert_eq!(
             describe_isolation(&status, &connection_to),
-            "n2 cannot be reached (b:7711 cannot be resolved), n3 is down, heartbeats of n4 come, and no connection can \
-             be made (b:7711 cannot be resolved): let TCP pass at the gossip port"
+            "n2 cannot be reached (b:7711 cannot be resolved), n3 is down, heartbeats arrive from n4, but connecting to it \
+             fails (b:7711 cannot be resolved): allow TCP on the gossip port"
         );
         status.members.extend((5..9).map(|id| member(id, LivenessState::Down)));
         assert!(describe_isolation(&status, &connection_to).ends_with(" and 4 more"));
         status.members.retain(|member| matches!(member.id, NodeId(1 | 5)));
         status.members[0].gossip = Some("a:7711".to_owned());
         let reason = describe_isolation(&status, &connection_to);
-        assert!(reason.starts_with("n5 can be reached, and does not reach this node at a:7711"), "{reason}");
+        assert!(reason.starts_with("n5 is reachable, but cannot reach this node at a:7711"), "{reason}");
     }
 
     #[test]

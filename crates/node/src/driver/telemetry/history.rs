@@ -1,4 +1,4 @@
-//! How things stood over the last hour: a sample every ten seconds, in memory.
+//! An in-memory history of the last hour for the dashboard, with one sample every ten seconds.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,14 +11,14 @@ use tokio_util::sync::CancellationToken;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 
-/// How often members are checked between two samples, so that a short absence is recorded too.
+/// The number of liveness checks per sample, so that short outages are recorded too.
 const CHECKS_PER_SAMPLE: u32 = 10;
 
-/// The samples of a node.
+/// A ring buffer of the most recent samples.
 #[derive(Debug, Default)]
 pub struct History(Mutex<VecDeque<SampleView>>);
 
-/// What only rises, as of a sample.
+/// The counters from which a sample's rates are computed.
 #[derive(Clone, Copy, Debug, Default)]
 struct CumulativeCounters {
     requests: u64,
@@ -26,7 +26,7 @@ struct CumulativeCounters {
 }
 
 impl History {
-    /// Takes samples until the node stops.
+    /// Spawns a task that takes samples until `stop` is cancelled.
     pub fn spawn_sampler(node_state: &Arc<NodeState>, stop: CancellationToken) {
         let node_state = Arc::clone(node_state);
         tokio::spawn(async move {
@@ -45,7 +45,7 @@ impl History {
         });
     }
 
-    /// The samples, the latest at the end.
+    /// Returns the samples, oldest first.
     pub fn samples(&self) -> Vec<SampleView> {
         self.lock().iter().copied().collect()
     }
@@ -59,12 +59,12 @@ impl History {
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<SampleView>> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no critical section can leave the buffer inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Waits until the next sample is due, and returns the most members that were away at once meanwhile.
+/// Waits for one sample interval, and returns the highest number of members that were down at the same time.
 async fn peak_down_count(mut count_down: impl FnMut() -> usize) -> usize {
     let mut peak = 0;
     for _ in 0..CHECKS_PER_SAMPLE {
@@ -87,7 +87,7 @@ impl NodeState {
     }
 }
 
-/// Of ended sessions and of those that run.
+/// Returns the bytes sent and received by all sessions, both finished and running.
 fn total_repair_bytes(status: &Status) -> u64 {
     let running = status.repairs.iter().filter(|report| report.outcome.is_none());
     let running: u64 = running.map(|report| report.bytes_sent + report.bytes_received).sum();
@@ -100,12 +100,12 @@ fn build_sample(
     previous: CumulativeCounters,
     current: CumulativeCounters,
 ) -> SampleView {
-    // A node that begins another incarnation counts from the start.
+    // The subtraction saturates because a new incarnation resets the counters.
     let rate = |previous: u64, current: u64| current.saturating_sub(previous) / SAMPLE_INTERVAL.as_secs();
     SampleView {
         at_ms: wall_ms(),
         member_count: view.members.len(),
-        // The dashboard shows a node that does not serve like a member that is away.
+        // The dashboard treats a node that is not serving like a member that is down.
         unreachable: down_count + usize::from(view.node.ready != Some(true)),
         difference_age_ms: view.difference_age_ms,
         requests_per_second: rate(previous.requests, current.requests),

@@ -1,32 +1,33 @@
-//! How long clients' requests take, in windows: what the governor of repair goes by.
+//! Measures the latency of client requests in short windows. The repair governor uses the result to throttle
+//! repair.
 //!
-//! A request costs two looks at the clock and one addition to a counter that no lock guards. Buckets are
-//! log-linear, as in HdrHistogram (Tene): each power of two of microseconds is cut into 16, so that a percentile is
-//! right to 1/16.
+//! Recording a request costs two clock reads and one atomic increment. The buckets are log-linear, as in
+//! HdrHistogram (Tene): each power of two of microseconds is divided into 16 buckets, so a percentile is
+//! accurate to 1/16.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use gossip::governor::ForegroundLoad;
 
-/// Every so often a window ends.
+/// The length of a measurement window.
 pub const LATENCY_WINDOW: Duration = Duration::from_millis(250);
 
-/// A power of two is cut into this many buckets, as a power of two.
+/// The base-2 logarithm of the number of buckets per power of two.
 const SUB_BUCKET_BITS: u32 = 4;
-/// Requests that take longer count as this long: about a minute.
+/// Latencies are capped at this value, which is about a minute.
 const MICROS_MAX: u64 = (1 << 26) - 1;
 const BUCKETS: usize = bucket_index(MICROS_MAX) + 1;
 
-/// The requests of the window that runs.
+/// A latency histogram for the current window.
 #[derive(Debug)]
 pub struct LatencyTracker {
     buckets: [AtomicU64; BUCKETS],
-    /// In windows that have ended.
+    /// The number of requests in all finished windows.
     total: AtomicU64,
 }
 
-/// A request under way; ends when dropped.
+/// Records the latency of a request when dropped.
 #[derive(Debug)]
 pub struct RequestTimer<'a> {
     tracker: &'a LatencyTracker,
@@ -40,7 +41,6 @@ impl Default for LatencyTracker {
 }
 
 impl LatencyTracker {
-    /// A request begins.
     pub fn start_timer(&self) -> RequestTimer<'_> {
         RequestTimer { tracker: self, started_at: Instant::now() }
     }
@@ -52,12 +52,12 @@ impl LatencyTracker {
         }
     }
 
-    /// How many have ended since the start, but for those of the window that runs.
+    /// Returns the number of requests in all finished windows.
     pub fn total_requests(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
 
-    /// Ends the window and begins the next.
+    /// Returns the request count and the p99 latency of the current window, and starts a new window.
     pub fn finish_window(&self) -> ForegroundLoad {
         let counts: Vec<u64> = self
             .buckets
@@ -84,7 +84,6 @@ impl Drop for RequestTimer<'_> {
     }
 }
 
-/// The bucket of a time in microseconds.
 const fn bucket_index(micros: u64) -> usize {
     let power = micros.checked_ilog2();
     match power {
@@ -96,7 +95,7 @@ const fn bucket_index(micros: u64) -> usize {
     }
 }
 
-/// The greatest time in microseconds of a bucket.
+/// Returns the largest latency in a bucket, in microseconds.
 fn bucket_upper_bound(bucket: usize) -> u64 {
     let shift = (bucket >> SUB_BUCKET_BITS).saturating_sub(1);
     let mantissa = (bucket - (shift << SUB_BUCKET_BITS)) as u64;

@@ -1,4 +1,4 @@
-//! How this node is, in words: why it does not serve clients, or what somebody should look into although it does.
+//! Builds the messages that explain why this node is not ready, and the warnings of a node that is ready.
 
 use api::WarningType;
 use gossip::core::{MemberStatus, ServingState, Status};
@@ -12,14 +12,15 @@ use crate::driver::service::leave_evict::leave_progress;
 use crate::driver::state::{ActiveMember, NodeState};
 
 impl NodeState {
-    /// Why clients are not served, as a sentence, or none when they are.
+    /// Returns a sentence that explains why the node is not serving clients, or `None` if it is serving.
     pub fn not_ready_reason(&self) -> Option<String> {
         self.find_not_ready_reason().map(|reason| if reason.ends_with('.') { reason } else { reason + "." })
     }
 
     fn find_not_ready_reason(&self) -> Option<String> {
         let Some(member) = self.member() else { return Some(self.startup_status()) };
-        // Before its store: whoever is removed must hear what is to become of what it holds.
+        // Removal takes precedence over a stopped store, because the operator must learn what happens to the
+        // node's data.
         let status = member.status.borrow().clone();
         if status.serving == ServingState::Removed {
             let has_left = status.leaving.is_some();
@@ -29,9 +30,7 @@ impl NodeState {
             return Some(format!("the store has stopped: {reason}"));
         }
         if let Some(reason) = member.clock.failure() {
-            return Some(format!(
-                "no write can be taken: the clock's reservation cannot be written: {reason}"
-            ));
+            return Some(format!("writes are rejected: the clock's reservation cannot be written: {reason}"));
         }
         if let Some(reason) = self.watchdog.hang_reason() {
             return Some(reason);
@@ -39,12 +38,14 @@ impl NodeState {
         match &status.serving {
             ServingState::Ready => None,
             ServingState::Starting => {
-                Some("starting: waiting up to 2 s for the first answer of another member".into())
+                Some("starting: waiting up to 2 s for the first response from another member".into())
             }
             ServingState::Behind => {
                 let behind_reason = describe_behind(&status, self.damage.unresolved_description());
                 Some(match self.isolation() {
-                    Some(isolation) => format!("{behind_reason}. This node meets none: {}", isolation.reason),
+                    Some(isolation) => {
+                        format!("{behind_reason}. This node is isolated: {}", isolation.reason)
+                    }
                     None => behind_reason,
                 })
             }
@@ -58,7 +59,7 @@ impl NodeState {
 
 fn describe_behind(status: &Status, damage: Option<String>) -> String {
     let cause_text = match (status.gc.behind_reason, damage) {
-        (None | Some(BehindReason::Joined), _) => "joined, and behind".to_owned(),
+        (None | Some(BehindReason::Joined), _) => "behind (newly joined)".to_owned(),
         (Some(BehindReason::LostRecords), Some(damage)) => {
             format!("behind ({}: {damage})", BehindReason::LostRecords)
         }
@@ -66,27 +67,25 @@ fn describe_behind(status: &Status, damage: Option<String>) -> String {
     };
     let awaited = || status.members.iter().filter(|member| status.gc.awaited_members.contains(&member.id));
     if awaited().next().is_none() {
-        return format!(
-            "{cause_text}: waiting for a first completed session with a member that is not behind"
-        );
+        return format!("{cause_text}: waiting to complete a session with a member that is not behind");
     }
     let is_down = |member: &&MemberStatus| member.state == LivenessState::Down;
     let label =
         |member| if is_down(&member) { format!("{} (down)", member.name) } else { member.name.clone() };
     let names: Vec<String> = awaited().map(label).collect();
-    let mut message =
-        format!("{cause_text}, as is every member that answers: waiting to meet {}", names.join(", "));
+    let mut message = format!(
+        "{cause_text}, and so is every reachable member: waiting for a session with {}",
+        names.join(", ")
+    );
     if awaited().any(|member| is_down(&member)) {
-        message += ". `mangrove evict NAME --force` gives up one that never returns, and what only it holds";
+        message += ". If a member will never return, `mangrove evict NAME --force` removes it and abandons the data that only it has";
     }
     message
 }
 
-// What somebody should look into although this node serves: made again at each request, so that each warning ends with its
-// cause.
-
 impl NodeState {
-    /// All of it, as it is now.
+    /// Returns the problems that need an operator's attention although the node is serving. The list is
+    /// rebuilt for each request, so a warning disappears with its cause.
     pub(crate) fn warnings(&self) -> Vec<Warning> {
         let isolated = self.isolation().map(|isolation| Warning {
             kind: WarningType::Isolated.name().to_owned(),
@@ -110,50 +109,52 @@ impl NodeState {
     }
 }
 
-fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms: at_ms, reason }: &DamagedDir) -> Warning {
-    let reason = reason.as_deref().unwrap_or("the reason is not noted there");
+fn moved_aside_warning(DamagedDir { path: directory, moved_at_ms, reason }: &DamagedDir) -> Warning {
+    let reason = reason.as_deref().unwrap_or("the reason was not recorded");
     Warning {
         kind: WarningType::StoreMovedAside.name().to_owned(),
-        since: Some(UnixMillis(*at_ms)),
+        since: Some(UnixMillis(*moved_at_ms)),
         detail: format!(
-            "The store could not be opened and is now {}: {reason}. Once nothing is missed, move that folder away or delete it.",
+            "The store could not be opened and was moved to {}: {reason}. Once you are sure that no data is missing, move or delete that directory.",
             directory.display()
         ),
     }
 }
 
-// What a node says of itself that was removed by others, or has left by force: above all whether what only it holds is in
-// its quarantine file, since a person may delete its data directory by these words.
+// The following messages describe a node that was evicted or left by force. They must state whether its
+// unreplicated values are all in the quarantine file, because an operator may rely on them to delete the data
+// directory.
 
 impl ActiveMember {
-    /// What became of a node that was removed by others.
+    /// Returns the message that tells operators that this node was evicted, and where its data is.
     pub(crate) fn removal_message(&self, status: &Status) -> String {
         format_removal_message(status, self.files.quarantine_bytes())
     }
 }
 
-/// A node that starts on the data of one that was removed says so in its log: those that it meets need not say it again.
+/// Logs an error at startup if the data directory belongs to an evicted node. Peers will not necessarily
+/// report the eviction again.
 pub(crate) fn log_if_removed(meta: Option<&Meta>) {
     let Some(meta) = meta else { return };
     if let Some(removal) = meta.membership.removal(meta.node).filter(|_| !meta.has_left()) {
         tracing::error!(
             by = %meta.membership.display_name(removal.removed_by),
             at = %http_api::rfc3339(removal.at.millis()).unwrap_or_default(),
-            "this node was removed from the cluster; it serves nothing any more, its data is kept: to join again it needs \
-             an empty data directory"
+            "this node was removed from the cluster and no longer serves requests; its data is kept, but it needs an empty \
+             data directory to join again"
         );
     }
 }
 
 fn format_removal_message(status: &Status, quarantine_bytes: u64) -> String {
-    const REMOVED: &str = "this node was removed from the cluster, and serves nothing.";
+    const REMOVED: &str = "this node was removed from the cluster and no longer serves requests.";
     if status.quarantine_pending {
         return format!("{REMOVED}{}", pending_quarantine_note(status));
     }
     let quarantine_note = match quarantine_bytes {
         0 => "",
         _ => {
-            " Values that no other member is known to have are in its file quarantine (mangrove quarantine list)."
+            " Values that no other member is known to have are in its quarantine file (mangrove quarantine list)."
         }
     };
     format!(
@@ -161,21 +162,22 @@ fn format_removal_message(status: &Status, quarantine_bytes: u64) -> String {
     )
 }
 
-/// That not everything is in the file yet that belongs there, as sentences behind others; empty once it is.
+/// Returns a warning that the quarantine file is incomplete, or an empty string if it is complete. The
+/// warning starts with a space, so that it can be appended to a message.
 pub(crate) fn pending_quarantine_note(status: &Status) -> String {
     if !status.quarantine_pending {
         return String::new();
     }
-    let prefix = " Values that no other member is known to have are not all in its file quarantine yet";
+    let prefix = " Values that no other member is known to have are not all in its quarantine file yet";
     match &status.store_error {
         None => {
             format!(
-                "{prefix}: it is still looking for them. Keep it running, and do not delete its data directory."
+                "{prefix}: the node is still scanning for them. Keep it running, and do not delete its data directory."
             )
         }
         Some(reason) => format!(
-            "{prefix}, and nothing more comes into it, since its store has stopped: {}. Make room on its disk, or mend what \
-             is named here, and restart the node: it then goes on. Do not delete its data directory before.",
+            "{prefix}, and no more can be added because its store has stopped: {}. Free up disk space or fix that error, then \
+             restart the node to continue. Do not delete its data directory until then.",
             reason.trim_end_matches('.')
         ),
     }
@@ -191,18 +193,18 @@ mod tests {
     fn removal_message_warns_until_quarantine_is_complete() {
         let mut status = Status { quarantine_pending: true, ..test_status() };
         let text = format_removal_message(&status, 600);
-        assert!(text.contains("not all in its file quarantine yet: it is still looking"), "{text}");
+        assert!(text.contains("not all in its quarantine file yet: the node is still scanning"), "{text}");
         status.store_error = Some("No space left on device".into());
         let text = format_removal_message(&status, 600);
         assert!(
-            text.contains("stopped: No space left on device. Make room on its disk")
+            text.contains("stopped: No space left on device. Free up disk space")
                 && text.contains("Do not delete"),
             "{text}"
         );
         status.quarantine_pending = false;
         assert!(
             format_removal_message(&status, 600)
-                .ends_with("are in its file quarantine (mangrove quarantine list).")
+                .ends_with("are in its quarantine file (mangrove quarantine list).")
         );
         assert!(format_removal_message(&status, 0).ends_with("start it with an empty one to join again."));
     }

@@ -1,4 +1,6 @@
-//! The warning that this node completes no repair with a majority. It covers every cause, including those that no other check knows.
+//! Warns when this node has not completed a repair with a majority of the members for too long.
+//!
+//! The warning is based on the symptom, so it also covers causes that no other check detects.
 
 use std::time::Duration;
 
@@ -9,16 +11,16 @@ use super::connectivity::join_truncated;
 use crate::driver::runtime::clock::wall_ms;
 use crate::driver::state::NodeState;
 
-/// The label in metrics where no session has failed.
+/// The value of the metric's error label if no session has failed.
 pub const NO_ERROR: &str = "none";
 
-/// A time without a completed repair with a majority that is longer than in a healthy cluster.
+/// An unusually long period without a completed repair with a majority.
 pub struct RepairStall {
-    /// Its length so far.
+    /// The duration of the stall so far.
     pub age: Duration,
-    /// Its start, in milliseconds since 1970.
+    /// The start of the stall, in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// The label of the last error in metrics, or [`NO_ERROR`].
+    /// The metric label for the last error, or [`NO_ERROR`].
     pub error_kind: String,
     /// A sentence for operators, without a full stop.
     pub description: String,
@@ -55,5 +57,7 @@ fn describe_stall(status: &Status) -> String {
         format!(". The last error, with {peer}: {}", error.message)
     });
     let details: String = [down, running, error].into_iter().flatten().collect();
-    format!("no repair with a majority of the members completes, so this node may lack their writes{details}")
+    format!(
+        "no repair with a majority of the members has completed recently, so this node may lack their writes{details}"
+    )
 }

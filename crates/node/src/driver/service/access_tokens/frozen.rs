@@ -1,4 +1,4 @@
-//! Access tokens as a cluster keeps them, held to the bytes that were promised: see `tests/frozen`.
+//! Checks the stored format of access tokens against the golden file in `tests/frozen`.
 
 use model::{Dot, Expiry, WriterId};
 
@@ -11,7 +11,7 @@ fn stored_access_token_format_is_frozen() {
     golden.check_encoding("the key", storage_key("web").unwrap().as_bytes());
     let text = "mangrove-token-web.CQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQkJCQk";
     let access_token = AccessToken::parse(text).unwrap();
-    assert_eq!(access_token.encode(), text, "clients keep access tokens as they were given out");
+    assert_eq!(access_token.encode(), text, "access tokens that clients already have must stay valid");
     let rights =
         Rights { read: vec![b"a b/".to_vec(), Vec::new()], write: vec![b"c/".to_vec()], admin: true };
     let record = serde_json::to_vec(&StoredAccessToken::new(&access_token, &rights)).unwrap();

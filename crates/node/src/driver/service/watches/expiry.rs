@@ -1,4 +1,5 @@
-//! What expires by this node's clock is told when it does: no read shows it from then on.
+//! Adds keys to the change log when their values expire by this node's clock, so that watches report the
+//! expiry as soon as reads stop returning the value.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,15 +11,15 @@ use tokio_util::sync::CancellationToken;
 
 use crate::driver::state::ActiveMember;
 
-/// Where one value after the other expires, several are told at a time.
+/// The minimum time between two scans, so that values that expire in quick succession are batched.
 const NOTIFY_INTERVAL: Duration = Duration::from_millis(250);
-/// As long as something is to expire the clock is looked at so often: it may be set.
+/// The longest sleep while an expiry is pending, because the system clock may be adjusted.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Follows what expires in a member's store, until the node stops or the store is no more.
+/// Spawns the expiry task, which runs until the node shuts down or the store is dropped.
 pub fn spawn_notifier(member: &Arc<ActiveMember>, draining: CancellationToken) {
     let (wake_tx, wake_rx) = channel(1);
-    // The store has the only sender.
+    // The store owns the only sender, so the channel closes when the store is dropped.
     member.store.on_earlier_expiry(Box::new(move || _ = wake_tx.try_send(())));
     let member = Arc::downgrade(member);
     tokio::spawn(draining.run_until_cancelled_owned(async move { run(&member, wake_rx).await }));
@@ -29,7 +30,7 @@ async fn run(member: &Weak<ActiveMember>, mut wake_rx: Receiver<()>) {
         let Some(active) = member.upgrade() else { return };
         let notify_expired =
             move || active.store.log_expired_keys(Hlc::new(active.expiry_time().now_ms, u16::MAX));
-        // Who has stopped tells nobody anything.
+        // An error means that the store has stopped, so there is nothing more to report.
         let Ok(Ok(next_expiry)) = tokio::task::spawn_blocking(notify_expired).await else { return };
         sleep(NOTIFY_INTERVAL).await;
         let wait_for_expiry = async {

@@ -1,15 +1,18 @@
-//! Watches: whoever follows keys is told what changes, by whatever road the change came.
+//! Watches, which stream key changes to clients, whether a change came from a client, a rumor or a repair.
 //!
-//! | file | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `reader` | one task follows the store for all readers; each begins at the event it saw last |
-//! | `line` | the events that wait for one reader |
-//! | `expiring` | what expires by the clock, which no write tells |
+//! | `reader` | each client's event stream, and the dispatcher task that feeds all streams |
+//! | `queue` | the bounded event queue of one subscriber |
+//! | `expiry` | the task that reports expired values, which no write announces |
 //!
-//! The store keeps a bounded log of changed keys. One task goes through it for everybody: it finds who follows each key,
-//! reads what the key holds now, waits until that is durable here, renders it once and hands it to all. So quick changes of
-//! one key become one event, and a write never waits for a reader. A reader whose line is full falls back to the log and goes
-//! on at its own pace; once the log does not reach back to it, it is cut off.
+//! The store keeps a bounded log of changed keys, and a single dispatcher task scans it for all subscribers.
+//! For each watched key, the dispatcher reads the current value, renders the event once, waits until the
+//! value is durable, and queues the event for each subscriber. Rapid changes to a key are therefore
+//! coalesced, and a write never waits for a client.
+//!
+//! If a subscriber's queue overflows, its reader falls back to reading the log at its own pace. The client is
+//! disconnected once the log no longer contains the reader's position.
 
 mod expiry;
 mod queue;
@@ -32,16 +35,16 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 pub use super::watches::reader::spawn_dispatcher;
 use crate::driver::state::ActiveMember;
 
-/// Changes that are taken up in one go.
+/// The maximum number of changes that the dispatcher scans in one batch.
 const CHANGE_BATCH_MAX: usize = 8_192;
 
-/// Everybody who follows keys of a member, in one incarnation of it.
+/// The watches on one incarnation of a member.
 pub struct Watches {
     incarnation: WriterId,
     max: usize,
     permits: Arc<Semaphore>,
     registry: Mutex<Registry>,
-    /// Rung when there may be something to tell.
+    /// Wakes the dispatcher when there may be changes to deliver.
     notify: Arc<Notify>,
     queued_bytes: Arc<AtomicUsize>,
 }
@@ -49,32 +52,32 @@ pub struct Watches {
 #[derive(Default)]
 struct Registry {
     subscribers: PrefixIndex<Subscriber>,
-    /// The task has taken up all changes up to here ...
+    /// The dispatcher has scanned all changes up to this sequence number.
     scanned_seq: Seq,
-    /// ... and has told all up to here.
+    /// The dispatcher has delivered all changes up to this sequence number.
     delivered_seq: Seq,
-    /// No more are taken.
+    /// True once the dispatcher has stopped. New watches are then rejected.
     closed: bool,
 }
 
-/// Somebody who is told changes as they happen.
+/// A recipient of live changes from the dispatcher.
 struct Subscriber {
-    /// Those up to here it knows already, or does not ask for.
+    /// The subscriber receives only changes after this sequence number.
     start_seq: Seq,
     interest: Interest,
     queue: Arc<EventQueue>,
 }
 
-/// What somebody is told.
+/// The kind of notification that a subscriber needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Interest {
-    /// Events, with or without values.
+    /// An event for each change under the prefix, with or without values.
     Events { with_values: bool },
-    /// That something has changed under a key of so many bytes, not under longer ones.
+    /// A signal when exactly one key changes. `key_len` excludes longer keys with the same prefix.
     KeyChange { key_len: usize },
 }
 
-/// A changed key that somebody follows.
+/// A changed key that has at least one subscriber.
 pub(crate) struct WatchedChange {
     seq: Seq,
     key: Key,
@@ -82,7 +85,7 @@ pub(crate) struct WatchedChange {
     needs_values: bool,
 }
 
-/// A key's event, as far as somebody wants it.
+/// The events for a changed key. Each form is rendered only if a subscriber needs it.
 struct RenderedChange {
     seq: Seq,
     key: Key,
@@ -90,7 +93,7 @@ struct RenderedChange {
     with_values: Option<Bytes>,
 }
 
-/// A seat, until it is dropped.
+/// A subscriber's registration, which is removed on drop.
 struct Subscription {
     watches: Arc<Watches>,
     handle: IndexHandle,
@@ -104,24 +107,24 @@ impl Drop for Subscription {
     }
 }
 
-/// Whether a member tells changes: it is neither behind nor stopped.
+/// Returns true if the member can serve watches, which it cannot while it is behind or stopped.
 fn is_serving(member: &ActiveMember) -> bool {
     matches!(member.status.borrow().serving, ServingState::Ready | ServingState::Leaving)
 }
 
-/// Watches and waiting reads.
+/// Statistics of watches, including long-polling reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WatchStats {
-    /// How many are open.
+    /// The number of open watches.
     pub open: usize,
-    /// How many may be.
+    /// The limit on open watches.
     pub max: usize,
-    /// Bytes of events that they have not read yet.
+    /// The total size of the events that clients have not read yet.
     pub queued_bytes: usize,
 }
 
 impl Watches {
-    /// Of one incarnation, at most `max` at once.
+    /// Creates an empty registry that allows `max` concurrent watches.
     pub fn new(incarnation: WriterId, max: usize) -> Arc<Self> {
         Arc::new(Self {
             incarnation,
@@ -133,12 +136,11 @@ impl Watches {
         })
     }
 
-    /// A place for one more, or how many there are.
+    /// Acquires a permit for a new watch. If none is available, the error contains the limit.
     fn try_acquire_permit(&self) -> Result<OwnedSemaphorePermit, usize> {
         Arc::clone(&self.permits).try_acquire_owned().map_err(|_| self.max)
     }
 
-    /// How many there are, and what waits for them.
     pub fn stats(&self) -> WatchStats {
         WatchStats {
             open: self.max.saturating_sub(self.permits.available_permits()),
@@ -151,7 +153,7 @@ impl Watches {
         EventId { incarnation: self.incarnation, sequence: change.0 }
     }
 
-    /// Seats somebody, who is told all changes that have not been taken up yet.
+    /// Registers a subscriber for all changes that the dispatcher has not scanned yet.
     fn subscribe(
         self: &Arc<Self>,
         registry: &mut Registry,
@@ -167,7 +169,8 @@ impl Watches {
         Subscription { watches: Arc::clone(self), handle, queue, start_seq }
     }
 
-    /// The table, with nothing to take up where nobody has followed it so far.
+    /// Locks the registry. If it has no subscribers, advances `scanned_seq` to the end of the change log,
+    /// which the dispatcher does not scan while it is idle.
     fn lock_synced(&self, store: &Store) -> MutexGuard<'_, Registry> {
         let mut registry = self.lock();
         if registry.subscribers.is_empty() {
@@ -176,8 +179,10 @@ impl Watches {
         registry
     }
 
-    /// Takes up the next changes: the followed keys among them, each with its last change, in the order of these, and up to
-    /// where that goes. None where there is nothing to take up; then the next change rings.
+    /// Scans the next batch of changes. Returns the watched keys, deduplicated and ordered by their latest
+    /// change, and the sequence number at which the batch ends.
+    ///
+    /// Returns `None` if there is nothing to scan. The next change or subscription then wakes the dispatcher.
     fn scan_changes(&self, store: &Store) -> Option<(Vec<WatchedChange>, Seq)> {
         let mut registry = self.lock();
         if registry.subscribers.is_empty() {
@@ -187,7 +192,8 @@ impl Watches {
             registry.scanned_seq = store.last_change_seq();
             registry.delivered_seq = registry.scanned_seq;
             let reset = reset_event(self.event_id(registry.delivered_seq), ResetReason::TooMany);
-            // Whoever has no room for it has lost its place in the log, too.
+            // If a queue is too full for the reset event, its reader falls back to position 0, which the log
+            // no longer contains either.
             registry.subscribers.iter().for_each(|subscriber| subscriber.queue.push(Seq(1), &reset));
             return Some((Vec::new(), registry.delivered_seq));
         };
@@ -215,7 +221,7 @@ impl Watches {
         Some((watched, end_seq))
     }
 
-    /// Hands events to those who follow their keys. All changes up to `upto` are told with them.
+    /// Queues events for the subscribers of their keys, and marks all changes up to `end_seq` as delivered.
     fn deliver(&self, events: &[RenderedChange], end_seq: Seq) {
         let mut registry = self.lock();
         for change in events {
@@ -240,34 +246,34 @@ impl Watches {
         registry.delivered_seq = registry.delivered_seq.max(end_seq);
     }
 
-    /// Ends all watches that there are, for a reason that people are told.
+    /// Disconnects all current watches, with `detail` as the explanation for clients.
     fn disconnect_all(&self, detail: &str) {
         let final_event = disconnect_event(DisconnectReason::NotReady, detail);
         self.lock().subscribers.iter().for_each(|subscriber| subscriber.queue.close(final_event.clone()));
     }
 
-    /// The same for ever.
+    /// Disconnects all watches and rejects new ones.
     fn close(&self, detail: &str) {
         self.lock().closed = true;
         self.disconnect_all(detail);
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        // What a panic may leave half done is at worst an event that is not told, and the task's end closes all.
+        // Poisoning can be ignored: at worst a panic loses an event, and all watches are closed when the
+        // dispatcher exits.
         self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-// Who follows a key: everybody whose prefix it begins with, found without asking each.
-
-/// Items by prefix. An empty prefix is one of every key.
+/// A collection of items, indexed by prefix, that finds the items matching a key without a linear scan. The
+/// empty prefix matches every key.
 #[derive(Debug)]
 pub struct PrefixIndex<T> {
     by_prefix: BTreeMap<Box<[u8]>, BTreeMap<u64, T>>,
     next_id: u64,
 }
 
-/// Where an item lies.
+/// Identifies an item in a `PrefixIndex`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexHandle {
     prefix: Box<[u8]>,
@@ -281,7 +287,7 @@ impl<T> Default for PrefixIndex<T> {
 }
 
 impl<T> PrefixIndex<T> {
-    /// Adds an item, and says where it lies.
+    /// Inserts an item and returns the handle for removing it.
     pub fn insert(&mut self, prefix: &[u8], item: T) -> IndexHandle {
         let id = self.next_id;
         self.next_id += 1;
@@ -289,7 +295,7 @@ impl<T> PrefixIndex<T> {
         IndexHandle { prefix: prefix.into(), id }
     }
 
-    /// Takes an item out, if it is there.
+    /// Removes an item, if it is present.
     pub fn remove(&mut self, handle: &IndexHandle) {
         if let Some(items) = self.by_prefix.get_mut(&handle.prefix) {
             items.remove(&handle.id);
@@ -299,20 +305,19 @@ impl<T> PrefixIndex<T> {
         }
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.by_prefix.is_empty()
     }
 
-    /// All items.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         self.by_prefix.values().flat_map(BTreeMap::values)
     }
 
-    /// The items whose prefix this key begins with, those of the longest first.
+    /// Returns the items whose prefix matches `key`, longest prefix first.
     ///
-    /// The greatest prefix at or before a key either begins it, or says by what the two have in common how long others can
-    /// be at most. So this takes a step or two, and never more than the key has bytes.
+    /// Each step looks up the greatest stored prefix that sorts at or before the key. Either that prefix
+    /// matches, or the bytes that it shares with the key bound the length of any other match. The search
+    /// usually takes one or two steps, and at most one per byte of the key.
     pub fn matching<'a>(&'a self, key: &'a [u8]) -> impl Iterator<Item = &'a T> {
         let mut remaining = Some(key);
         let groups = std::iter::from_fn(move || {
@@ -361,7 +366,8 @@ mod tests {
 
     #[test]
     fn matches_linear_scan() {
-        // Every word of up to four letters out of two, and one between and around them.
+        // The prefixes are all words of up to four letters over the alphabet {1, 7}. The keys append a letter
+        // below, in, between or above that alphabet.
         let mut words = vec![Vec::new()];
         for length in 0..4 {
             let longer: Vec<Vec<u8>> = words.iter().filter(|word| word.len() == length).cloned().collect();

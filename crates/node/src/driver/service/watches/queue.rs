@@ -1,4 +1,4 @@
-//! The events that wait for one reader: never more than it may hold up.
+//! The bounded queue of events between the watch dispatcher and one reader.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,22 +8,23 @@ use bytes::{Bytes, BytesMut};
 use storage::Seq;
 use tokio::sync::Notify;
 
-/// Bytes that may wait for one reader. A single event may have more.
+/// The capacity of one queue. An empty queue also accepts a single larger event.
 const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Bytes that may wait for all readers together, counted once for each. Beyond it nobody may have more than one event
-/// waiting.
+/// The limit for all queues together, where a shared event counts once per queue. Above the limit, each queue
+/// holds at most one event.
 const TOTAL_BYTES_MAX: usize = 256 << 20;
-/// What an event takes beside its bytes, about.
+/// The approximate memory overhead of a queued event.
 const EVENT_OVERHEAD_BYTES: usize = 64;
-/// Events that wait are given together up to this many bytes: a reader's wake and a write cost more than a copy.
+/// Queued events are concatenated up to this size, because a copy is cheaper than a wakeup and a socket
+/// write.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 
-/// The events that wait for one reader.
+/// A queue of rendered events for a single reader.
 #[derive(Debug)]
 pub struct EventQueue {
     state: Mutex<QueueState>,
     notify: Notify,
-    /// Bytes that wait for all readers.
+    /// The size of all queues together.
     total_bytes: Arc<AtomicUsize>,
 }
 
@@ -31,29 +32,30 @@ pub struct EventQueue {
 pub(crate) struct QueueState {
     events: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// There was no room for what came after this change.
+    /// Set if the queue has overflowed. Events after this sequence number were dropped.
     overflowed_after: Option<Seq>,
     final_event: Option<Bytes>,
 }
 
-/// What was waiting.
+/// An item received from an `EventQueue`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueueItem {
-    /// One event or several.
+    /// One or more concatenated events.
     Events(Bytes),
-    /// All up to this change was taken, and there was no room for more: the rest is in the log.
+    /// The queue has overflowed. All events up to this sequence number were received, and the rest must be
+    /// read from the change log.
     Overflowed(Seq),
-    /// The end, and what is to be said of it.
+    /// The queue was closed with this final event.
     Closed(Bytes),
 }
 
 impl EventQueue {
-    /// An empty one; `all` is shared with all others.
+    /// Creates an empty queue. All queues share `total_bytes`.
     pub fn new(total_bytes: &Arc<AtomicUsize>) -> Self {
         Self { state: Mutex::default(), notify: Notify::new(), total_bytes: Arc::clone(total_bytes) }
     }
 
-    /// Adds the event of a change. From the first on that there is no room for, nothing is added any more.
+    /// Appends an event. Once the queue has overflowed, it drops this and all later events.
     pub fn push(&self, seq: Seq, event: &Bytes) {
         let mut state = self.lock();
         if state.final_event.is_some() || state.overflowed_after.is_some() {
@@ -76,14 +78,14 @@ impl EventQueue {
         }
     }
 
-    /// Lets the reader know, if it does not yet, that something has changed.
+    /// Wakes the reader with an empty event, unless an item is already pending.
     pub fn signal_change(&self) {
         if self.is_empty() {
             self.push(Seq(0), &Bytes::new());
         }
     }
 
-    /// Ends it: what waits is dropped, and the reader is given `last`. Only the first end counts.
+    /// Closes the queue, replacing all queued events with `final_event`. Later calls have no effect.
     pub fn close(&self, final_event: Bytes) {
         let mut state = self.lock();
         if state.final_event.is_none() {
@@ -93,13 +95,13 @@ impl EventQueue {
         }
     }
 
-    /// Whether nothing waits.
+    /// Returns true if `recv` would wait.
     pub fn is_empty(&self) -> bool {
         let state = self.lock();
         state.events.is_empty() && state.overflowed_after.is_none() && state.final_event.is_none()
     }
 
-    /// Waits until there is something and takes it. For one reader; may be dropped at any time: nothing is lost.
+    /// Waits for the next item. This method supports a single reader and is cancel safe.
     pub async fn recv(&self) -> QueueItem {
         loop {
             if let Some(item) = self.try_recv() {
@@ -141,7 +143,7 @@ impl EventQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, QueueState> {
-        // Nothing under this lock can leave it half changed.
+        // Poisoning can be ignored, because no critical section can leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -183,7 +185,7 @@ mod tests {
     #[tokio::test]
     async fn overflow_reports_resume_position() {
         let (queue, total_bytes) = new_queue();
-        // One that is larger than all may be has room alone.
+        // An empty queue accepts an event that exceeds its capacity.
         let huge = Bytes::from(vec![0; QUEUE_BYTES_MAX + 1]);
         queue.push(Seq(3), &huge);
         queue.push(Seq(7), &"a".into());

@@ -1,4 +1,7 @@
-//! One task follows the store for all watches. Each reader gets its events from it, and reads the log itself where it is late.
+//! The event stream of each watch, and the dispatcher task that feeds all streams.
+//!
+//! A reader normally receives its events from the dispatcher. After a reconnect or a queue overflow, it reads
+//! the store's change log itself until it has caught up.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, MutexGuard, Weak};
@@ -22,23 +25,24 @@ use super::{Interest, Registry, RenderedChange, Subscription, WatchedChange, Wat
 use crate::driver::service::visible_versions;
 use crate::driver::state::ActiveMember;
 
-/// Where nothing happens, this often something is said, so that both sides notice a connection that is dead.
+/// The interval of heartbeats on an idle stream, which let both sides detect a dead connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
-/// Changes of the past that are looked at in one go.
+/// The maximum number of changes that a reader fetches from the log in one batch.
 const REPLAY_BATCH_MAX: usize = 1_024;
-/// Events of the past are given in pieces of this many bytes, about.
+/// The approximate size of a chunk of replayed events.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 
-/// A reader, from the event that it saw last up to now by the store's log, at its own pace; then in a seat.
+/// The state of one watch stream. It replays the change log from the client's last event, at the client's
+/// pace, and then subscribes to the dispatcher.
 struct WatchReader {
     watches: Arc<Watches>,
-    /// It must not keep a member that is no more.
+    /// Weak, so that an open stream does not keep a stopped member alive.
     member: Weak<ActiveMember>,
     prefix: Vec<u8>,
     with_values: bool,
-    /// To be said first.
+    /// A chunk to send before anything else.
     pending_chunk: Option<Bytes>,
-    /// Changes up to here were told, or are in `past`.
+    /// All changes up to this sequence number have been sent or are in `backlog`.
     position: Seq,
     backlog: VecDeque<(Seq, Key)>,
     subscription: Option<Subscription>,
@@ -47,7 +51,7 @@ struct WatchReader {
     _permit: OwnedSemaphorePermit,
 }
 
-/// Tells what changes under a prefix.
+/// Returns a stream of events for the changes under a prefix.
 pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<EventStream, ServiceError> {
     let permit =
         member.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
@@ -77,7 +81,7 @@ pub fn watch(member: &Arc<ActiveMember>, request: WatchRequest) -> Result<EventS
     Ok(unfold(reader, |mut reader| async { reader.next_chunk().await.map(|chunk| (chunk, reader)) }).boxed())
 }
 
-/// Rings at each change of one key.
+/// Returns a stream that yields whenever `key` changes.
 pub fn watch_key(member: &Arc<ActiveMember>, key: &Key) -> Result<ChangeStream, ServiceError> {
     let permit =
         member.watches.try_acquire_permit().map_err(|limit| ServiceError::TooManyWatches { limit })?;
@@ -87,9 +91,10 @@ pub fn watch_key(member: &Arc<ActiveMember>, key: &Key) -> Result<ChangeStream, 
         member.watches.subscribe(&mut registry, key, Interest::KeyChange { key_len: key.len() });
     let closed = registry.closed;
     drop(registry);
-    // Looked at once it sits: whoever ends all either sees it or is seen.
+    // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this subscriber,
+    // or this check sees the new state.
     if closed || !is_serving(member) {
-        return Err(ServiceError::NotReady { reason: "this node does not serve clients any more".into() });
+        return Err(ServiceError::NotReady { reason: "this node no longer serves clients".into() });
     }
     let changes = unfold((subscription, permit), |state| async {
         matches!(state.0.queue.recv().await, QueueItem::Events(_)).then_some(((), state))
@@ -98,7 +103,7 @@ pub fn watch_key(member: &Arc<ActiveMember>, key: &Key) -> Result<ChangeStream, 
 }
 
 impl WatchReader {
-    /// The next piece; none after the last.
+    /// Returns the next chunk of the stream, or `None` at its end.
     async fn next_chunk(&mut self) -> Option<Bytes> {
         loop {
             if let Some(pending_chunk) = self.pending_chunk.take() {
@@ -126,14 +131,18 @@ impl WatchReader {
         }
     }
 
-    /// What has been told is asked first: all of that is in the line by then, or was taken out of it.
+    /// Returns a heartbeat with the current position, if the queue is empty.
+    ///
+    /// The position must be read before the queue is checked. An empty queue then proves that all events up
+    /// to that position have been sent.
     fn keepalive(&self) -> Option<Bytes> {
         let subscription = self.subscription.as_ref()?;
         let delivered = self.watches.lock().delivered_seq.max(subscription.start_seq);
         subscription.queue.is_empty().then(|| heartbeat_event(self.watches.event_id(delivered)))
     }
 
-    /// Takes a seat where the task is now. What was before is not told any more, for this reason if it was asked for.
+    /// Subscribes at the dispatcher's current position, skipping earlier changes. If `reason` is given, the
+    /// client receives a reset event with that reason.
     fn subscribe_from_now(&mut self, member: &ActiveMember, reason: Option<ResetReason>) {
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_synced(&member.store);
@@ -152,14 +161,15 @@ impl WatchReader {
         let closed = registry.closed;
         drop(registry);
         (self.subscription, self.was_subscribed) = (Some(subscription), true);
-        // Looked at once it sits: whoever ends all either sees it or is seen.
+        // Checking after subscribing avoids a race with `disconnect_all`: either that call sees this
+        // subscriber, or this check sees the new state.
         if closed || !is_serving(member) {
             self.pending_chunk = Some(self.finish_not_serving());
         }
     }
 
-    /// Looks for the next changes in the log. Once that has come to where the task is it takes a seat, in one step with
-    /// the look, so that no change is told by neither.
+    /// Reads the next changes from the log into `backlog`. On reaching the dispatcher's position, it
+    /// subscribes under the same lock, so that no change is missed in between.
     fn read_change_log(&mut self, member: &ActiveMember) {
         let watches = Arc::clone(&self.watches);
         let registry = watches.lock_synced(&member.store);
@@ -187,13 +197,14 @@ impl WatchReader {
         }
     }
 
-    /// The log does not reach back to where it was.
+    /// Handles a position that the change log no longer contains. A resuming client gets a reset event, and a
+    /// slow client is disconnected.
     fn handle_log_overflow(&mut self, member: &ActiveMember) {
         if !self.was_subscribed {
             return self.subscribe_from_now(member, Some(ResetReason::TooOld));
         }
-        let detail = "More has changed than this node keeps for a reader, before this connection took it. Connect again, and read \
-                      faster or watch less.";
+        let detail = "This connection fell too far behind, and the node no longer has the changes that it missed. Reconnect, and \
+                      read faster or watch fewer keys.";
         self.pending_chunk = Some(self.finish(disconnect_event(DisconnectReason::TooSlow, detail)));
     }
 
@@ -206,18 +217,19 @@ impl WatchReader {
                 chunk.into()
             }
             Err(error) => {
-                let detail = format!("This node cannot read what changed: {error}.");
+                let detail = format!("This node cannot read the changed keys: {error}.");
                 self.finish(disconnect_event(DisconnectReason::NotReady, &detail))
             }
         }
     }
 
     fn finish_not_serving(&mut self) -> Bytes {
-        let detail = "This node does not serve any more. Watch another one, and list there first.";
+        let detail =
+            "This node no longer serves clients. List the keys on another node, then watch that node.";
         self.finish(disconnect_event(DisconnectReason::NotReady, detail))
     }
 
-    /// The last piece.
+    /// Marks the stream as finished and returns its last chunk.
     fn finish(&mut self, final_event: Bytes) -> Bytes {
         self.finished = true;
         self.subscription = None;
@@ -225,35 +237,34 @@ impl WatchReader {
     }
 }
 
-// The task that follows the store for all watches.
+// The dispatcher task.
 
-/// Changes are taken up no sooner than this after the last ones. One that comes alone is at once.
+/// The minimum time between two batches. An isolated change is dispatched immediately.
 const DISPATCH_DELAY_MIN: Duration = Duration::from_millis(2);
-/// ... and after so much for each of the last ones that somebody follows: a reader's wake costs as much as half a write, so
-/// where thousands of keys change a second each reader is told several at a time.
+/// The delay before the next batch, per watched change in the previous batch. Waking a reader costs about
+/// half as much as a write, so at thousands of changes per second each wakeup should deliver several events.
 const DISPATCH_DELAY_PER_CHANGE: Duration = Duration::from_micros(200);
 const DISPATCH_DELAY_MAX: Duration = Duration::from_millis(400);
-/// Keys that are read without letting anything else run.
+/// The number of keys after which the dispatcher yields to other tasks.
 const READS_PER_YIELD: usize = 32;
-/// Where clients do not wait for the disk either, changes are gathered for this long before a flush is asked for.
+/// With `--durability interval`, how long changes accumulate before the dispatcher requests a flush.
 const FLUSH_DELAY: Duration = Duration::from_millis(50);
-/// Values that are read before their events are handed out, in bytes, about.
+/// The approximate size of rendered values at which the dispatcher delivers a partial batch.
 const DISPATCH_BYTES_MAX: usize = 8 << 20;
 
-/// Why can name keys, and not every reader may know those.
-const NOT_SERVING_DETAIL: &str =
-    "This node does not serve clients now; its /readyz says why. Watch another one, and list there first.";
+/// Omits the actual reason, which may contain keys that the client is not allowed to see.
+const NOT_SERVING_DETAIL: &str = "This node is not serving clients; see its /readyz for the reason. List the keys on another node, then watch that node.";
 
-/// Ends all watches with the task, however that ends.
+/// Closes all watches when the dispatcher exits, even by a panic.
 struct CloseOnDrop(Arc<Watches>);
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        self.0.close("This node is stopping. Watch another one, and list there first.");
+        self.0.close("This node is stopping. List the keys on another node, then watch that node.");
     }
 }
 
-/// Follows a member's store, until the node stops or the member is no more.
+/// Spawns the dispatcher and the expiry task, which run until the node shuts down or the member is dropped.
 pub fn spawn_dispatcher(member: &Arc<ActiveMember>, draining: CancellationToken) {
     let notify = Arc::clone(&member.watches.notify);
     member.store.on_change(Box::new(move || notify.notify_one()));
@@ -293,7 +304,7 @@ async fn run_dispatcher(member: Weak<ActiveMember>, close_guard: CloseOnDrop, dr
                         watches.notify.notify_one();
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "watches end: what changed cannot be read");
+                        tracing::warn!(%error, "disconnecting all watches: the changed keys cannot be read");
                         watches.disconnect_all(NOT_SERVING_DETAIL);
                     }
                 }
@@ -302,7 +313,8 @@ async fn run_dispatcher(member: Weak<ActiveMember>, close_guard: CloseOnDrop, dr
     }
 }
 
-/// Tells the next changes, and says how many were followed; none where there was no change.
+/// Dispatches the next batch of changes. Returns the number of watched changes, or `None` if there was
+/// nothing to scan.
 async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreError> {
     let Some((changes, end_seq)) = member.watches.scan_changes(&member.store) else { return Ok(None) };
     let count = changes.len();
@@ -332,7 +344,7 @@ async fn dispatch_batch(member: &ActiveMember) -> Result<Option<usize>, StoreErr
     Ok(Some(count))
 }
 
-/// Once all that was read for them is durable.
+/// Waits until the values in `events` are durable, and then delivers the events.
 async fn deliver_when_durable(
     member: &ActiveMember,
     events: &[RenderedChange],
@@ -345,13 +357,14 @@ async fn deliver_when_durable(
     Ok(())
 }
 
-/// What a client would be shown of a key now, the latest first.
+/// Returns the visible siblings of a key, newest first.
 async fn read_versions(member: &ActiveMember, key: &Key) -> Result<Vec<Version>, StoreError> {
     let stored_entry = member.blocking.run(|| member.store.get(key)).await?;
     Ok(stored_entry.map(|entry| visible_versions(&entry, member.expiry_time())).unwrap_or_default())
 }
 
-/// The events of keys that changed some time ago, as one piece, and how many of the keys it has.
+/// Renders events for the first keys of `changed`, up to about `bytes_max`. Returns the chunk and the number
+/// of keys in it, once their values are durable.
 async fn render_backlog(
     member: &ActiveMember,
     changed: &[(Seq, Key)],

@@ -1,4 +1,5 @@
-//! What the node measures of itself for `/metrics`, beside what people are shown.
+//! Collects the node's own measurements for `/metrics`. The HTTP crate adds the metrics that it derives from
+//! the cluster and repair views.
 
 mod process;
 
@@ -18,25 +19,25 @@ use crate::driver::disk::watchdog::OperationTracker;
 use crate::driver::security::https::CertificateResolver;
 use crate::driver::state::NodeState;
 
-/// A disk that has not answered by then is left out of this scrape.
+/// A scrape omits the disk and process metrics if reading them takes longer than this.
 const DISK_STATS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Where it is measured.
+/// The sources of the node's disk, transport and certificate metrics.
 pub struct MetricsCollector {
     data_dir: PathBuf,
     transport: Transport,
-    /// What clients are shown, where HTTPS is served.
+    /// The server certificate, if HTTPS is enabled.
     certificate: Option<Arc<CertificateResolver>>,
     flushes: Arc<FlushMetrics>,
-    /// One look at the disk at a time: on a disk that hangs each would keep a thread.
+    /// Allows one disk scan at a time. On a hung disk, each scrape would otherwise block another thread.
     disk_stats_permit: Arc<Semaphore>,
 }
 
-/// The flushes of all runs in this process.
+/// Flush durations, across all incarnations in this process.
 #[derive(Default)]
 struct FlushMetrics {
     durations: Histogram,
-    /// When the one began that runs now.
+    /// The start time of the flush in progress.
     started_at: Mutex<Option<Instant>>,
 }
 
@@ -53,21 +54,20 @@ impl FlushMetrics {
         }
     }
 
-    /// For how long the flush has run that runs now.
+    /// Returns how long the flush in progress has been running.
     fn current_duration(&self) -> Option<Duration> {
         self.started_at.lock().unwrap_or_else(PoisonError::into_inner).map(|started_at| started_at.elapsed())
     }
 }
 
 impl MetricsCollector {
-    /// Of a node with this data directory, and this certificate for clients.
     pub fn new(data_dir: &Path, transport: Transport, certificate: Option<Arc<CertificateResolver>>) -> Self {
         let disk_stats_permit = Arc::new(Semaphore::new(1));
         let data_dir = data_dir.to_owned();
         Self { data_dir, transport, certificate, flushes: Arc::default(), disk_stats_permit }
     }
 
-    /// Measures the flushes of this store from now on, and reports them to the watchdog's tracker.
+    /// Starts measuring the flushes of `store`, and reports them to the watchdog's tracker.
     pub fn observe_flushes(&self, store: &Store, tracker: OperationTracker) {
         let flushes = Arc::clone(&self.flushes);
         store.on_flush(Box::new(move |step| {
@@ -79,7 +79,7 @@ impl MetricsCollector {
         }));
     }
 
-    /// For whom there is a certificate that ends, and when.
+    /// Returns the audience (clients or members) and the expiry time of each certificate.
     fn certificate_expiries(&self) -> Vec<(&'static str, u64)> {
         let clients = self.certificate.as_ref().and_then(|resolver| resolver.expires_at());
         let members = self.transport.keys().and_then(|keys| keys.expires_at());
@@ -104,7 +104,7 @@ impl MetricsCollector {
 }
 
 impl NodeState {
-    /// Writes down all of it, as it is now.
+    /// Writes the current values of the node's metrics to `encoder`.
     pub(crate) async fn encode_metrics(&self, encoder: &mut Encoder) {
         let (member, collector) = (self.member(), &self.metrics);
         let member = member.as_ref();
@@ -162,33 +162,31 @@ fn encode_transport_metrics(encoder: &mut Encoder, counters: &CounterSnapshot) {
     encoder.write_value(&metric::HEARTBEATS_DROPPED, counters.datagrams_dropped);
 }
 
-// The data directory, and the disk that it lies on.
-
-/// Files that are looked at in one folder: an engine has a handful.
+/// The maximum number of files that are scanned per directory. An engine normally has only a few.
 const FILES_MAX: usize = 10_000;
-/// How the names of what a node puts aside begin.
+/// The name prefixes of the damaged and quarantined files in the data directory.
 const MOVED_ASIDE_PREFIXES: [&str; 3] = ["engine.damaged", "damaged", "quarantine"];
 
-/// The data directory and its disk, in bytes.
+/// The space usage of the data directory and its file system, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct DiskStats {
-    /// What is left to the node.
+    /// The free space that is available to the node.
     free: u64,
-    /// The whole disk.
+    /// The size of the file system.
     size: u64,
-    /// What the engine's folder takes.
+    /// The size of the engine's directory.
     engine: u64,
-    /// What was put aside takes: damaged folders and records, quarantine.
+    /// The size of damaged directories, damaged records and quarantine files.
     moved_aside: u64,
 }
 
-/// What is free of the disk under a folder, and how large it is, in bytes. None where the system does not say.
+/// Returns the free and total bytes of the file system that contains `directory`, or `None` if they cannot be
+/// read.
 pub fn free_and_total_bytes(directory: &Path) -> Option<(u64, u64)> {
     let disk = rustix::fs::statvfs(directory).ok()?;
     Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
 }
 
-/// None where the system does not say.
 fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
     let (free, size) = free_and_total_bytes(data_dir)?;
     let moved_aside = std::fs::read_dir(data_dir).ok()?.flatten().filter(|entry| {
@@ -203,7 +201,7 @@ fn read_disk_stats(data_dir: &Path) -> Option<DiskStats> {
     })
 }
 
-/// Of a file, or of all files in a folder.
+/// Returns the size of a file, or the total size of the files in a directory.
 fn total_file_bytes(path: &Path) -> u64 {
     let files =
         WalkDir::new(path).into_iter().flatten().take(FILES_MAX).filter(|entry| entry.file_type().is_file());

@@ -1,4 +1,4 @@
-//! The process as Linux sees it, from `/proc`.
+//! Process metrics from the Linux `/proc` file system.
 
 use std::fs;
 use std::sync::OnceLock;
@@ -7,29 +7,24 @@ use http_api::{Encoder, metric};
 
 use crate::driver::startup::connection_limits;
 
-/// When this process began, as it was first reckoned. The system gives the time of its own start by the wall clock as that is
-/// now: each time the clock is set the process would seem to have started again.
+/// The process start time, cached on first use. The kernel derives the boot time from the current wall clock,
+/// so without the cache every clock adjustment would look like a restart.
 static START_TIME: OnceLock<f64> = OnceLock::new();
 
-/// The process, as the system sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ProcessStats {
-    /// Processor time used, in seconds.
     cpu_seconds: f64,
-    /// Memory that it has, in bytes.
     resident_bytes: u64,
-    /// Memory that it has asked for, in bytes.
     virtual_bytes: u64,
-    /// When it began, in seconds since 1970; the same at each look.
+    /// The start time of the process, in seconds since the Unix epoch.
     start_time_seconds: f64,
-    /// Files and connections that are open.
+    /// The number of open file descriptors, including sockets.
     open_files: u64,
-    /// How many may be; none without a limit.
+    /// The limit on open file descriptors, or `None` if there is no limit.
     open_files_max: Option<u64>,
 }
 
 impl ProcessStats {
-    /// Writes its metrics.
     pub fn encode(&self, encoder: &mut Encoder) {
         encoder.write_value(&metric::CPU_SECONDS, self.cpu_seconds);
         encoder.write_value(&metric::RESIDENT_MEMORY, self.resident_bytes);
@@ -40,7 +35,7 @@ impl ProcessStats {
     }
 }
 
-/// None where there is no `/proc`.
+/// Reads the statistics of this process. Returns `None` if `/proc` is not available.
 pub fn read_stats() -> Option<ProcessStats> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
     let system_stat = fs::read_to_string("/proc/stat").ok()?;
@@ -53,7 +48,7 @@ pub fn read_stats() -> Option<ProcessStats> {
     Some(process)
 }
 
-/// The process by its own line and the system's lines, for ticks in a second and bytes in a page.
+/// Parses the contents of `/proc/self/stat` (`stat`) and `/proc/stat` (`system_stat`).
 fn parse_stats(
     stat: &str,
     system_stat: &str,
@@ -61,7 +56,8 @@ fn parse_stats(
     page_size: usize,
     cached_start_time: &OnceLock<f64>,
 ) -> Option<ProcessStats> {
-    // The program's name, in parentheses, may hold anything. What follows begins with the third field.
+    // The second field is the command name in parentheses, which can contain any character. `rest` starts at
+    // the third field.
     let (_, rest) = stat.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
@@ -94,7 +90,10 @@ mod tests {
         assert_eq!(parse("7 (a", "btime 1"), None);
         assert_eq!(parse(stat, ""), None);
         let later = parse(stat, "btime 1700000007\n").unwrap();
-        assert_eq!(later.start_time_seconds, 1_700_000_042.0, "the clock was set, and nothing started");
+        assert_eq!(
+            later.start_time_seconds, 1_700_000_042.0,
+            "a clock adjustment must not change the start time"
+        );
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! Sending spans: some at a time, by OTLP over HTTP, on a task of its own. A collector that does not take them costs the node
-//! nothing but those spans.
+//! Exports spans in batches by OTLP over HTTP.
+//!
+//! The exporter runs in its own task, so a failing collector only causes spans to be lost and does not affect
+//! the node.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -25,31 +27,32 @@ use super::{Span, SpanCounters, Tracer};
 use crate::exit::FatalError;
 use crate::settings::Settings;
 
-/// Spans that may wait to be sent, of some 500 bytes each.
+/// The maximum number of queued spans. A span takes about 500 bytes.
 const QUEUE_CAPACITY: usize = 8_192;
-/// Spans that are sent together, and how long the first of them may wait for others.
 const BATCH_SPANS_MAX: usize = 512;
+/// How long the first span of a batch waits for more spans.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// How long a collector may take, tried again included.
+/// The time limit for exporting a batch, including retries.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same once the node stops.
+/// The time limit for exporting the remaining spans at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before spans are sent again. It doubles, and is randomised so that nodes do not retry together.
+/// The delay before the first retry. It doubles with each retry, and has jitter so that nodes do not retry in
+/// step.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-/// The longest response that is read.
+/// The maximum size of a response body that the exporter reads.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// The path of traces behind a collector's endpoint (OTLP specification, "OTLP/HTTP Request").
+/// The path that is appended to the collector's endpoint (OTLP specification, "OTLP/HTTP Request").
 const TRACES_PATH: &str = "/v1/traces";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The task that sends.
+/// A handle for stopping the exporter task.
 pub struct ExporterHandle {
     task: JoinHandle<()>,
     stop: CancellationToken,
 }
 
-/// Sends what there is, if that does not take long, and ends.
+/// Stops the exporter, and waits up to `SHUTDOWN_TIMEOUT` for it to send the remaining spans.
 pub async fn shutdown_exporter(exporter: Option<ExporterHandle>) {
     if let Some(ExporterHandle { task, stop }) = exporter {
         stop.cancel();
@@ -57,10 +60,10 @@ pub async fn shutdown_exporter(exporter: Option<ExporterHandle>) {
     }
 }
 
-/// Begins to send spans to the collector that the settings name; `None` where they name none.
+/// Starts exporting spans to the configured collector. Returns `None` if no collector is configured.
 ///
 /// # Errors
-/// It cannot be sent to.
+/// Returns an error if `otlp_endpoint` is not usable.
 pub fn start_exporter(
     settings: &Settings,
     name: &str,
@@ -91,7 +94,8 @@ pub fn start_exporter(
     Ok(Some((Arc::new(tracer), ExporterHandle { task, stop })))
 }
 
-/// What every request carries, `OTEL_EXPORTER_OTLP_HEADERS` included. That may be a secret.
+/// Returns the headers for every request. They include `OTEL_EXPORTER_OTLP_HEADERS`, which may contain
+/// secrets.
 fn request_headers() -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
@@ -106,7 +110,8 @@ fn request_headers() -> HeaderMap {
     headers
 }
 
-/// The node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and `OTEL_SERVICE_NAME` overrides both.
+/// Returns the node's resource attributes. `OTEL_RESOURCE_ATTRIBUTES` overrides the defaults, and
+/// `OTEL_SERVICE_NAME` overrides both.
 fn resource_attributes(name: &str) -> Vec<Attribute> {
     let defaults = [
         ("service.instance.id", name),
@@ -129,13 +134,12 @@ fn non_empty_env_var(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|value| !value.is_empty())
 }
 
-/// `name=value` with commas between.
+/// Parses a comma-separated list of `name=value` pairs.
 fn parse_pairs(list: &str) -> impl Iterator<Item = (&str, &str)> {
     let pairs = list.split(',').filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.trim(), value.trim()))
 }
 
-/// Why the collector did not take spans, and whether it may in a moment.
 struct ExportError {
     reason: String,
     is_retryable: bool,
@@ -147,12 +151,11 @@ struct SpanExporter {
     headers: HeaderMap,
     encoder: OtlpEncoder,
     spans: Receiver<Span>,
-    /// What is sent next.
     batch: Vec<Span>,
     counters: Arc<SpanCounters>,
-    /// Whether the collector took none the last time.
+    /// True if the last export lost spans. Only changes of this state are logged.
     is_failing: bool,
-    /// The collector has asked, by `Retry-After`, not to be sent anything before this time.
+    /// The earliest time for the next request, as set by the collector's `Retry-After` header.
     not_before: Instant,
 }
 
@@ -167,13 +170,14 @@ impl SpanExporter {
         }
     }
 
-    /// Waits for spans until there are some. Says whether any came: else there will be none.
+    /// Waits for spans and adds them to the batch. Returns false if the batch is full, or the channel is
+    /// closed and empty.
     async fn receive(&mut self) -> bool {
         let capacity = BATCH_SPANS_MAX.saturating_sub(self.batch.len());
         self.spans.recv_many(&mut self.batch, capacity).await > 0
     }
 
-    /// Waits for a span, and a little for others. What it has gathered stays if this is dropped.
+    /// Waits for the first span, and then up to `BATCH_DELAY` for more. This method is cancel safe.
     async fn fill_batch(&mut self) {
         sleep_until(self.not_before).await;
         if self.receive().await {
@@ -195,15 +199,16 @@ impl SpanExporter {
         let endpoint = &self.collector;
         match (rejected, self.is_failing) {
             (Some(RejectedSpans { reason, .. }), false) => {
-                tracing::warn!(%endpoint, why = %reason, "traces are lost: the collector does not take them");
+                tracing::warn!(%endpoint, %reason, "traces are lost: the collector is not accepting them");
             }
-            (None, true) => tracing::info!(%endpoint, "the collector takes traces again"),
+            (None, true) => tracing::info!(%endpoint, "the collector is accepting traces again"),
             _ => return,
         }
         self.is_failing = !self.is_failing;
     }
 
-    /// Tried again where the collector may take them in a moment. Spans that it has rejected one by one are not sent again.
+    /// Sends a batch, and retries after transient errors. Spans that the collector rejects individually are
+    /// not sent again.
     async fn post_with_retries(&mut self, body: Vec<u8>) -> Result<Option<RejectedSpans>, String> {
         let (body, deadline) = (Bytes::from(body), Instant::now() + EXPORT_TIMEOUT);
         let mut backoff = INITIAL_BACKOFF;
@@ -237,16 +242,17 @@ impl SpanExporter {
         let status = reply.status;
         if !status.is_success() {
             let is_retryable = matches!(status.as_u16(), 429 | 502 | 503 | 504);
-            let mut reason = format!("it answers {status}");
+            let mut reason = format!("it responded with {status}");
             if let Some(retry_after) =
                 response::parse_retry_after(&reply.headers, jiff::Timestamp::now()).filter(|_| is_retryable)
             {
                 self.not_before = Instant::now() + retry_after;
-                reason += &format!(", and asks for a pause of {} s", retry_after.as_secs());
+                reason += &format!(" and requested a retry after {} s", retry_after.as_secs());
             }
             return Err(ExportError { reason, is_retryable });
         }
-        // The spans were accepted. If the body breaks off, sending them again would only duplicate them.
+        // The spans were accepted. An error in the response body is ignored, because a retry would duplicate
+        // them.
         let mut body = Vec::new();
         while body.len() < RESPONSE_BYTES_MAX
             && let Ok(Some(chunk)) = reply.chunk().await
@@ -257,44 +263,40 @@ impl SpanExporter {
     }
 }
 
-// Spans as collectors take them: the few messages of OTLP (`trace.proto`, `common.proto`) that have something to say here, in
-// protocol buffers.
+// A minimal Protocol Buffers encoder for the required OTLP messages (`trace.proto` and `common.proto`).
 
-/// What a span is to whoever asked for it, by the number of its kind.
+/// The OTLP span kind, with its number on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpanKind {
     Server = 2,
     Client = 3,
 }
 
-/// Something that is told of a span or of the node, under its name.
+/// A name and a value that describe a span or the node.
 pub type Attribute = (Cow<'static, str>, AttributeValue);
 
-/// What an attribute says.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AttributeValue {
     Text(Cow<'static, str>),
     Number(u64),
 }
 
-/// An attribute with a text.
-pub fn text_attribute(name: &'static str, text_attribute: impl Into<Cow<'static, str>>) -> Attribute {
-    (name.into(), AttributeValue::Text(text_attribute.into()))
+pub fn text_attribute(name: &'static str, text: impl Into<Cow<'static, str>>) -> Attribute {
+    (name.into(), AttributeValue::Text(text.into()))
 }
 
-/// An attribute with a number.
-pub fn number_attribute(name: &'static str, number_attribute: u64) -> Attribute {
-    (name.into(), AttributeValue::Number(number_attribute))
+pub fn number_attribute(name: &'static str, number: u64) -> Attribute {
+    (name.into(), AttributeValue::Number(number))
 }
 
-/// Whose spans they are: what every request begins with.
+/// Encodes export requests. The resource and the scope are the same in every request, so they are encoded
+/// only once.
 pub struct OtlpEncoder {
     resource: ProtoMessage,
     scope: ProtoMessage,
 }
 
 impl OtlpEncoder {
-    /// A node of which this is known.
     pub fn new(resource_attributes: &[Attribute], version: &str) -> Self {
         let resource = resource_attributes
             .iter()
@@ -302,7 +304,7 @@ impl OtlpEncoder {
         Self { resource, scope: ProtoMessage::default().bytes(1, b"mangrove").bytes(2, version.as_bytes()) }
     }
 
-    /// A request with these spans.
+    /// Encodes an `ExportTraceServiceRequest` that contains `spans`.
     pub fn encode_request(&self, spans: &[Span]) -> Vec<u8> {
         let scope_spans = ProtoMessage::default().bytes(1, &self.scope.0);
         let scope_spans =
@@ -312,44 +314,39 @@ impl OtlpEncoder {
     }
 }
 
-/// `SpanFlags`: it is recorded, and whether its parent is elsewhere is known; then, that it is.
+/// The `SpanFlags` bits for "sampled" and for "it is known whether the parent is remote".
 const FLAGS_SAMPLED: u32 = 0x101;
 const FLAG_REMOTE_PARENT: u32 = 0x200;
-/// `STATUS_CODE_ERROR`.
 const STATUS_CODE_ERROR: u64 = 2;
 
-fn encode_span(encode_span: &Span) -> ProtoMessage {
+fn encode_span(span: &Span) -> ProtoMessage {
     let message = ProtoMessage::default()
-        .bytes(1, &encode_span.id.trace.get().to_be_bytes())
-        .bytes(2, &encode_span.id.span.get().to_be_bytes());
-    let message = match encode_span.parent {
+        .bytes(1, &span.id.trace.get().to_be_bytes())
+        .bytes(2, &span.id.span.get().to_be_bytes());
+    let message = match span.parent {
         Some(parent) => message.bytes(4, &parent.span.get().to_be_bytes()),
         None => message,
     };
     let message = message
-        .bytes(5, encode_span.name.as_bytes())
-        .number(6, encode_span.kind as u64)
-        .fixed64(7, unix_nanos(encode_span.start_time))
-        .fixed64(8, unix_nanos(encode_span.start_time + encode_span.duration));
-    let message = encode_span
-        .attributes
-        .iter()
-        .fold(message, |encoded, item| encoded.message(9, encode_attribute(item)));
-    let message = match &encode_span.error {
+        .bytes(5, span.name.as_bytes())
+        .number(6, span.kind as u64)
+        .fixed64(7, unix_nanos(span.start_time))
+        .fixed64(8, unix_nanos(span.start_time + span.duration));
+    let message =
+        span.attributes.iter().fold(message, |encoded, item| encoded.message(9, encode_attribute(item)));
+    let message = match &span.error {
         Some(reason) => message
             .message(15, ProtoMessage::default().bytes(2, reason.as_bytes()).number(3, STATUS_CODE_ERROR)),
         None => message,
     };
-    message.fixed32(
-        16,
-        if encode_span.parent.is_some() { FLAGS_SAMPLED | FLAG_REMOTE_PARENT } else { FLAGS_SAMPLED },
-    )
+    message
+        .fixed32(16, if span.parent.is_some() { FLAGS_SAMPLED | FLAG_REMOTE_PARENT } else { FLAGS_SAMPLED })
 }
 
 fn encode_attribute((name, value): &Attribute) -> ProtoMessage {
     let value = match value {
         AttributeValue::Text(text) => ProtoMessage::default().bytes(1, text.as_bytes()),
-        // It has a sign there.
+        // OTLP integers are signed.
         AttributeValue::Number(number) => ProtoMessage::default().number(3, (*number).min(i64::MAX as u64)),
     };
     ProtoMessage::default().bytes(1, name.as_bytes()).message(2, value)
@@ -360,7 +357,7 @@ fn unix_nanos(timestamp: SystemTime) -> u64 {
     u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A message while it is written: each field is its number, how it is written, and its value.
+/// A builder for a Protocol Buffers message. Each field is encoded as its number, wire type and value.
 #[derive(Default)]
 struct ProtoMessage(Vec<u8>);
 
@@ -412,7 +409,7 @@ mod tests {
 
     use super::*;
 
-    /// These bytes were written by a library that is made from the definitions of OTLP.
+    /// The expected bytes come from a library that was generated from the OTLP definitions.
     #[test]
     fn encodes_request_like_reference_implementation() {
         let id = SpanRef {

@@ -1,8 +1,10 @@
-//! Traces for an OpenTelemetry collector: a span for each request of a client, for what this node does for a request that another
-//! member has, and for each repair. Without a collector there are none, and nothing is paid for them.
+//! OpenTelemetry tracing.
 //!
-//! Members need say little to each other for that: a question carries its client's span, and the id of a session is known to both
-//! sides and names its trace.
+//! A node records a span for each client request, for each quorum request that it serves as a replica, and
+//! for each repair. Without a configured collector, tracing is off and has no cost.
+//!
+//! Tracing adds little traffic between members. A quorum request carries the client's span, and both sides of
+//! a repair derive the trace ID from the session ID.
 
 mod exporter;
 mod response;
@@ -16,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use api::{RepairOutcome, RepairSession};
 pub use exporter::{shutdown_exporter, start_exporter};
-use gossip::core::Status as Node;
+use gossip::core::Status;
 use gossip::quorum::{KeyOperation, KeyRequest};
 use gossip::session::SessionId;
 use gossip::wire::Frame;
@@ -28,13 +30,13 @@ use tokio::sync::mpsc::Sender;
 use crate::driver::state::ActiveMember;
 use crate::driver::telemetry::traces::exporter::{Attribute, SpanKind, number_attribute, text_attribute};
 
-/// In what `trace_ratio` is kept.
+/// The `trace_ratio` setting is stored in parts per million.
 const MILLION: u64 = 1_000_000;
 
-/// Where spans go.
+/// Makes sampling decisions, and queues finished spans for the exporter.
 #[derive(Debug)]
 pub struct Tracer {
-    /// Of a million requests that come without a trace, about so many begin one.
+    /// The fraction of requests without a parent span that start a trace, in parts per million.
     sample_ratio: u64,
     queue: Sender<Span>,
     counters: Arc<SpanCounters>,
@@ -46,41 +48,41 @@ struct SpanCounters {
     lost: AtomicU64,
 }
 
-/// What was done, and for whom.
+/// A finished span.
 #[derive(Debug)]
 pub struct Span {
     pub name: Cow<'static, str>,
     pub kind: SpanKind,
     pub id: SpanRef,
-    /// The span for which it was done.
     pub parent: Option<SpanRef>,
     pub start_time: SystemTime,
     pub duration: Duration,
     pub attributes: Vec<Attribute>,
-    /// Why it came to nothing, if it did; the text may be empty.
+    /// The error message, if the operation failed. The message may be empty.
     pub error: Option<String>,
 }
 
-/// A new span of the same trace.
+/// Returns a new span ID in the trace of `parent`.
 pub fn new_child(parent: SpanRef) -> SpanRef {
     SpanRef { span: rand::random(), ..parent }
 }
 
 impl Tracer {
-    /// The span of a request that came with this. Whoever began the trace has said whether it is recorded.
+    /// Returns the span for a new request, or `None` if the request is not sampled. A request with a parent
+    /// inherits the parent's sampling decision.
     pub fn start_request_span(&self, parent: Option<TraceParent>) -> Option<SpanRef> {
         if let Some(parent) = parent {
             return parent.sampled.then(|| new_child(parent.span));
         }
         let (trace, span): (std::num::NonZeroU128, _) = (rand::random(), rand::random());
-        // One number decides and names it.
+        // The random trace ID also decides the sampling.
         ((trace.get() as u64) % MILLION < self.sample_ratio).then_some(SpanRef { trace, span })
     }
 
-    /// A request was answered, or its client has gone.
+    /// Records the span of a request that has completed, or whose client has disconnected.
     pub fn record_request(&self, request: TracedRequest) {
         let TracedRequest { span, parent, method, route, duration, status } = request;
-        // A client may write any word there.
+        // A client can send any method name, so nonstandard methods share one value.
         let (method, name_prefix) = match is_standard_method(method.as_str()) {
             true => (method.as_str(), method.as_str()),
             false => ("_OTHER", "HTTP"),
@@ -111,31 +113,29 @@ impl Tracer {
         });
     }
 
-    /// Hands a span on. It is lost where too many wait.
+    /// Queues a span for export, or drops it if the queue is full.
     pub fn record(&self, span: Span) {
         if self.queue.try_send(span).is_err() {
             self.count_lost();
         }
     }
 
-    /// A span is not told.
     fn count_lost(&self) {
         self.counters.lost.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What became of them so far.
     pub fn stats(&self) -> SpanStats {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         SpanStats { sent: load(&self.counters.sent), lost: load(&self.counters.lost) }
     }
 }
 
-/// Spans, since the process began.
+/// Span counts since the process started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SpanStats {
-    /// Taken by the collector.
+    /// The number of spans that the collector accepted.
     pub sent: u64,
-    /// Not taken, or never sent for want of room.
+    /// The number of spans that were rejected, could not be sent, or were dropped because a queue was full.
     pub lost: u64,
 }
 
@@ -143,33 +143,33 @@ fn is_standard_method(method: &str) -> bool {
     matches!(method, "GET" | "HEAD" | "PUT" | "POST" | "DELETE" | "OPTIONS" | "PATCH")
 }
 
-// What this node does for requests that other members have: a span for each question whose client is traced, until its answer may
-// leave.
+// Replica spans. Each covers a traced quorum request from another member, from its arrival until the response
+// can be sent.
 
-/// Questions that may wait for their answers at a time: as many as one member asks.
+/// The maximum number of pending replica spans. It equals the number of requests that one member can have in
+/// flight.
 const PENDING_MAX: usize = 4_096;
-/// Nobody waits longer for an answer.
+/// No coordinator waits longer than this for a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Traced questions that are not answered yet, by who asked and that member's number.
+/// The traced requests that have no response yet, by sender and request ID.
 #[derive(Debug, Default)]
 pub struct ReplicaSpans(BTreeMap<(NodeId, u64), ReplicaSpan>);
 
-/// A question whose client is traced.
+/// The unfinished span of a traced request from another member.
 #[derive(Debug)]
 pub struct ReplicaSpan {
-    /// Who asked.
     pub from: NodeId,
-    /// What this node does for it.
+    /// The name of the span.
     pub name: &'static str,
-    /// The client's span.
+    /// The span of the client's request on the coordinator.
     pub parent: SpanRef,
-    /// When it came.
     pub received_at: Instant,
 }
 
 impl ReplicaSpans {
-    /// A frame has come, before anything is done about it. One that is asked again is the same question.
+    /// Starts a span if `frame` is a traced request. Call this before the frame is processed. A retransmitted
+    /// request keeps its original span.
     pub fn handle_request(&mut self, from: NodeId, frame: &Frame, tracer: &Tracer) {
         let Frame::KeyRequest(request) = frame else { return };
         let KeyRequest { request_id: number, operation: kind, trace: Some(parent), .. } = &**request else {
@@ -180,7 +180,7 @@ impl ReplicaSpans {
             KeyOperation::Read { .. } => "replica read",
         };
         if self.0.len() == PENDING_MAX {
-            // Some are never answered: what they brought was replaced already.
+            // Some requests never get a response, because their write was already superseded.
             self.0.retain(|_, pending| pending.received_at.elapsed() < RESPONSE_TIMEOUT);
         }
         if self.0.len() == PENDING_MAX {
@@ -190,7 +190,7 @@ impl ReplicaSpans {
         self.0.entry((from, *number)).or_insert(ReplicaSpan { from, name, parent, received_at });
     }
 
-    /// The question that a frame answers which is about to go.
+    /// Removes and returns the span of the request that the outgoing `frame` responds to.
     pub fn take_for_response(&mut self, to: NodeId, frame: &Frame) -> Option<ReplicaSpan> {
         let Frame::KeyResponse { request_id: number, .. } = frame else { return None };
         self.0.remove(&(to, *number))
@@ -198,7 +198,8 @@ impl ReplicaSpans {
 }
 
 impl Tracer {
-    /// A question has its answer, which leaves once all up to `after` is durable: until then it takes.
+    /// Ends and records a replica span once all writes up to `after` are durable, which is when the response
+    /// is sent.
     pub fn record_when_durable(self: &Arc<Self>, replica_span: ReplicaSpan, flusher: &Flusher, after: Seq) {
         let tracer = Arc::clone(self);
         flusher.on_durable(after, Box::new(move |_| tracer.record(replica_span.into_span())));
@@ -222,11 +223,11 @@ impl ReplicaSpan {
     }
 }
 
-// Repairs as spans: one at each side, of one trace. The session's id, which both know, names the trace and the span of whoever
-// began it, so that nothing more needs to be sent.
+// Repair spans. Each side of a session records one span in a shared trace. The trace ID and the initiator's
+// span ID are derived from the session ID, so no extra data is sent.
 
-/// Makes a span of each repair of this member that ends from now on. A session that found equal roots at once is none: they come
-/// all the time.
+/// Spawns a task that records a span for each finished repair. Sessions that immediately find equal roots are
+/// too frequent to trace.
 pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
     let (tracer, mut status) = (Arc::clone(tracer), member.status.clone());
     tokio::spawn(async move {
@@ -238,8 +239,9 @@ pub fn spawn_repair_tracing(tracer: &Arc<Tracer>, member: &ActiveMember) {
     });
 }
 
-/// The repairs that have ended and were not `seen` so. Only the latest 64 are remembered by a node, and so they are here.
-fn new_repair_spans(status: &Node, reported: &mut BTreeSet<String>) -> Vec<Span> {
+/// Returns spans for the finished repairs that are not in `reported`, and updates that set. The status
+/// retains only the latest 64 repairs, which also bounds `reported`.
+fn new_repair_spans(status: &Status, reported: &mut BTreeSet<String>) -> Vec<Span> {
     let finished = || status.repairs.iter().filter_map(|report| Some((report, report.outcome?)));
     let unreported = finished().filter(|(report, _)| !reported.contains(&report.id));
     let spans = unreported.filter_map(|(report, outcome)| repair_span(report, outcome)).collect();
@@ -268,7 +270,7 @@ fn repair_span(report: &RepairSession, outcome: RepairOutcome) -> Option<Span> {
     attributes
         .extend(report.method.map(|method| text_attribute("mangrove.repair.method", method.to_string())));
     let error = report.failure.as_ref().and_then(|reason| match outcome {
-        RepairOutcome::Aborted => Some(format!("ended by the peer: {reason}")),
+        RepairOutcome::Aborted => Some(format!("aborted by the peer: {reason}")),
         RepairOutcome::Failed => Some(format!("failed: {reason}")),
         _ => None,
     });
@@ -359,11 +361,20 @@ mod tests {
         replica_spans.handle_request(NodeId(2), &request(8, None), &tracer);
         let first_received_at = replica_spans.0[&(NodeId(2), 7)].received_at;
         replica_spans.handle_request(NodeId(2), &request(7, Some(parent)), &tracer);
-        assert!(replica_spans.take_for_response(NodeId(3), &response(7)).is_none(), "another member's");
+        assert!(
+            replica_spans.take_for_response(NodeId(3), &response(7)).is_none(),
+            "the request came from a different member"
+        );
         assert!(replica_spans.take_for_response(NodeId(2), &response(8)).is_none(), "not traced");
         let replica_span = replica_spans.take_for_response(NodeId(2), &response(7)).unwrap();
-        assert_eq!(replica_span.received_at, first_received_at, "asked again it is the same question");
-        assert!(replica_spans.take_for_response(NodeId(2), &response(7)).is_none(), "one answer, one span");
+        assert_eq!(
+            replica_span.received_at, first_received_at,
+            "a retransmission must keep the original span"
+        );
+        assert!(
+            replica_spans.take_for_response(NodeId(2), &response(7)).is_none(),
+            "a request must yield only one span"
+        );
         let span = replica_span.into_span();
         assert_eq!((span.parent, span.id.trace), (Some(parent), parent.trace));
         assert_ne!(span.id.span, parent.span);
@@ -390,13 +401,13 @@ mod tests {
         let mut status = test_status();
         let mut reported = BTreeSet::new();
         status.repairs = vec![report(7, true, None)];
-        assert!(new_repair_spans(&status, &mut reported).is_empty(), "it still runs");
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "the repair is still running");
         status.repairs = vec![report(7, true, Some(RepairOutcome::Identical))];
         let initiator_span = new_repair_spans(&status, &mut reported).pop().unwrap();
-        assert!(new_repair_spans(&status, &mut reported).is_empty(), "told before");
+        assert!(new_repair_spans(&status, &mut reported).is_empty(), "the repair was already reported");
         assert_eq!((initiator_span.parent, initiator_span.duration), (None, Duration::from_micros(2_500)));
 
-        // As the other side has it.
+        // The responder reports the same session.
         let responder_report = report(7, false, Some(RepairOutcome::Failed));
         status.repairs = vec![RepairSession { failure: Some("gone".into()), ..responder_report }];
         reported.clear();

@@ -1,4 +1,4 @@
-//! Reads an OTLP collector's response: the pause that it asks for, and the spans that it has rejected.
+//! Parses an OTLP collector's response: the requested retry delay and the number of rejected spans.
 
 use std::time::Duration;
 
@@ -7,10 +7,10 @@ use hyper::header::RETRY_AFTER;
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimeParser;
 
-/// A longer `Retry-After` is cut to this, so that one wrong response does not end tracing.
+/// The cap on `Retry-After`, so that a single bad response cannot disable tracing for good.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// The most characters of a collector's message that are logged.
+/// The maximum length of a collector's message in the log.
 const MESSAGE_CHARS_MAX: usize = 256;
 
 /// Spans that did not reach the collector's storage.
@@ -20,7 +20,7 @@ pub struct RejectedSpans {
     pub reason: String,
 }
 
-/// The pause that `Retry-After` asks for, in seconds or as an HTTP date.
+/// Parses the `Retry-After` header, which contains either seconds or an HTTP date.
 pub fn parse_retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let delay = match text.parse() {
@@ -43,13 +43,13 @@ pub fn parse_rejected_spans(response: &[u8]) -> Option<RejectedSpans> {
     Some(RejectedSpans { spans, reason: format!("it rejected {spans} of the spans: {message:?}") })
 }
 
-/// The value of a field in protocol buffers.
+/// The value of a Protocol Buffers field.
 enum FieldValue<'a> {
     Number(u64),
     Bytes(&'a [u8]),
 }
 
-/// The first field of this number, or `None` if it is missing or the message is malformed.
+/// Returns the first field with this number, or `None` if it is missing or the message is malformed.
 fn find_field(mut message: &[u8], field_number: u64) -> Option<FieldValue<'_>> {
     loop {
         let tag = read_varint(&mut message)?;
