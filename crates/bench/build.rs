@@ -1,15 +1,15 @@
-//! Tells the program which commit it is built from, so that what the simulator finds names it.
+//! Embeds the commit hash in the binary, so that simulator failure reports can include it.
 
 use std::path::Path;
 use std::process::Command;
 
 fn main() {
-    // Who changes the program builds it for each commit again otherwise, all its tests included.
+    // Debug builds omit the hash. Otherwise every commit would rebuild the binary and all of its tests.
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         return println!("cargo:rerun-if-changed=build.rs");
     }
     println!("cargo:rerun-if-env-changed=MANGROVE_COMMIT");
-    // Written with every commit and checkout. Not there where no repository is.
+    // Git updates the reflog on every commit and checkout. The file is absent outside a repository.
     let reflog = "../../.git/logs/HEAD";
     println!("cargo:rerun-if-changed={}", if Path::new(reflog).exists() { reflog } else { "build.rs" });
     let from_env = std::env::var("MANGROVE_COMMIT").ok().filter(|commit| !commit.is_empty());

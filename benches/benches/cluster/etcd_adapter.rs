@@ -1,5 +1,7 @@
-//! etcd. Rows are written and read by gRPC, as by its own clients. Questions about nodes go through its JSON gateway, which turns
-//! each into such a call, and so would add work to every write.
+//! The adapter for etcd.
+//!
+//! Reads and writes use gRPC, as etcd's own clients do. Only status and membership requests use the JSON
+//! gateway, because it translates each request to gRPC and would add overhead to every write.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -18,7 +20,7 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// None where it is not.
+    /// Returns `None` if etcd is not installed.
     pub fn installed() -> Option<Etcd> {
         let output = Command::new("etcd").arg("--version").stderr(Stdio::null()).output().ok()?;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -47,7 +49,8 @@ impl System for Etcd {
         let [clients, peers, _] = urls(&slots[node]);
         let cluster: Vec<String> =
             slots.iter().map(|slot| format!("{}={}", slot.name, urls(slot)[1])).collect();
-        // Of no effect where the node has its data. A file beside its folder says that it had some once.
+        // etcd ignores the initial cluster state if the node has data. A marker file next to the data
+        // directory survives a wipe, and records that the node must join the existing cluster.
         let marker = slots[node].dir.with_extension("known");
         let state = if marker.exists() { "existing" } else { "new" };
         std::fs::write(marker, "")?;
@@ -77,13 +80,13 @@ impl System for Etcd {
         Err(io::Error::other("etcd has no leader"))
     }
 
-    /// The number of its last write.
+    /// Returns the node's latest revision.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
         let mut status = request_json(slot.addresses[0], "/v3/maintenance/status", Some(json!({}))).await?;
         Ok(status["header"]["revision"].take())
     }
 
-    /// A member without its data is not taken back: it has to be another one.
+    /// Replaces the member, because etcd does not allow a member to rejoin without its data.
     async fn prepare_wiped_node(&self, slots: &[NodeSlot], node: usize) -> io::Result<()> {
         let other_node = slots[(node + 1) % slots.len()].addresses[0];
         let peer = json!([format!("http://{}", slots[node].addresses[1])]);
@@ -112,7 +115,7 @@ pub struct GrpcClient {
 }
 
 impl GrpcClient {
-    /// Sends a message and gives back the one that answers it.
+    /// Makes a unary gRPC call and returns the response body.
     async fn call(&mut self, method: &str, message: &[u8]) -> io::Result<Vec<u8>> {
         self.round_trip(method, message)
             .await
@@ -126,7 +129,7 @@ impl GrpcClient {
             .header("te", "trailers");
         let mut sender = self.sender.clone().ready().await?;
         let (response, mut body) = sender.send_request(request.body(()).unwrap(), false)?;
-        // Not compressed, and its length.
+        // A gRPC message starts with a compression flag and a 4-byte length.
         let mut frame = vec![0];
         frame.extend_from_slice(&(message.len() as u32).to_be_bytes());
         frame.extend_from_slice(message);
@@ -144,7 +147,7 @@ impl GrpcClient {
     }
 }
 
-/// Adds a field of bytes as protobuf has it.
+/// Appends a length-delimited protobuf field to `message`.
 fn put_bytes_field(message: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     message.push(number << 3 | 2);
     let mut length = bytes.len();
@@ -167,7 +170,7 @@ impl Client for GrpcClient {
     async fn has_row(&mut self, key: &str, _: u64) -> io::Result<bool> {
         let mut message = Vec::with_capacity(128);
         put_bytes_field(&mut message, 1, key.as_bytes());
-        // `serializable`: what this node has, without asking the leader.
+        // Set `serializable` (field 7), so that the node reads locally without contacting the leader.
         message.extend([7 << 3, 1]);
         let response = self.call("Range", &message).await?;
         Ok(response.windows(key.len()).any(|window| window == key.as_bytes()))

@@ -1,4 +1,4 @@
-//! Rows, and the connections that write them.
+//! Generates rows and writes them over concurrent connections.
 
 use std::cell::Cell;
 use std::io;
@@ -13,22 +13,22 @@ use tokio::time::timeout_at;
 use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, System};
 
-/// How long writes may go on, or stay without an answer at the end.
+/// Limits both the duration of a write phase and the wait for its final responses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Bytes of a value; a key has 20.
+/// The size of a value. Keys are 20 bytes long.
 pub const VALUE_BYTES: usize = 64;
 
-/// Row number so many: keys in no order, and values that do not compress.
+/// Returns the row for `number`. Keys are in pseudorandom order, and values are incompressible.
 pub fn generate_row(number: u64) -> (String, [u8; VALUE_BYTES]) {
     let mut value = [0; VALUE_BYTES];
     StdRng::seed_from_u64(number).fill_bytes(&mut value);
-    // An odd factor gives every number another one.
+    // Multiplying by an odd constant is a bijection, so the keys are distinct.
     (format!("{:020}", number.wrapping_mul(0x9e37_79b9_7f4a_7c15)), value)
 }
 
-/// Writes rows from `first` on, at most so many and for so long, with each connection one at a time. Gives back how many there
-/// were and how long it took.
+/// Writes rows, starting at number `first`, until `count` rows are written or `duration` has elapsed. Each
+/// connection has one request in flight. Returns the number of rows written and the elapsed time.
 pub async fn write_rows<S: System>(
     system: &S,
     (slot, acks, clients): (&NodeSlot, Acks, usize),

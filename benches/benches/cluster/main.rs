@@ -1,8 +1,8 @@
-//! Three nodes of Mangrove, of etcd and of NATS, one cluster after the other: what writes cost, how soon they are everywhere,
-//! how soon a node that was down or lost its disk has them all, and what a cluster takes that does nothing.
+//! Compares three-node clusters of Mangrove, etcd and NATS, one at a time. It measures write throughput,
+//! replication latency, recovery after downtime or disk loss, and idle resource usage.
 //!
-//! `cargo bench -p mangrove-benches --bench cluster [-- OPTIONS]`; `--help` has the options. Every node is a process of its own,
-//! on 127.0.0.1, with its data in a folder for temporary files.
+//! Run it with `cargo bench -p mangrove-benches --bench cluster [-- OPTIONS]`; `--help` lists the options.
+//! Each node is a separate process on 127.0.0.1, with its data in a temporary directory.
 #![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing)]
 
 #[path = "../http/connection.rs"]
@@ -22,7 +22,7 @@ use std::process::ExitCode;
 use etcd_adapter::Etcd;
 use mangrove_adapter::Mangrove;
 use nats_adapter::Nats;
-// For its allocator, which is the program's.
+// Linking this crate installs the same global allocator as the `mangrove` binary.
 use mangrove_benches as _;
 use options::Options;
 use system::System;
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).filter(|argument| argument != "--bench").collect();
     let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match args[..] {
-        // The node's own command line, in this process.
+        // The benchmark starts Mangrove nodes by running its own executable with `serve`.
         ["serve", ..] => return node::cli::run(),
         ["--help" | "-h"] => println!("{}", options::HELP),
         _ => match Options::parse(&args) {

@@ -1,4 +1,4 @@
-//! Mangrove, with each engine that the program knows. Spoken to over HTTP, as by all its clients.
+//! The adapter for Mangrove, which uses the HTTP API. Each storage engine is benchmarked separately.
 
 use std::io;
 use std::process::Command;
@@ -10,7 +10,7 @@ use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
 pub struct Mangrove {
-    /// None where the program has only one.
+    /// The storage engine, or `None` if the binary offers no choice.
     engine: Option<String>,
 }
 
@@ -19,7 +19,7 @@ fn self_command() -> Command {
 }
 
 impl Mangrove {
-    /// One for each engine that the help of `mangrove serve` lists.
+    /// Returns one adapter for each engine listed in `mangrove serve --help`.
     pub fn for_each_engine() -> Vec<Mangrove> {
         let help = self_command().args(["serve", "--help"]).output().unwrap();
         let engines = parse_engines(&String::from_utf8_lossy(&help.stdout));
@@ -30,7 +30,7 @@ impl Mangrove {
     }
 }
 
-/// From `--engine <one|other>`.
+/// Extracts the engine names from `--engine <a|b>` in the help text.
 fn parse_engines(help: &str) -> Vec<String> {
     let listed = help.split_once("--engine <").and_then(|(_, rest)| rest.split_once('>'));
     listed.map_or(Vec::new(), |(engines, _)| engines.split('|').map(str::to_owned).collect())
@@ -47,7 +47,7 @@ impl System for Mangrove {
         &[Durability::Fsync, Durability::Deferred]
     }
 
-    /// What several nodes are to have is on their disks, whatever their settings say.
+    /// Quorum writes are always flushed to disk, so deferred durability applies only to `Acks::One`.
     fn ack_levels(&self, durability: Durability) -> &[Acks] {
         if durability == Durability::Fsync { &[Acks::One, Acks::Majority] } else { &[Acks::One] }
     }
@@ -87,12 +87,12 @@ impl System for Mangrove {
         Ok(())
     }
 
-    /// All are equal.
+    /// Mangrove has no leader, so any node will do.
     async fn find_leader(&self, _: &[NodeSlot]) -> io::Result<usize> {
         Ok(0)
     }
 
-    /// The root of its tree.
+    /// Returns the node's Merkle root.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
         Ok(request_json(slot.addresses[0], "/v1/cluster", None).await?["root"].take())
     }
@@ -121,7 +121,7 @@ impl Client for HttpClient {
         self.request.extend_from_slice(value);
         match self.connection.request(&self.request).await? {
             201 | 204 => Ok(0),
-            status => Err(io::Error::other(format!("a PUT was answered {status}"))),
+            status => Err(io::Error::other(format!("PUT returned status {status}"))),
         }
     }
 

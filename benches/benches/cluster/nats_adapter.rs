@@ -1,5 +1,7 @@
-//! NATS with JetStream: a bucket of three replicas. Spoken to by its own protocol of text lines, as by all its clients. What one
-//! node has by itself, its monitoring says: a read may be answered by any.
+//! The adapter for NATS JetStream, using a key-value bucket with three replicas.
+//!
+//! Writes use the NATS text protocol, as all NATS clients do. A node's local state is read from its
+//! monitoring endpoint, because any replica may answer an ordinary read.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -11,12 +13,12 @@ use tokio::net::TcpStream;
 use crate::nodes::NodeSlot;
 use crate::system::{Acks, Client, Durability, System, request_json};
 
-/// What it says of its streams.
+/// The monitoring path that reports the state of each stream.
 const STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 
 pub struct Nats {
     version: String,
-    /// Whether it can flush each write, as from 2.10 on.
+    /// Whether the server can flush every write, which requires version 2.10 or later.
     supports_fsync: bool,
 }
 
@@ -25,7 +27,7 @@ fn run_nats_server(arguments: &[&str]) -> Option<std::process::Output> {
 }
 
 impl Nats {
-    /// None where it is not.
+    /// Returns `None` if NATS is not installed.
     pub fn installed() -> Option<Nats> {
         let version = String::from_utf8(run_nats_server(&["--version"])?.stdout).ok()?;
         let version = version.trim().strip_prefix("nats-server: v")?.to_owned();
@@ -70,7 +72,7 @@ impl System for Nats {
         Ok(command)
     }
 
-    /// Makes the bucket, with the settings of `nats kv add --replicas 3`.
+    /// Creates the bucket with the same settings as `nats kv add --replicas 3`.
     async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()> {
         let bucket = json!({
             "name": "KV_bench", "subjects": ["$KV.bench.>"], "num_replicas": slots.len(), "max_msgs_per_subject": 1,
@@ -89,7 +91,7 @@ impl System for Nats {
         node.ok_or_else(|| io::Error::other("the bucket has no leader"))
     }
 
-    /// The count and the last number of its messages.
+    /// Returns the stream's message count and last sequence number.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value> {
         let report = request_json(slot.addresses[2], STREAMS_PATH, None).await?;
         let state = &report["account_details"][0]["stream_detail"][0]["state"];
@@ -123,7 +125,7 @@ pub struct NatsClient {
 }
 
 impl NatsClient {
-    /// Publishes a message and waits for the answer to it.
+    /// Publishes a message and waits for the reply.
     async fn request(&mut self, subject: &str, message: &[u8]) -> io::Result<Value> {
         let mut frame = format!("PUB {subject} {} {}\r\n", self.inbox, message.len()).into_bytes();
         frame.extend_from_slice(message);
@@ -137,7 +139,7 @@ impl NatsClient {
                 Some("MSG") => break,
                 Some("PING") => self.stream.write_all(b"PONG\r\n").await?,
                 Some("INFO") => {}
-                _ => return Err(io::Error::other(format!("NATS said {:?}", self.line))),
+                _ => return Err(io::Error::other(format!("unexpected NATS reply {:?}", self.line))),
             }
         }
         let length = self.line.split_whitespace().last().and_then(|field| field.parse::<usize>().ok());
@@ -145,7 +147,7 @@ impl NatsClient {
         self.stream.read_exact(&mut payload).await?;
         let response: Value = serde_json::from_slice(&payload)?;
         match response.get("error") {
-            Some(error) => Err(io::Error::other(format!("NATS answered {error}"))),
+            Some(error) => Err(io::Error::other(format!("NATS returned {error}"))),
             None => Ok(response),
         }
     }
@@ -154,7 +156,7 @@ impl NatsClient {
 impl Client for NatsClient {
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64> {
         let response = self.request(&format!("$KV.bench.{key}"), value).await?;
-        response["seq"].as_u64().ok_or_else(|| io::Error::other("a write has no number"))
+        response["seq"].as_u64().ok_or_else(|| io::Error::other("the reply has no sequence number"))
     }
 
     async fn has_row(&mut self, _: &str, seq: u64) -> io::Result<bool> {

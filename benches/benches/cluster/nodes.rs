@@ -1,4 +1,4 @@
-//! Three nodes: their places, their processes, and what these cost.
+//! Runs three nodes as child processes, and measures their CPU, memory and disk usage.
 
 use std::fs::File;
 use std::io;
@@ -10,20 +10,19 @@ use std::time::Duration;
 use rustix::fs::SeekFrom;
 use tempfile::TempDir;
 
-/// How many.
 pub const NODES: usize = 3;
-/// Of the times in /proc, one.
+/// The unit of CPU times in `/proc`.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// Where a node lives, the same through all its lives.
+/// A node's name, data directory and addresses, which stay the same across restarts.
 pub struct NodeSlot {
     pub name: String,
     pub dir: PathBuf,
-    /// For clients, for the other nodes, and for questions about the node, as far as it needs them.
+    /// The client, peer and monitoring addresses. A system need not use all three.
     pub addresses: [SocketAddr; 3],
 }
 
-/// A cluster. Its processes end and its folder goes when this is dropped.
+/// A cluster of child processes. Dropping it kills them and removes their data.
 pub struct LocalCluster {
     pub slots: Vec<NodeSlot>,
     running: Vec<Option<Child>>,
@@ -31,14 +30,15 @@ pub struct LocalCluster {
 }
 
 impl LocalCluster {
-    /// Finds places. All ports are held until the last is found, so that none is given twice.
+    /// Allocates directories and ports. All sockets stay open until the end, so that no port is allocated
+    /// twice.
     pub fn new() -> LocalCluster {
         let temp_dir = tempfile::Builder::new().prefix("mangrove-cluster-").tempdir().unwrap();
         let (mut slots, mut reserved_sockets) = (Vec::new(), Vec::new());
         while slots.len() < NODES {
             let listeners = [0; 3].map(|port| TcpListener::bind(("127.0.0.1", port)).unwrap());
             let addresses = [0, 1, 2].map(|index: usize| listeners[index].local_addr().unwrap());
-            // Mangrove's nodes also use the second for UDP.
+            // Mangrove also uses the peer address for UDP.
             if let Ok(udp_socket) = UdpSocket::bind(addresses[1]) {
                 let name = format!("n{}", slots.len() + 1);
                 slots.push(NodeSlot { dir: temp_dir.path().join(&name), name, addresses });
@@ -48,10 +48,9 @@ impl LocalCluster {
         LocalCluster { slots, running: (0..NODES).map(|_| None).collect(), temp_dir }
     }
 
-    /// Starts a node.
     pub fn start(&mut self, node: usize, command: &Command) -> io::Result<()> {
         let log = File::options().create(true).append(true).open(self.log_path(node))?;
-        // So that it ends when the bench does, however that ends.
+        // `setpriv --pdeathsig` kills the node when the benchmark exits, even after a crash.
         let mut wrapper = Command::new("setpriv");
         wrapper.args(["--pdeathsig", "KILL"]).arg(command.get_program()).args(command.get_args());
         for (name, _) in std::env::vars_os() {
@@ -68,17 +67,17 @@ impl LocalCluster {
         self.temp_dir.path().join(format!("{}.log", self.slots[node].name))
     }
 
-    /// The last line that a node that has ended by itself wrote.
+    /// Returns a message with the last log line of a node that exited unexpectedly, if there is one.
     pub fn exit_message(&mut self) -> Option<String> {
         let has_exited = |child: &mut Option<Child>| {
             child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)))
         };
         let node = self.running.iter_mut().position(has_exited)?;
         let log = std::fs::read_to_string(self.log_path(node)).unwrap_or_default();
-        Some(format!("{} has ended: {}", self.slots[node].name, log.lines().last().unwrap_or_default()))
+        Some(format!("{} has exited: {}", self.slots[node].name, log.lines().last().unwrap_or_default()))
     }
 
-    /// Ends a node as its operator would, and waits for that.
+    /// Stops a node with SIGTERM and waits for it to exit.
     pub fn stop(&mut self, node: usize) -> io::Result<()> {
         if let Some(mut child) = self.running[node].take() {
             Command::new("kill").arg(child.id().to_string()).status()?;
@@ -87,7 +86,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Ends a node as a crash would.
+    /// Kills a node, simulating a crash.
     pub fn kill(&mut self, node: usize) -> io::Result<()> {
         if let Some(mut child) = self.running[node].take() {
             child.kill()?;
@@ -96,7 +95,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Removes all that a node has on its disk.
+    /// Deletes the node's data directory.
     pub fn wipe(&self, node: usize) -> io::Result<()> {
         std::fs::remove_dir_all(&self.slots[node].dir)
     }
@@ -105,7 +104,7 @@ impl LocalCluster {
         self.running.iter().flatten().map(Child::id)
     }
 
-    /// The processor time that all nodes have used.
+    /// Returns the total CPU time of the running nodes.
     pub fn cpu_time(&self) -> Duration {
         let ticks = |pid| {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -116,7 +115,7 @@ impl LocalCluster {
         CLOCK_TICK * self.pids().map(ticks).sum::<u32>()
     }
 
-    /// The memory that all nodes have, in bytes.
+    /// Returns the total resident memory of the running nodes.
     pub fn resident_bytes(&self) -> u64 {
         let resident = |pid| {
             let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -126,7 +125,7 @@ impl LocalCluster {
         self.pids().filter_map(resident).sum::<u64>() << 10
     }
 
-    /// Bytes that all nodes have written to files that are there. Room that is only reserved does not count.
+    /// Returns the total size of the data in the nodes' files, excluding holes and preallocated space.
     pub fn disk_bytes(&self) -> u64 {
         self.slots.iter().map(|slot| data_bytes_under(&slot.dir)).sum()
     }
@@ -138,7 +137,7 @@ impl Drop for LocalCluster {
     }
 }
 
-/// Of a file, or of all in a folder. What goes while it is looked at has nothing.
+/// Returns the data size of a file or directory tree. A file that is deleted during the scan counts as empty.
 fn data_bytes_under(path: &Path) -> u64 {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| data_bytes_under(&entry.path())).sum(),
@@ -158,7 +157,7 @@ fn data_bytes(file: &File) -> u64 {
     bytes
 }
 
-/// Bytes that went over the loopback interface, those of other programs included.
+/// Returns the total number of bytes received on the loopback interface, including other programs' traffic.
 pub fn loopback_bytes() -> u64 {
     let text = std::fs::read_to_string("/proc/net/dev").unwrap_or_default();
     let line = text.lines().find_map(|line| line.trim().strip_prefix("lo:"));

@@ -1,33 +1,31 @@
-//! What is asked for on the command line.
+//! Parses the benchmark's command line.
 
 use std::time::Duration;
 
-pub const HELP: &str =
-    "Three nodes of Mangrove, with each of its engines, beside three of etcd and three of NATS.
+pub const HELP: &str = "Compares three-node clusters of Mangrove (with each storage engine), etcd and NATS.
 
   cargo bench -p mangrove-benches --bench cluster -- [OPTIONS]
 
-  --rows N       that a node misses, and that one is refilled with   [100000]
-  --seconds N    of each measurement of a rate                       [4]
-  --idle N       seconds in which nothing is asked                   [30]
-  --clients N    connections                                         [32]
-  --quick        a run of seconds, to see that it works: its figures say little
-  --only TEXT    systems whose name contains this: Mangrove, etcd, NATS; TEXT alone says the same";
+  --rows N       rows to transfer in the catch-up and refill tests   [100000]
+  --seconds N    duration of each write rate measurement             [4]
+  --idle N       duration of the idle measurement, in seconds        [30]
+  --clients N    number of connections                               [32]
+  --quick        run a smoke test of a few seconds; its results are not meaningful
+  --only TEXT    run only systems whose name contains TEXT (Mangrove, etcd, NATS); a bare TEXT also works";
 
-/// What is to be run.
 pub struct Options {
-    /// How many rows a node misses.
+    /// The number of rows written while a node is down.
     pub rows: u64,
-    /// How long writes are counted.
+    /// The duration of each write rate measurement.
     pub duration: Duration,
-    /// How long a cluster is left alone before it is looked at: Mangrove's nodes compare themselves less and less often, until
-    /// after fifteen seconds it is every eighth.
+    /// The quiet period before idle cost is measured. Mangrove's anti-entropy backs off on an idle cluster,
+    /// and reaches its maximum interval of 8 s after 15 s.
     pub settle_delay: Duration,
-    /// How long it is looked at then.
+    /// The duration of the idle measurement.
     pub idle_duration: Duration,
-    /// Connections, each with one request under way.
+    /// The number of connections, each with one request in flight.
     pub clients: usize,
-    /// Writes that are followed to every node.
+    /// The number of writes whose replication latency is measured.
     pub visibility_samples: u64,
     filter: Option<String>,
 }
@@ -49,7 +47,7 @@ impl Options {
                 || args.next().copied().ok_or_else(|| format!("{flag} needs a value; see --help"));
             let parse_number = |text: &str, max: u64| {
                 let number = text.parse().ok().filter(|number| (1..=max).contains(number));
-                number.ok_or_else(|| format!("{flag} takes 1 to {max}, not \"{text}\""))
+                number.ok_or_else(|| format!("{flag} must be 1 to {max}, not \"{text}\""))
             };
             match *flag {
                 "--rows" => options.rows = parse_number(next_value()?, 10_000_000)?,
@@ -64,11 +62,11 @@ impl Options {
                     options.settle_delay = Duration::ZERO;
                 }
                 "--only" => options.filter = Some(next_value()?.to_owned()),
-                // A name to choose by, as criterion takes it.
+                // A positional argument is a name filter, as in Criterion.
                 name if !name.starts_with('-') => {
                     options.filter = Some(name.strip_prefix("cluster/").unwrap_or(name).to_owned());
                 }
-                other => return Err(format!("there is no {other}; see --help")),
+                other => return Err(format!("unknown option {other}; see --help")),
             }
         }
         Ok(options)

@@ -1,4 +1,4 @@
-//! What is measured of each system, in this order.
+//! The sequence of measurements that runs against each system.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -12,18 +12,20 @@ use crate::options::Options;
 use crate::system::{Acks, Client, Durability, System};
 use crate::table::{Column, Metric};
 
-/// For anything that is waited for.
+/// The time limit for every wait in this module.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// For an answer of a cluster that begins.
+/// The time limit for one bootstrap attempt.
 const BOOTSTRAP_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Rows whose speed is measured begin here, behind all others.
+/// The spacing of row numbers between write rate runs, which keeps their keys distinct from all other rows.
 const RATE_ROWS_OFFSET: u64 = 1 << 32;
-/// Between two looks at a node that comes back.
+/// The interval between polls of a starting or recovering node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Until what was written a moment ago is in files, also where it is not flushed at once, and no repair is slowed down for clients.
+/// The pause after writes. It lets deferred flushes complete, and lets Mangrove stop throttling repair in
+/// favour of clients.
 const SETTLE_DELAY: Duration = Duration::from_secs(3);
 
-/// Measures one system. What fails leaves the rest out and says why.
+/// Runs all measurements for one system. On failure, it skips the remaining ones and records the error in the
+/// column.
 pub async fn run_all<S: System>(system: &S, options: &Options) -> Column {
     let mut column = Column::new(system.name());
     let started_at = Instant::now();
@@ -50,12 +52,12 @@ async fn measure<S: System>(system: &S, options: &Options, column: &mut Column) 
     Ok(())
 }
 
-/// Three nodes that run.
+/// A running three-node cluster of the system under test.
 struct Cluster<'a, S> {
     system: &'a S,
     nodes: LocalCluster,
     durability: Durability,
-    /// The node that is written to.
+    /// The index of the node that receives the writes.
     leader: usize,
 }
 
@@ -66,7 +68,7 @@ impl<'a, S: System> Cluster<'a, S> {
             cluster.start_node(node)?;
         }
         let started_at = Instant::now();
-        // A question may get no answer as long as the nodes have not found each other.
+        // A request may hang until the nodes have discovered each other.
         while !matches!(
             timeout(BOOTSTRAP_REQUEST_TIMEOUT, system.bootstrap(&cluster.nodes.slots)).await,
             Ok(Ok(()))
@@ -82,19 +84,19 @@ impl<'a, S: System> Cluster<'a, S> {
         self.nodes.start(node, &command)
     }
 
-    /// A pause before the next look, unless it is too late or a node has ended.
+    /// Sleeps before the next poll. Returns an error if a node has exited or `WAIT_TIMEOUT` has elapsed.
     async fn wait_before_retry(&mut self, started_at: Instant, reason: &str) -> io::Result<()> {
         if let Some(message) = self.nodes.exit_message() {
             return Err(io::Error::other(message));
         }
         if started_at.elapsed() > WAIT_TIMEOUT {
-            return Err(io::Error::other(format!("not within {WAIT_TIMEOUT:?}: {reason}")));
+            return Err(io::Error::other(format!("timeout after {WAIT_TIMEOUT:?}: {reason}")));
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
     }
 
-    /// Waits until a node holds this.
+    /// Waits until the node's fingerprint equals `expected`, and returns the time since `started_at`.
     async fn wait_for_state(
         &mut self,
         node: usize,
@@ -108,13 +110,13 @@ impl<'a, S: System> Cluster<'a, S> {
             }
             self.wait_before_retry(
                 started_at,
-                &format!("n{} holds {state:?} instead of {expected}", node + 1),
+                &format!("n{} reports {state:?} instead of {expected}", node + 1),
             )
             .await?;
         }
     }
 
-    /// Waits until all nodes hold what the leader does, and gives that back.
+    /// Waits until all nodes have the leader's fingerprint, and returns that fingerprint.
     async fn wait_converged(&mut self) -> io::Result<Value> {
         let expected = self.system.state_fingerprint(&self.nodes.slots[self.leader]).await?;
         for node in 0..NODES {
@@ -141,7 +143,8 @@ impl<'a, S: System> Cluster<'a, S> {
         Ok(())
     }
 
-    /// One node is down while rows are written, and comes back; then it comes back without its disk.
+    /// Measures the catch-up of a node that was down during writes, the disk usage per row, and the refill of
+    /// the same node after its data is wiped.
     async fn measure_recovery(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         let (rows, node) = (options.rows as f64, (self.leader + 1) % NODES);
         sleep(SETTLE_DELAY).await;
@@ -179,7 +182,8 @@ impl<'a, S: System> Cluster<'a, S> {
         Ok(())
     }
 
-    /// Writes single rows and asks the other nodes for each until both have it.
+    /// Measures replication latency by writing rows to the leader and polling the other two nodes until both
+    /// have each row.
     async fn measure_visibility(&mut self, options: &Options, column: &mut Column) -> io::Result<()> {
         self.wait_converged().await?;
         let (system, slots, acks) =
@@ -222,7 +226,7 @@ async fn wait_until_visible(client: &mut impl Client, key: &str, seq: u64) -> io
         if started_at.elapsed() > WAIT_TIMEOUT {
             return Err(io::Error::other("a row did not appear on another node"));
         }
-        // Not at once again: on a small machine the asking would slow down what is waited for.
+        // Pause between polls, because busy polling would slow down replication on a small machine.
         sleep(Duration::from_micros(200)).await;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What a system must be able to do to be compared.
+//! The traits that each benchmarked system implements.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,76 +12,78 @@ use tokio::time::timeout;
 
 use crate::nodes::NodeSlot;
 
-/// How long a node may take to answer a question.
+/// The time limit for status and control requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a write is on the disk before it is acknowledged.
+/// Whether a write is flushed to disk before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// Flushed to the disk of whoever acknowledges.
+    /// Each acknowledging node flushes the write first.
     Fsync,
-    /// Flushed a while later.
+    /// The write is flushed in the background.
     Deferred,
 }
 
-/// Who must have a write before its client is answered.
+/// The number of nodes that must have a write before it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Acks {
-    /// The node that was asked.
+    /// Only the node that received the request.
     One,
-    /// Two of three.
+    /// Two of the three nodes.
     Majority,
 }
 
-/// A store of keys and values that runs as three nodes.
+/// An adapter for a key-value store that runs as a three-node cluster.
 pub trait System {
     type Client: Client + 'static;
 
-    /// As in the head of the table.
+    /// Returns the heading of the system's column in the results table.
     fn name(&self) -> String;
 
-    /// What it can do, what it does by default first.
+    /// Returns the supported durability modes, with the default first.
     fn durabilities(&self) -> &[Durability];
 
-    /// The same, of writes that are this durable.
+    /// Returns the acknowledgement levels supported with `durability`, with the default first.
     fn ack_levels(&self, durability: Durability) -> &[Acks];
 
-    /// What starts a node, on an empty disk or on what it left there.
+    /// Returns the command that starts a node, with either an empty or an existing data directory.
     fn node_command(&self, slots: &[NodeSlot], node: usize, durability: Durability) -> io::Result<Command>;
 
-    /// Makes a new cluster ready for writes. Asked again until there is no error.
+    /// Prepares a new cluster for writes. The caller retries until this succeeds.
     async fn bootstrap(&self, slots: &[NodeSlot]) -> io::Result<()>;
 
-    /// The node that writes are best sent to.
+    /// Returns the index of the node that should receive writes.
     async fn find_leader(&self, slots: &[NodeSlot]) -> io::Result<usize>;
 
-    /// What a node holds by itself. Two nodes say the same if and only if they hold the same.
+    /// Returns a fingerprint of the node's local data. Two nodes have equal fingerprints if and only if their
+    /// data is equal.
     async fn state_fingerprint(&self, slot: &NodeSlot) -> io::Result<Value>;
 
-    /// Tells the others that a node comes back with an empty disk, where they must know. Asked again until there is no error.
+    /// Prepares the cluster for a node that will restart with an empty disk, if the system requires it. The
+    /// caller retries until this succeeds.
     async fn prepare_wiped_node(&self, _slots: &[NodeSlot], _node: usize) -> io::Result<()> {
         Ok(())
     }
 
-    /// Connects to a node.
     async fn connect(&self, slot: &NodeSlot, acks: Acks) -> io::Result<Self::Client>;
 }
 
-/// A connection with one request under way at a time.
+/// A connection with at most one request in flight.
 pub trait Client {
-    /// Writes a row, and gives back its place in the order of all writes, where there is one.
+    /// Writes a row and returns its sequence number, or 0 if the adapter does not use sequence numbers.
     async fn put(&mut self, key: &str, value: &[u8]) -> io::Result<u64>;
 
-    /// Whether this very node has the row.
+    /// Returns whether the connected node has the row locally.
     async fn has_row(&mut self, key: &str, seq: u64) -> io::Result<bool>;
 }
 
-/// Asks a question in JSON, or without a body, by a connection of its own. For what is not measured.
+/// Sends a POST with a JSON `body`, or a GET if `body` is `None`, and returns the JSON response. Each call
+/// opens a new connection, so this is not suitable for measuring throughput.
 pub async fn request_json(address: SocketAddr, path: &str, body: Option<Value>) -> io::Result<Value> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         let (method, body) = body.map_or(("GET", String::new()), |body| ("POST", body.to_string()));
-        // 1.0, so that the answer ends with the connection.
+        // With HTTP/1.0, the server closes the connection at the end of the response.
         let request = format!(
             "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -95,7 +97,7 @@ pub async fn request_json(address: SocketAddr, path: &str, body: Option<Value>) 
     let response = response?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
     if head.split(' ').nth(1) != Some("200") {
-        return Err(io::Error::other(format!("{path} answered {body}")));
+        return Err(io::Error::other(format!("{path} returned {body}")));
     }
     Ok(serde_json::from_str(body).unwrap_or_default())
 }

@@ -1,4 +1,4 @@
-//! The results, as a table for people.
+//! Formats the results as a text table.
 
 use std::fmt::Write;
 
@@ -22,7 +22,7 @@ pub enum Metric {
     Memory,
 }
 
-/// In the order of the table: what it is called, its unit, and whether more is better.
+/// The table's rows in order, as (metric, label, unit, whether higher is better).
 const METRICS: [(Metric, &str, &str, bool); 12] = [
     (Metric::FsyncMajorityRate, "PUT, fsync, acknowledged by two nodes", "/s", true),
     (Metric::FsyncOneRate, "PUT, fsync, acknowledged by one", "/s", true),
@@ -38,11 +38,11 @@ const METRICS: [(Metric, &str, &str, bool); 12] = [
     (Metric::Memory, "memory of a node", "MiB", false),
 ];
 
-/// What was measured of one system.
+/// The results for one system.
 pub struct Column {
     pub name: String,
     metrics: Vec<(Metric, f64)>,
-    /// Why the rest is missing.
+    /// The error that stopped the measurements early, if any.
     pub error: Option<String>,
 }
 
@@ -64,11 +64,11 @@ impl Column {
     }
 }
 
-/// All that was measured.
+/// The results for all systems.
 #[derive(Default)]
 pub struct Table {
     columns: Vec<Column>,
-    /// What could not be done.
+    /// Notes on systems that were skipped or stopped early.
     pub notes: Vec<String>,
 }
 
@@ -82,8 +82,8 @@ impl Table {
 
     pub fn to_text(&self, options: &Options) -> String {
         let mut text = format!(
-            "Three nodes on one machine, {} clients at one of them, {} rows, keys of 20 bytes, values of {VALUE_BYTES}.\n\
-             In brackets: how many times as good as the best of the other systems.\n\n{:44}",
+            "Three nodes on one machine, {} clients on one node, {} rows, keys of 20 bytes, values of {VALUE_BYTES}.\n\
+             In brackets: performance relative to the best non-Mangrove system (higher is better).\n\n{:44}",
             options.clients, options.rows, ""
         );
         self.columns.iter().for_each(|column| _ = write!(text, "{:>20}", column.name));

@@ -1,4 +1,4 @@
-//! `mangrove bench`: what nodes carry and what repair costs, measured on real processes over HTTP.
+//! `mangrove bench`: load and repair benchmarks, run against real node processes over HTTP.
 
 mod connection;
 mod dataset;
@@ -18,7 +18,7 @@ use command::progress;
 use super::error::CliError;
 use super::signals::StopSignals;
 
-/// Measure: the load that nodes carry, and what repair costs
+/// Benchmark request throughput and the cost of repair
 #[derive(Debug, Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
@@ -31,11 +31,11 @@ enum BenchCommand {
     Load(Box<load::LoadArgs>),
 }
 
-/// Measures what was asked for. A signal ends it, and the nodes that it started.
+/// Runs the selected benchmark. A stop signal aborts it and kills any nodes that it started.
 pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
-    // Before the first child: a signal in between must not leave nodes behind.
+    // Install the handlers before starting any child, so that an early signal cannot leave nodes running.
     let mut signals = StopSignals::listen()
-        .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
+        .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
     let interrupted = async move { signals.next().await };
     match arguments.command {
         BenchCommand::Repair(arguments) => repair::run(*arguments, interrupted).await,
@@ -43,21 +43,19 @@ pub async fn run(arguments: BenchArgs) -> Result<(), CliError> {
     }
 }
 
-/// The work's outcome, or a refusal to go on once a signal came. Nodes and folders belong to the caller, which
-/// ends and removes them either way.
+/// Runs `work`, or returns an error if `interrupted` completes first. In both cases the caller must stop its
+/// nodes and remove their directories.
 async fn run_until_interrupted<T>(
     interrupted: impl Future<Output = ()>,
     work: impl Future<Output = Result<T, CliError>>,
 ) -> Result<T, CliError> {
     tokio::select! {
         result = work => result,
-        () = interrupted => Err(CliError::Failed("stopped by a signal before the end".to_owned())),
+        () = interrupted => Err(CliError::Failed("interrupted by a signal".to_owned())),
     }
 }
 
-// Whether nodes hold the same.
-
-/// Whether all nodes show the same root; gives back how many keys they hold.
+/// Returns the key count if all nodes report the same Merkle root, or `None` if the roots differ.
 async fn key_count_if_converged(nodes: &[Client]) -> Result<Option<u64>, CliError> {
     let (mut root, mut keys) = (None, 0);
     for node in nodes {

@@ -1,9 +1,9 @@
-//! What stands behind `mangrove bench` and `mangrove simulate`.
+//! Implements `mangrove bench` and `mangrove simulate`.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | [`bench`](mod@bench) | what nodes carry and what repair costs, measured on real processes over HTTP |
-//! | [`simulate`] | whole clusters in one thread: seeds, scenarios, experiments and a story |
+//! | [`bench`](mod@bench) | load and repair benchmarks, run against real node processes over HTTP |
+//! | [`simulate`] | the command line of the deterministic simulator: seed searches, scenarios, experiments and a tutorial |
 
 pub mod bench;
 pub mod simulate;

@@ -1,4 +1,5 @@
-//! `mangrove simulate`: whole clusters in one thread, faults injected, and what must always hold checked after each step.
+//! `mangrove simulate`: the command line of the deterministic simulator, which runs whole clusters in one
+//! thread, injects faults, and checks invariants after every step.
 
 mod experiments;
 
@@ -24,34 +25,35 @@ use self::experiments::ExperimentArgs;
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, json_line};
 
-/// So often a plan is run at most while it is made smaller.
+/// The maximum number of simulation runs spent on shrinking a failing plan.
 const SHRINK_RUNS_MAX: usize = 400;
 
-/// The seed of experiments and stories, if none is given.
+/// The default seed for `--nodes` and `--story`.
 const DEFAULT_SEED: u64 = 1;
 
-/// Simulate clusters and their faults, and check what must hold
+/// Simulate clusters with injected faults and check invariants
 ///
-/// No write is lost, and no delete returns.
+/// The invariants include that no write is lost and no deleted value reappears.
 ///
-/// Without --seed or --scenario it searches a band of seeds. A failure is made smaller, and shown with the command that
-/// replays it. With --nodes it measures how writes spread over many nodes, and --story tells of it.
+/// Without --seed or --scenario, the command searches a range of seeds. A failing run is shrunk and printed
+/// with the command that replays it. --nodes measures how writes spread in large clusters, and --story
+/// explains the process step by step.
 #[derive(Debug, Args)]
 pub struct SimulateArgs {
-    /// The seeds to search: from the first up to, and without, the second
+    /// Range of seeds to search, including A and excluding B
     #[arg(long, value_name = "A..B", value_parser = parse_seed_range, default_value = "0..1000")]
     seeds: Range<u64>,
 
-    /// Run one seed, and say what happened; with --scenario, play it with this one; with --nodes or --story, where their
-    /// randomness comes from
+    /// Run a single seed and report the result. With --scenario, --nodes or --story, use this seed for that
+    /// run
     #[arg(long, value_name = "N", conflicts_with = "seeds")]
     seed: Option<u64>,
 
-    /// Play the scenario of one hazard, such as H31; "all" plays all of them
+    /// Run the scenario for one hazard, such as H31, or "all" to run every scenario
     #[arg(long, value_name = "HAZARD", conflicts_with = "seeds")]
     scenario: Option<String>,
 
-    /// Tell a scene round by round, for teaching
+    /// Print a round-by-round walkthrough of how a write spreads
     #[arg(long, value_name = "SCENE", value_enum, conflicts_with_all = ["seeds", "scenario", "nodes", "json", "writes", "loss", "partition",
           "fanout", "simulated", "rumors_only", "spread_only", "node_hours", "epidemics", "plot", "rules_off", "jobs",
           "time", "keep_deletes", "plain_clients", "words"])]
@@ -60,27 +62,27 @@ pub struct SimulateArgs {
     #[command(flatten)]
     experiments: ExperimentArgs,
 
-    /// Switch a rule off, by the name of its hazard: the checkers should find what goes wrong
+    /// Disable the rule that prevents this hazard. The checkers should then find a violation
     #[arg(long = "rule-off", value_name = "HAZARD", value_parser = |text: &str| text.parse::<Rule>())]
     rules_off: Vec<Rule>,
 
-    /// Seeds run at a time, 1,024 at most; as many as there are processors, if not given
+    /// Number of seeds to run in parallel, at most 1,024. Defaults to the number of processors
     #[arg(long, value_name = "N")]
     jobs: Option<NonZeroUsize>,
 
-    /// Stop searching after this time, whatever is left of the band
+    /// Stop searching after this time, even if seeds remain
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     time: Option<Duration>,
 
-    /// Simulate nodes with `--forget-deletes off`, and restore no old backups. Also works with --nodes
+    /// Simulate nodes with `--forget-deletes off`, and never restore old backups. Also works with --nodes
     #[arg(long)]
     keep_deletes: bool,
 
-    /// Clients ask one node alone and name no conditions, as in the seeds of earlier versions
+    /// Make clients use neither quorums nor conditions, which reproduces the seeds of earlier versions
     #[arg(long)]
     plain_clients: bool,
 
-    /// Say everything that happened, for --seed and --scenario
+    /// Print the full event log of a --seed or --scenario run
     #[arg(long)]
     words: bool,
 
@@ -89,12 +91,12 @@ pub struct SimulateArgs {
     json: bool,
 }
 
-/// A band of seeds, as `A..B`.
+/// Parses a non-empty seed range of the form `A..B`.
 fn parse_seed_range(text: &str) -> Result<Range<u64>, String> {
-    let invalid = || format!("{text:?} is not a band of seeds such as 0..10000");
+    let invalid = || format!("{text:?} is not a range of seeds such as 0..10000");
     let (from, to) = text.split_once("..").ok_or_else(invalid)?;
     let (from, to) = (from.parse().map_err(|_| invalid())?, to.parse().map_err(|_| invalid())?);
-    if from < to { Ok(from..to) } else { Err(format!("{text} holds no seed: the second must be greater")) }
+    if from < to { Ok(from..to) } else { Err(format!("{text} is empty: the end must exceed the start")) }
 }
 
 impl SimulateArgs {
@@ -110,7 +112,7 @@ impl SimulateArgs {
         }
     }
 
-    /// What else a command that replays this must say.
+    /// Returns the additional flags that a replay command needs to reproduce this run.
     fn replay_flags(&self) -> String {
         let rule_flags: String = self.rules_off.iter().map(|rule| format!(" --rule-off {rule}")).collect();
         let keep_deletes_flag = if self.keep_deletes { " --keep-deletes" } else { "" };
@@ -119,7 +121,7 @@ impl SimulateArgs {
     }
 }
 
-/// Simulates what was asked for, and prints what came of it.
+/// Runs the selected simulation and prints the result.
 pub fn run(arguments: &SimulateArgs) -> Result<(), CliError> {
     if let Some(scene) = arguments.story {
         return print_story(scene, arguments.seed.unwrap_or(DEFAULT_SEED));
@@ -155,13 +157,13 @@ fn run_scenarios(arguments: &SimulateArgs, name: &str) -> Result<(), CliError> {
         return Ok(());
     }
     let expectation_note =
-        if arguments.rules_off.is_empty() { "" } else { ", as it should: a rule is switched off" };
+        if arguments.rules_off.is_empty() { "" } else { ", as expected, because a rule is disabled" };
     Err(CliError::Failed(format_failed_scenarios(&failed, expectation_note, seed, &arguments.replay_flags())))
 }
 
 fn unknown_scenario_error(name: &str) -> CliError {
     let names: Vec<String> = scenarios::all().iter().map(|scenario| scenario.rule.to_string()).collect();
-    CliError::Refused(format!("there is no scenario {name:?}; there are {}, and all", names.join(", ")))
+    CliError::Refused(format!("unknown scenario {name:?}; expected one of {}, or all", names.join(", ")))
 }
 
 fn run_seed(arguments: &SimulateArgs, seed: u64) -> Result<(), CliError> {
@@ -186,7 +188,7 @@ fn run_seed_range(arguments: &SimulateArgs) -> Result<(), CliError> {
     }
 }
 
-/// Makes the run of a seed that failed smaller, and says how to replay it.
+/// Shrinks the plan of a failed seed, and returns an error that describes how to replay it.
 fn shrink_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
     let plan = Plan::random(seed, arguments.plan_options());
     let shrunk = run::shrink(&plan, SHRINK_RUNS_MAX);
@@ -201,23 +203,21 @@ fn shrink_failure(arguments: &SimulateArgs, seed: u64) -> CliError {
     CliError::Failed(failure.to_string())
 }
 
-// Searching a band of seeds with several threads, with a bar that says how far it is.
+// Parallel seed search.
 
-/// More threads than that no machine has processors for.
+/// The maximum number of worker threads, which is above any realistic processor count.
 const JOBS_MAX: usize = 1_024;
-/// Between two lines where output is piped.
+/// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// What a search came to.
 #[derive(Clone, Copy, Debug, Default)]
 struct SearchResult {
-    /// Seeds run.
+    /// The number of seeds that were run.
     seeds: u64,
-    /// What happened in all of them together.
+    /// The totals over all runs.
     stats: RunStats,
-    /// The least seed that failed, if one did.
+    /// The lowest seed that failed, if any.
     failed_seed: Option<u64>,
-    /// How long it took.
     elapsed: Duration,
 }
 
@@ -227,7 +227,7 @@ struct SearchState {
     last_printed: Instant,
 }
 
-/// Runs seeds, so many at a time, until all are done, one has failed, or the time is over.
+/// Runs `seeds` on up to `jobs` threads until all are done, one fails, or `time_limit` expires.
 fn search(seeds: Range<u64>, (jobs, time_limit): (usize, Duration), options: PlanOptions) -> SearchResult {
     let started_at = Instant::now();
     let bar = std::io::stderr().is_terminal().then(|| new_progress_bar(seeds.end - seeds.start));
@@ -267,7 +267,7 @@ fn search(seeds: Range<u64>, (jobs, time_limit): (usize, Duration), options: Pla
     SearchResult { elapsed: started_at.elapsed(), ..result }
 }
 
-/// A thread without a seed of its own would do nothing.
+/// Returns the number of worker threads, which never exceeds the number of seeds.
 fn thread_count(jobs: usize, seeds: &Range<u64>) -> usize {
     let seeds = usize::try_from(seeds.end.saturating_sub(seeds.start)).unwrap_or(usize::MAX);
     jobs.min(seeds).min(JOBS_MAX)
@@ -302,25 +302,25 @@ fn new_progress_bar(seeds: u64) -> ProgressBar {
     bar
 }
 
-// What a simulation came to, in words and as JSON.
+// Text and JSON reports.
 
-/// The commit that this program was built from, if its build said so.
+/// The commit that this binary was built from, if `build.rs` could determine it.
 const COMMIT: Option<&str> = option_env!("MANGROVE_COMMIT");
 
-/// Which commit found it. An image is built without the repository, so whoever runs its program may say.
+/// Returns the line that identifies the commit in a failure report. Container images are built without the
+/// Git repository, so the commit can also be supplied at run time in `MANGROVE_COMMIT`.
 fn commit_line() -> String {
     let from_env = || std::env::var("MANGROVE_COMMIT").ok();
     format!("commit {}", COMMIT.map(str::to_owned).or_else(from_env).as_deref().unwrap_or("unknown"))
 }
 
-/// A seed that failed, made smaller.
+/// The report for a failed seed and its shrunk plan.
 struct FailureReport<'a> {
     seed: u64,
-    /// What is found in the smaller run.
+    /// The violation that the shrunk plan produces.
     violation: Option<Violation>,
     plan: &'a Plan,
     shrunk: &'a Plan,
-    /// What a replay must switch on and off.
     replay_flags: &'a str,
 }
 
@@ -329,19 +329,19 @@ impl fmt::Display for FailureReport<'_> {
         let Self { seed, plan, shrunk, replay_flags, .. } = self;
         match &self.violation {
             Some(violation) => writeln!(f, "seed {seed} fails: {violation}")?,
-            None => writeln!(f, "seed {seed} failed once and passes now: the simulator itself is at fault")?,
+            None => writeln!(f, "seed {seed} failed but passed on a rerun: this is a simulator bug")?,
         }
         writeln!(f, "{}", commit_line())?;
         writeln!(f, "replay: mangrove simulate --seed {seed}{replay_flags}")?;
         if shrunk.faults.is_empty() {
-            writeln!(f, "none of its {} faults is needed for that", plan.faults.len())?;
+            writeln!(f, "the failure needs none of the {} faults", plan.faults.len())?;
         } else {
-            writeln!(f, "of {} faults these {} are needed:", plan.faults.len(), shrunk.faults.len())?;
+            writeln!(f, "of {} faults, it needs these {}:", plan.faults.len(), shrunk.faults.len())?;
         }
         for (at, fault) in &shrunk.faults {
             writeln!(f, "  {:>8.3} s  {fault}", at.as_secs_f64())?;
         }
-        write!(f, "{} of {} requests are needed, too", shrunk.ops.len(), plan.ops.len())
+        write!(f, "the failure needs {} of the {} requests", shrunk.ops.len(), plan.ops.len())
     }
 }
 
@@ -349,7 +349,7 @@ fn format_stats(stats: RunStats) -> String {
     let RunStats { steps, faults, requests, acknowledged, frames, checks, lost, quarantined } = stats;
     format!(
         "{steps} steps, {faults} faults, {requests} requests, {acknowledged} writes acknowledged ({lost} lost with \
-         their only disks or by what is not promised, {quarantined} in quarantine files), {frames} frames, {checks} checks"
+         all their disks or outside the guarantees, {quarantined} in quarantine files), {frames} frames, {checks} checks"
     )
 }
 
@@ -361,7 +361,6 @@ fn stats_json(stats: RunStats) -> Value {
     })
 }
 
-/// A search.
 fn search_report(result: &SearchResult, as_json: bool) -> Result<String, CliError> {
     let SearchResult { seeds, stats, failed_seed, elapsed } = result;
     if as_json {
@@ -371,10 +370,9 @@ fn search_report(result: &SearchResult, as_json: bool) -> Result<String, CliErro
     }
     let rate = *seeds as f64 / elapsed.as_secs_f64().max(0.001);
     let verdict = if failed_seed.is_some() { "a seed failed" } else { "no violation" };
-    Ok(format!("{verdict} in {seeds} seeds ({rate:.0} a second): {}\n", format_stats(*stats)))
+    Ok(format!("{verdict} in {seeds} seeds ({rate:.0} per second): {}\n", format_stats(*stats)))
 }
 
-/// One seed.
 fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String, CliError> {
     let trace = hex(&outcome.trace_hash);
     if as_json {
@@ -387,7 +385,6 @@ fn seed_report(seed: u64, outcome: &RunOutcome, as_json: bool) -> Result<String,
     Ok(format!("seed {seed}: {verdict}\n{}\ntrace {trace}\n", format_stats(outcome.stats)))
 }
 
-/// A scenario.
 fn scenario_report(
     scenario: &Scenario,
     outcome: &RunOutcome,
@@ -407,7 +404,7 @@ fn scenario_report(
     }
     let verdict = violation.unwrap_or_else(|| "no violation".to_owned());
     let (rule, description, story) = (scenario.rule, scenario.rule.description(), scenario.description);
-    let rule_label = if is_rule_off { "rule, switched off" } else { "rule" };
+    let rule_label = if is_rule_off { "rule (disabled)" } else { "rule" };
     let _ = writeln!(
         text,
         "{rule}: {story}\n  {rule_label}: {description}\n  {verdict}\n  {}",
@@ -416,7 +413,7 @@ fn scenario_report(
     Ok(text)
 }
 
-/// Which scenarios failed, whether that was `wanted`, and how each is played again.
+/// Formats the number of failed scenarios, followed by a replay command for each.
 fn format_failed_scenarios(failed: &[Rule], expectation_note: &str, seed: u64, replay_flags: &str) -> String {
     let noun = if failed.len() == 1 { "scenario" } else { "scenarios" };
     let mut text = format!("{} {noun} failed{expectation_note}\n{}", failed.len(), commit_line());
@@ -426,19 +423,17 @@ fn format_failed_scenarios(failed: &[Rule], expectation_note: &str, seed: u64, r
     text
 }
 
-// `mangrove simulate --story`: a scene told round by round, for teaching.
+// `mangrove simulate --story`: a round-by-round walkthrough for teaching.
 
-/// The scenes that can be told.
+/// The available walkthroughs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Scene {
-    /// One file spreads from server one over four servers
+    /// One file spreads from server 1 to a cluster of four servers
     FourServers,
 }
 
-/// The longest line.
 const LINE_WIDTH: usize = 110;
 
-/// Tells a scene.
 fn print_story(scene: Scene, seed: u64) -> Result<(), CliError> {
     let Scene::FourServers = scene;
     let story = run_story(seed).map_err(|violation| CliError::Failed(violation.to_string()))?;
@@ -448,12 +443,12 @@ fn print_story(scene: Scene, seed: u64) -> Result<(), CliError> {
 fn format_story(screen: Screen, story: &Story) -> String {
     let ms = story.round_duration.as_millis();
     let intro = format!(
-        "Four servers keep the same files. A client gives server 1 a new one of {FILE_BYTES} bytes. Nobody is in charge: in each \
-         round of {ms} ms every server that knows of it, and is not tired of telling, tells one other, drawn at random."
+        "Four servers store the same files. A client writes a new file of {FILE_BYTES} bytes to server 1. There is no leader. In each \
+         round of {ms} ms, every server that is still spreading the file sends it to one randomly chosen peer."
     );
     let mut text = screen.wrap(&intro, LINE_WIDTH) + "\n\n";
     text += &draw_diagram(screen, &[1], &[]);
-    text += "server 1 has the file, and has acknowledged it: it is on its disk.\n";
+    text += "server 1 has stored the file on disk and acknowledged the write.\n";
     for round in &story.rounds {
         let _ = write!(text, "\n{}\n\n", screen.paint(Colour::Bold, &format!("Round {}", round.number)));
         text += &draw_diagram(screen, &round.holders, &round.deliveries);
@@ -468,11 +463,11 @@ fn describe_round(round: &Round) -> String {
     let mut text = String::new();
     for Delivery { from, to, is_new } in &round.deliveries {
         let effect = if *is_new {
-            "which did not know it, stores it, and will tell others"
+            "which stores it and will pass it on"
         } else {
-            "which knew it already, and says so"
+            "which replies that it already has it"
         };
-        let _ = writeln!(text, "server {from} tells server {to}, {effect}.");
+        let _ = writeln!(text, "server {from} sends the file to server {to}, {effect}.");
     }
     let holder_count = round.holders.len();
     let _ = match round.holders.iter().max() {
@@ -483,14 +478,13 @@ fn describe_round(round: &Round) -> String {
 }
 
 fn format_conclusion(screen: Screen, story: &Story) -> String {
-    let short_root = |short_root: &[u8; 16]| {
-        short_root.iter().take(4).map(|byte| format!("{byte:02x}")).collect::<String>()
-    };
+    let short_root =
+        |root: &[u8; 16]| root.iter().take(4).map(|byte| format!("{byte:02x}")).collect::<String>();
     let roots: Vec<String> = story.roots.iter().map(short_root).collect();
     let conclusion = format!(
-        "Now nobody tells any more: who has told all, or met two who knew it, is tired of it. Had a message been lost, some server \
-         might not know it still. So the servers also compare: each keeps a tree over its files, and two with the same root hold \
-         the same. {:.1} s after the write every pair has compared:",
+        "The gossip has now stopped. A server stops once it has reached all peers, or two peers that already had the file. If a \
+         message had been lost, a server might still lack the file, so the servers also compare their data. Each keeps a Merkle \
+         tree of its files, and equal roots mean equal data. {:.1} s after the write, every pair has compared roots:",
         story.verified_after.as_secs_f64()
     );
     let mut text = format!("\n{}\n\n", screen.wrap(&conclusion, LINE_WIDTH));
@@ -498,14 +492,14 @@ fn format_conclusion(screen: Screen, story: &Story) -> String {
         let _ = writeln!(text, "  server {}  root {root}...", index + 1);
     }
     let roots_equal = roots.windows(2).all(|pair| pair.first() == pair.last());
-    text += if roots_equal { "\nOne root: the four are identical.\n" } else { "\nThe roots differ.\n" };
+    text += if roots_equal { "\nAll four roots match.\n" } else { "\nThe roots differ.\n" };
     text
 }
 
-/// Where the servers stand in the picture: column and row of each.
+/// The (column, row) position of each server in the diagram.
 const SERVER_POSITIONS: [(usize, usize); 4] = [(2, 0), (12, 0), (2, 4), (12, 4)];
 
-/// Who has it, and who told whom.
+/// Draws the servers, highlighting those that have the file, with an arrow for each delivery.
 fn draw_diagram(screen: Screen, holders: &[u16], deliveries: &[Delivery]) -> String {
     let mut canvas = [[' '; 15]; 5];
     for delivery in deliveries {
@@ -539,7 +533,7 @@ fn set_cell(canvas: &mut [[char; 15]; 5], column: usize, row: usize, symbol: cha
     }
 }
 
-/// A line between two servers, with its head where the file arrives.
+/// Draws an arrow from the sender's position to the receiver's position.
 fn draw_arrow(canvas: &mut [[char; 15]; 5], from: (usize, usize), to: (usize, usize)) {
     if from.1 == to.1 {
         (4..=10).for_each(|column| set_cell(canvas, column, from.1, '─'));
@@ -551,7 +545,7 @@ fn draw_arrow(canvas: &mut [[char; 15]; 5], from: (usize, usize), to: (usize, us
         (1..=3).for_each(|row| set_cell(canvas, from.0, row, '│'));
         return set_cell(canvas, from.0, head.0, head.1);
     }
-    // From the upper left to the lower right, or the other diagonal.
+    // The main diagonal runs from the upper left to the lower right.
     let is_main_diagonal = (from.0 < to.0) == (from.1 < to.1);
     let column_at = |row: usize| if is_main_diagonal { 1 + row * 3 } else { 13 - row * 3 };
     (1..=3).for_each(|row| set_cell(canvas, column_at(row), row, if is_main_diagonal { '╲' } else { '╱' }));

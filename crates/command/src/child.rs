@@ -1,8 +1,8 @@
-//! A node as a child process.
+//! Runs a node as a child process.
 //!
-//! A child is in a process group of its own, so that Ctrl-C reaches the command alone, which then stops the nodes
-//! in order. It is asked to stop by the end of its stdin: that also happens when the command itself is killed, so no
-//! node outlives it.
+//! Each child has its own process group, so Ctrl-C reaches only the parent, which then stops the nodes
+//! gracefully. The parent requests a stop by closing the child's stdin. The pipe also closes if the parent is
+//! killed, so no node outlives its parent.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::OpenOptions;
@@ -17,33 +17,34 @@ use tokio_util::sync::CancellationToken;
 use super::error::CliError;
 use super::logs::LogTail;
 
-/// A node that has ended.
+/// A notification that a child node has exited.
 #[derive(Debug)]
 pub struct NodeExit {
-    /// The number that it was started with.
+    /// The index that was passed to `ChildNode::start`.
     pub index: usize,
-    /// How.
+    /// The result of waiting for the process.
     pub status: std::io::Result<ExitStatus>,
 }
 
-/// A node that was started.
+/// A handle to a node that runs as a child process.
 #[derive(Debug)]
 pub struct ChildNode {
-    /// What it was started with.
+    /// The configuration that the node was started with.
     pub plan: NodePlan,
-    /// Its process.
+    /// The process ID.
     pub pid: u32,
-    /// What it logs from its start on.
+    /// A reader for the lines that the node has logged since it started.
     pub log: LogTail,
-    /// Whether its end was seen; whoever has the node says so here.
+    /// Whether the process has exited. The owner sets this when it receives the `NodeExit`.
     pub has_exited: bool,
-    /// Closed to ask the node to stop.
+    /// Dropping this pipe requests a graceful stop.
     stdin: Option<ChildStdin>,
     kill: CancellationToken,
 }
 
 impl ChildNode {
-    /// Starts the node, without the variables `unset` in its environment; its end will be told to `ends`.
+    /// Starts the node with `unset_variables` removed from its environment. A `NodeExit` is sent to
+    /// `exit_sender` when the process exits.
     pub fn start(
         program: &Path,
         plan: NodePlan,
@@ -52,7 +53,7 @@ impl ChildNode {
         unset_variables: &[impl AsRef<OsStr>],
     ) -> Result<Self, CliError> {
         let start_error =
-            |error: std::io::Error| CliError::Failed(format!("{} cannot be started: {error}", plan.name));
+            |error: std::io::Error| CliError::Failed(format!("cannot start {}: {error}", plan.name));
         let log_file =
             OpenOptions::new().create(true).append(true).open(&plan.log_path).map_err(start_error)?;
         let log_tail = LogTail::open_at_end(&plan.log_path).map_err(start_error)?;
@@ -60,7 +61,8 @@ impl ChildNode {
         for variable in unset_variables {
             command.env_remove(variable);
         }
-        // Its ports were free a moment ago, and somebody looks on: what is in the way is told at once.
+        // The caller has just checked the ports and a user is waiting, so the node should fail immediately if
+        // a resource is busy.
         command.env("MANGROVE_START_WAIT", "0s");
         let mut child = command
             .args(&plan.arguments)
@@ -79,12 +81,12 @@ impl ChildNode {
         Ok(Self { plan, pid, log: log_tail, has_exited: false, stdin, kill })
     }
 
-    /// Asks the node to stop cleanly.
+    /// Requests a graceful stop.
     pub fn stop(&mut self) {
         self.stdin = None;
     }
 
-    /// Ends the node at once.
+    /// Kills the process.
     pub fn kill(&self) {
         self.kill.cancel();
     }
@@ -99,7 +101,7 @@ async fn wait_for_exit(
     let status = tokio::select! {
         status = child.wait() => status,
         () = kill.cancelled() => {
-            // It may have ended by itself just now; the wait tells either way.
+            // The process may have just exited. `wait` returns its status in either case.
             let _ = child.start_kill();
             child.wait().await
         }
@@ -107,39 +109,37 @@ async fn wait_for_exit(
     let _ = exit_sender.send(NodeExit { index, status });
 }
 
-/// How a process ended.
+/// Describes how a process exited, as a phrase that follows "has", such as "exited with code 1".
 pub fn describe_exit(status: &std::io::Result<ExitStatus>) -> String {
     use std::os::unix::process::ExitStatusExt;
-    let Ok(status) = status else { return "ended".to_owned() };
+    let Ok(status) = status else { return "exited".to_owned() };
     match (status.signal(), status.code()) {
         (Some(9), _) => "been killed (signal 9)".to_owned(),
-        (Some(signal), _) => format!("ended by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
-        (None, None) => "ended".to_owned(),
+        (Some(signal), _) => format!("been terminated by signal {signal}"),
+        (None, Some(code)) => format!("exited with code {code}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
-// What a node is started with.
-
-/// One node as it will be started.
+/// The name, addresses, paths and command line of a child node.
 #[derive(Debug, Clone)]
 pub struct NodePlan {
-    /// Its name.
+    /// The node name.
     pub name: String,
-    /// Where its HTTP API will be.
+    /// The address of the HTTP API.
     pub http: SocketAddr,
-    /// Where others will reach it.
+    /// The address that peers connect to.
     pub gossip: SocketAddr,
-    /// The folder for its data.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Where its log lines go.
+    /// The file that receives the node's stdout and stderr.
     pub log_path: PathBuf,
-    /// The arguments behind the program's name.
+    /// The command-line arguments, without the program name.
     pub arguments: Vec<OsString>,
 }
 
 impl NodePlan {
-    /// The command that starts the node again, ready for a shell in any folder.
+    /// Returns a shell command that restarts the node.
     pub fn shell_command(&self, program: &Path) -> String {
         let words =
             std::iter::once(program.as_os_str()).chain(self.arguments.iter().map(OsString::as_os_str));
@@ -147,7 +147,7 @@ impl NodePlan {
     }
 }
 
-/// The word as a POSIX shell takes it.
+/// Quotes `word` for a POSIX shell, if necessary.
 fn shell_quote(word: &OsStr) -> String {
     let word = word.to_string_lossy();
     let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:,=@%+".contains(&byte);

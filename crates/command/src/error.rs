@@ -1,24 +1,24 @@
-//! Why a command failed, what to do next, and the exit code that says so to programs.
+//! The error type of CLI commands, and the process exit codes.
 
 use std::io;
 
-/// Why a command ended without doing all it was asked for.
+/// The reason why a command did not complete.
 #[derive(Debug)]
 pub enum CliError {
-    /// Nothing was tried: the arguments or surroundings do not allow it. Exit code 2.
+    /// The command was not attempted, because its arguments or environment are invalid. Exit code 2.
     Refused(String),
-    /// Tried, and failed. Exit code 1.
+    /// The command was attempted and failed. Exit code 1.
     Failed(String),
-    /// Done, but for what was left out on purpose. Exit code 3.
+    /// The command finished, but deliberately skipped some items. Exit code 3.
     Partial(String),
-    /// What was compared differs, and that was said. Exit code 1.
+    /// A comparison found differences, which have already been printed. Exit code 1.
     Differs,
-    /// Whoever reads our output has seen enough (`mangrove list | head`): no error.
+    /// The reader closed our output, as in `mangrove list | head`. Exit code 0.
     BrokenPipe,
 }
 
 impl CliError {
-    /// The line for stderr, where there is something to say.
+    /// Returns the message to print to stderr, if any.
     pub fn message(&self) -> Option<String> {
         match self {
             Self::Refused(text) | Self::Failed(text) | Self::Partial(text) => Some(text.clone()),
@@ -26,7 +26,7 @@ impl CliError {
         }
     }
 
-    /// The exit code that says so to programs.
+    /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Refused(_) => EXIT_REFUSED,
@@ -36,7 +36,8 @@ impl CliError {
         }
     }
 
-    /// The same of a command that compares: exit code 1 says there that something differs, 2 that nobody can tell.
+    /// Adapts the error for a comparison command. Such commands reserve exit code 1 for differences, so a
+    /// failure exits with code 2.
     pub fn into_comparison_error(self) -> Self {
         match self {
             Self::Failed(text) => Self::Refused(text),
@@ -44,35 +45,33 @@ impl CliError {
         }
     }
 
-    /// The error for output that cannot be written.
+    /// Converts an error from writing the command's output.
     pub fn from_output_error(error: &io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::BrokenPipe;
         }
-        Self::Failed(format!("the output cannot be written: {error}"))
+        Self::Failed(format!("cannot write the output: {error}"))
     }
 }
 
-// The exit codes of the program.
-
-/// Exit code after a request or a node failed.
+/// The exit code when a request or a node failed.
 pub const EXIT_FAILED: u8 = 1;
 
-/// Exit code when nothing was done, because what was asked for cannot be done as asked: bad arguments or
-/// settings, a data directory or a port that another process holds.
+/// The exit code when the command was not attempted, for example because of invalid arguments or settings, or
+/// because another process is using the data directory or a port.
 pub const EXIT_REFUSED: u8 = 2;
 
-/// Exit code when all was done but what had to be left out, and that was said.
+/// The exit code when the command finished, but skipped some items and reported them.
 pub const EXIT_PARTIAL: u8 = 3;
 
-/// Exit code after a second signal ended a stop that took too long.
+/// The exit code when a second signal aborted a slow shutdown.
 pub const EXIT_INTERRUPTED: u8 = 130;
 
-/// Every exit code and what it means, for help texts and documents.
+/// All exit codes with their descriptions, for the help text and the docs.
 pub const EXIT_CODES: [(u8, &str); 5] = [
-    (0, "done"),
-    (EXIT_FAILED, "failed, or the answer is no (no such key, a node that is not ready)"),
-    (EXIT_REFUSED, "nothing was tried: an argument, a setting, a port or a folder forbids it"),
-    (EXIT_PARTIAL, "done in part: files or keys were left out, and the output says which and why"),
-    (EXIT_INTERRUPTED, "stopped at once by a second signal"),
+    (0, "success"),
+    (EXIT_FAILED, "failed, or the result is negative (key not found, node not ready)"),
+    (EXIT_REFUSED, "not attempted: an argument, setting, port or directory is invalid or unavailable"),
+    (EXIT_PARTIAL, "partial success: files or keys were skipped; the output lists them with reasons"),
+    (EXIT_INTERRUPTED, "stopped immediately by a second signal"),
 ];

@@ -1,27 +1,27 @@
-//! What to say when a node does not answer as hoped.
+//! Converts client errors into one-line messages that state the cause and suggest a fix.
 
 use client::Error;
 
 use super::error::CliError;
 use super::output::sanitize;
 
-const WRONG_PORT_HINT: &str = "does --endpoint name a node's HTTP address (7710, not gossip's 7711)?";
+const WRONG_PORT_HINT: &str = "is --endpoint a node's HTTP address (port 7710, not the gossip port 7711)?";
 
-const RETRY_HINT: &str = "try again, or name another node with --endpoint";
+const RETRY_HINT: &str = "try again, or choose another node with --endpoint";
 
-const MAYBE_APPLIED_HINT: &str = "what was asked for may have been done: look before you repeat it";
+const MAYBE_APPLIED_HINT: &str = "the request may have been applied: check before you retry it";
 
-/// Why one of several values was not brought.
+/// An error for one value in a multi-value transfer, such as an import.
 #[derive(Debug)]
 pub enum ValueError {
-    /// For what it is itself: others may do better.
+    /// The error is specific to this value, so the remaining values may still succeed.
     Refused(String),
-    /// For another reason, which the next would meet, too.
+    /// The error is unrelated to this value, so the remaining values would fail as well.
     Failed(CliError),
 }
 
 impl ValueError {
-    /// The error of a request with one value; `writes` if it changes something.
+    /// Classifies the error of a request for one value. `is_write` is true if the request modifies data.
     pub fn classify(error: Error, is_write: bool) -> Self {
         let is_value_specific = match &error {
             Error::Problem(problem) => {
@@ -38,7 +38,7 @@ impl ValueError {
     }
 }
 
-/// The error for endpoints that cannot be asked at all.
+/// Converts an error from constructing the client, such as an invalid endpoint.
 pub fn explain_client_setup(error: Error) -> CliError {
     match error {
         Error::BadRequest { .. } => CliError::Refused(error.to_string()),
@@ -46,8 +46,8 @@ pub fn explain_client_setup(error: Error) -> CliError {
     }
 }
 
-/// Whether nothing was stored and another attempt may do better. A request that was sent and not answered is
-/// not repeated: it may still be stored, and then twice, as two siblings.
+/// Returns whether the request stored nothing and might succeed on a retry. A request that was sent but got
+/// no response is not retryable: the node may still store it, and a retry would then create a second sibling.
 pub fn is_retryable(error: &Error) -> bool {
     match error {
         Error::Problem(problem) => problem.status == 503 && problem.stored_nothing(),
@@ -56,19 +56,19 @@ pub fn is_retryable(error: &Error) -> bool {
     }
 }
 
-/// The error of a request that only asks; that of one that changes something is made by [`explain_write`].
+/// Treats the request as read-only. Use [`explain_write`] for requests that modify data.
 impl From<Error> for CliError {
     fn from(error: Error) -> Self {
         explain_read(error)
     }
 }
 
-/// The error of a request that only asks.
+/// Converts the error of a read-only request.
 pub fn explain_read(error: Error) -> CliError {
     to_cli_error(error, false)
 }
 
-/// The error of a request that changes something.
+/// Converts the error of a request that modifies data.
 pub fn explain_write(error: Error) -> CliError {
     to_cli_error(error, true)
 }
@@ -82,10 +82,10 @@ fn to_cli_error(error: Error, is_write: bool) -> CliError {
     }
 }
 
-/// The error in one line that says what to do next.
+/// Formats the error as one line that includes a suggested next step.
 pub fn error_message(error: Error, is_write: bool) -> String {
     let line = match &error {
-        // The detail of a node's problem document says what to do itself.
+        // The `detail` of a node's problem document already includes advice.
         Error::Problem(problem) if !problem.detail.is_empty() => problem.detail.clone(),
         Error::Unreachable { endpoint, reason, sent } if error.is_interruption() => {
             describe_interruption(endpoint, reason, *sent, is_write)
@@ -101,17 +101,17 @@ pub fn error_message(error: Error, is_write: bool) -> String {
     sanitize(&line)
 }
 
-/// The innermost cause is the one that a person can do something about.
+/// Returns the innermost cause in an error chain, which is the one that the user can act on.
 fn root_cause(reason: &str) -> &str {
     reason.rsplit(": ").next().unwrap_or(reason)
 }
 
-/// The endpoint has answered before, so neither its port nor its protocol is in question.
+/// Describes a failure of an endpoint that responded earlier, which rules out a wrong port or protocol.
 fn describe_interruption(endpoint: &str, reason: &str, sent: bool, is_write: bool) -> String {
-    // The libraries describe an early end of the stream by the state of their parser.
+    // The HTTP and TLS libraries report a closed connection as a parser error.
     let is_closed = ["end of file", "EOF", "close_notify"].iter().any(|phrase| reason.contains(phrase));
     let cause = if is_closed { "the connection was closed" } else { root_cause(reason) };
-    let summary = if sent { "gave no whole answer" } else { "cannot be reached any more" };
+    let summary = if sent { "sent no complete response" } else { "is no longer reachable" };
     format!(
         "{endpoint} {summary}: {cause}; {}",
         if sent && is_write { MAYBE_APPLIED_HINT } else { RETRY_HINT }
@@ -125,92 +125,93 @@ fn describe_unreachable(endpoint: &str, reason: &str, sent: bool, is_write: bool
     let cause = root_cause(reason);
     if !sent {
         return format!(
-            "{endpoint} cannot be reached: {cause}; is a node running? Start some with: mangrove dev; or name one with --endpoint"
+            "{endpoint} cannot be reached: {cause}; is a node running? Start a cluster with mangrove dev, or choose a node with --endpoint"
         );
     }
-    // What else but HTTP is spoken where HTTP is asked for.
+    // The server responded to a plain HTTP request in another protocol.
     if endpoint.starts_with("http:") && cause.contains("invalid HTTP version") {
-        return format!("{endpoint} does not answer in plain HTTP; write https:// in place of http://");
+        return format!("{endpoint} does not support plain HTTP; use https:// instead of http://");
     }
-    // What gossip's port does with a request, and some servers of HTTPS with a plain one.
+    // The gossip port closes the connection on an HTTP request, and so do some HTTPS servers.
     let is_cut_off = cause.contains("before message completed") || cause.contains("reset");
     let hint = match (is_write, is_cut_off) {
         (true, _) => MAYBE_APPLIED_HINT.to_owned(),
         (false, true) if endpoint.starts_with("http:") => {
-            format!("{WRONG_PORT_HINT} Where it speaks HTTPS, write https://")
+            format!("{WRONG_PORT_HINT} If the server requires HTTPS, use https://")
         }
         (false, true) => WRONG_PORT_HINT.to_owned(),
         (false, false) => RETRY_HINT.to_owned(),
     };
-    format!("{endpoint} gave no whole answer: {cause}; {hint}")
+    format!("{endpoint} sent no complete response: {cause}; {hint}")
 }
 
-// What keeps HTTPS from coming about: the cause and the next step, for each way in which the TLS library says it.
+// TLS errors.
 
 const UNKNOWN_CA_HINT: &str =
-    "name the authority that made it with --ca; or is that gossip's port (7711, not 7710)?";
+    "pass the issuing CA with --ca, and check that the port is not the gossip port (use 7710, not 7711)";
 
-const CLIENT_CERTIFICATE_HINT: &str = "this program has none to show: name a node's HTTP address (7710, not gossip's 7711), or an address of \
-                              the proxy where none is wanted";
+const CLIENT_CERTIFICATE_HINT: &str = "this command cannot present one: use a node's HTTP address (port 7710, not the gossip port \
+                                       7711), or a proxy address that requires no client certificate";
 
-/// What the library says, what that means of the server, and what to do.
+/// Known TLS failures, as (substring of the TLS library's error, diagnosis, suggested fix).
 const TLS_ERRORS: &[(&str, &str, &str)] = &[
     (
         "CaUsedAsEndEntity",
-        "is not trusted: its certificate may only sign others",
-        "make one with basicConstraints=CA:FALSE (docs/security.md)",
+        "is not trusted: its certificate is a CA certificate",
+        "issue one with basicConstraints=CA:FALSE (docs/security.md)",
     ),
-    ("UnknownIssuer", "is not trusted: nobody who is known here made its certificate", UNKNOWN_CA_HINT),
+    ("UnknownIssuer", "is not trusted: its certificate was issued by an unknown CA", UNKNOWN_CA_HINT),
     (
         "BadSignature",
-        "is not trusted: another authority of the same name made its certificate",
+        "is not trusted: its certificate was issued by a different CA with the same name",
         UNKNOWN_CA_HINT,
     ),
     (
         "certificate expired",
         "is not trusted: its certificate has expired",
-        "renew that, or set this machine's clock if it is ahead",
+        "renew it, or correct this machine's clock if it is ahead",
     ),
     (
         "certificate not valid yet",
         "is not trusted: its certificate is not valid yet",
-        "wait until it is, or set this machine's clock if it is behind",
+        "wait until it is, or correct this machine's clock if it is behind",
     ),
     (
         "EkuError",
         "is not trusted: its certificate is not for servers",
-        "make one with extendedKeyUsage=serverAuth (docs/security.md)",
+        "issue one with extendedKeyUsage=serverAuth (docs/security.md)",
     ),
     (
         "extended key usage",
         "is not trusted: its certificate is not for servers",
-        "make one with extendedKeyUsage=serverAuth (docs/security.md)",
+        "issue one with extendedKeyUsage=serverAuth (docs/security.md)",
     ),
     (
         "ApplicationVerificationFailure",
-        "is not trusted: it shows another certificate than MANGROVE_HTTP_CERT names",
-        "is it this machine's node? Name the one you mean with --endpoint, and its authority with --ca",
+        "is not trusted: its certificate differs from the one in MANGROVE_HTTP_CERT",
+        "if you meant a node other than the local one, pass its address with --endpoint and its CA with --ca",
     ),
-    ("InvalidContentType", "speaks no HTTPS", "write http:// in place of https://"),
+    ("InvalidContentType", "does not support HTTPS", "use http:// instead of https://"),
     (
         "handshake eof",
-        "ended the connection as HTTPS began",
-        "name a node's HTTP address (7710, not gossip's 7711), and write http:// if it speaks no HTTPS",
+        "closed the connection during the TLS handshake",
+        "use a node's HTTP address (port 7710, not the gossip port 7711), with http:// if it does not support HTTPS",
     ),
-    (CERTIFICATE_REQUIRED_ALERT, "wants a certificate from its clients", CLIENT_CERTIFICATE_HINT),
-    ("HandshakeFailure", "refuses HTTPS, maybe for want of a client's certificate", CLIENT_CERTIFICATE_HINT),
-    ("UnrecognisedName", "serves nothing under this name", "name it as its certificate does"),
+    (CERTIFICATE_REQUIRED_ALERT, "requires a client certificate", CLIENT_CERTIFICATE_HINT),
+    ("HandshakeFailure", "refused the handshake and may need a client certificate", CLIENT_CERTIFICATE_HINT),
+    ("UnrecognisedName", "does not recognize this host name", "use the host name in its certificate"),
     ("ProtocolVersion", TLS_VERSION_DIAGNOSIS, TLS_VERSION_HINT),
     ("peer is incompatible", TLS_VERSION_DIAGNOSIS, TLS_VERSION_HINT),
 ];
 
-const TLS_VERSION_DIAGNOSIS: &str = "speaks neither TLS 1.2 nor 1.3 as this program does";
-const TLS_VERSION_HINT: &str = "allow them there, or name the node itself with --endpoint";
+const TLS_VERSION_DIAGNOSIS: &str = "has no compatible TLS 1.2 or 1.3 configuration";
+const TLS_VERSION_HINT: &str =
+    "enable either version on the server, or use the node's own address as --endpoint";
 
-/// This alone comes once a request is on its way. Nobody has read that.
+/// The only TLS alert that arrives after the request was sent. The server has not read the request.
 const CERTIFICATE_REQUIRED_ALERT: &str = "CertificateRequired";
 
-/// What is wrong with a server, and what to do; none where HTTPS is not to blame.
+/// Returns a diagnosis and a suggested fix, or `None` if the error is not a TLS error.
 fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
     if sent && !reason.contains(CERTIFICATE_REQUIRED_ALERT) {
         return None;
@@ -222,50 +223,50 @@ fn describe_tls_error(reason: &str, sent: bool) -> Option<String> {
         return Some(format!("{diagnosis}; {hint}"));
     }
     let (_, cause) = reason.split_once("invalid peer certificate: ")?;
-    Some(format!("is not trusted: {cause}; docs/security.md says what its certificate must have"))
+    Some(format!("is not trusted: {cause}; docs/security.md lists the certificate requirements"))
 }
 
 fn describe_name_mismatch(reason: &str) -> String {
     let Some((_, names)) = reason.split_once("only valid for ") else {
-        return "is not trusted: its certificate has no name; make one with this name as its subjectAltName"
+        return "is not trusted: its certificate has no subjectAltName; issue one for this host name"
             .to_owned();
     };
-    // The library writes DnsName("a.example") or IpAddress(10.0.0.1).
+    // The TLS library formats names as `DnsName("a.example")` or `IpAddress(10.0.0.1)`.
     let decorations = ["DnsName(", "IpAddress(", "\"", ")"];
     let names = decorations.iter().fold(names.to_owned(), |names, decoration| names.replace(decoration, ""));
     format!(
-        "is not trusted: its certificate is for {names}; name it so with --endpoint, or make one for this name, too"
+        "is not trusted: its certificate is for {names}; use that name in --endpoint, or issue a certificate that also covers this name"
     )
 }
 
-// What to do about an answer that no node gives: somebody stands between, or in its place.
-
-/// The next step, by the status of the answer. A proxy that could not wait for its node has handed it the request all the same.
+/// Suggests a fix for a response that did not come from a node, but from a proxy or an unrelated server.
+///
+/// A proxy that timed out may already have forwarded the request, so a write may have been applied.
 fn unexpected_response_hint(endpoint: &str, reason: &str, is_write: bool) -> String {
     let status = reason.strip_prefix("status ").and_then(|rest| rest.get(..3)?.parse::<u16>().ok());
     let hint = match status {
-        Some(300..=399) => "name the address to which it sends you with --endpoint",
+        Some(300..=399) => "use the redirect target as --endpoint",
         Some(400) if endpoint.starts_with("http:") => {
-            "where it speaks HTTPS, write https:// in place of http://"
+            "if the server requires HTTPS, use https:// instead of http://"
         }
         Some(400) => {
-            "a proxy refuses that, maybe for want of a client's certificate: name the node itself with --endpoint"
+            "a proxy rejected the request and may need a client certificate: use the node's own address as --endpoint"
         }
         Some(401 | 403 | 407) => {
-            "a proxy refuses you, not the node: see to its own rules, or name the node itself with --endpoint"
+            "a proxy denied access, not the node: check the proxy's rules, or use the node's own address as --endpoint"
         }
         Some(413) => {
-            "a proxy takes nothing of this size, and the node was not asked: raise the proxy's limit, or name the node itself \
-             with --endpoint"
+            "a proxy rejected the request as too large and did not forward it: raise the proxy's limit, or use the \
+             node's own address as --endpoint"
         }
         Some(408 | 500..=599) if is_write => {
-            return format!("a proxy answers for a node that it may have asked: {MAYBE_APPLIED_HINT}");
+            return format!("a proxy responded in place of the node, and {MAYBE_APPLIED_HINT}");
         }
         Some(500..=599) => {
-            "a proxy answers for a node that it did not reach, or that took too long: try again, or name the node itself with \
+            "a proxy did not reach the node, or the node took too long: try again, or use the node's own address as \
              --endpoint"
         }
-        None if is_write => return format!("{WRONG_PORT_HINT} If it does, {MAYBE_APPLIED_HINT}"),
+        None if is_write => return format!("{WRONG_PORT_HINT} If it is, {MAYBE_APPLIED_HINT}"),
         _ => WRONG_PORT_HINT,
     };
     hint.to_owned()
@@ -284,18 +285,18 @@ mod tests {
         };
         assert_eq!(
             error_message(error(false), true),
-            "http://127.0.0.1:7710 cannot be reached: connection refused; is a node running? Start some with: \
-             mangrove dev; or name one with --endpoint"
+            "http://127.0.0.1:7710 cannot be reached: connection refused; is a node running? Start a cluster with \
+             mangrove dev, or choose a node with --endpoint"
         );
         assert!(is_retryable(&error(false)) && !is_retryable(&error(true)));
-        assert!(error_message(error(true), true).ends_with("look before you repeat it"));
-        assert!(error_message(error(true), false).ends_with("name another node with --endpoint"));
+        assert!(error_message(error(true), true).ends_with("check before you retry it"));
+        assert!(error_message(error(true), false).ends_with("choose another node with --endpoint"));
         let gossip_port_error = Error::Unreachable {
             endpoint: "http://127.0.0.1:7711".into(),
             reason: "connection closed before message completed".into(),
             sent: true,
         };
-        assert!(error_message(gossip_port_error, false).contains("7710, not gossip's 7711"));
+        assert!(error_message(gossip_port_error, false).contains("7710, not the gossip port 7711"));
     }
 
     #[test]
@@ -305,6 +306,6 @@ mod tests {
             reason: "client error (Connect): invalid peer certificate: UnknownIssuer".into(),
             sent: false,
         };
-        assert!(error_message(error, false).contains("; name the authority that made it with --ca"));
+        assert!(error_message(error, false).contains("; pass the issuing CA with --ca"));
     }
 }

@@ -1,14 +1,15 @@
-//! What the commands of the `mangrove` program have in common: what they write, how they end, and the nodes that they start.
+//! Shared support for the `mangrove` subcommands: output, errors and exit codes, and nodes as child
+//! processes.
 //!
-//! | module | what it holds |
+//! | module | contents |
 //! |---|---|
-//! | `output` | tables, colour, plain lines where output is piped, numbers for people |
-//! | `outlet` | files that commands write |
-//! | `progress` | how far long work is |
-//! | `error` | why a command failed, what to do next, and the exit code |
-//! | `why` | what to say where a node does not answer as hoped |
-//! | `signals` | being asked to stop |
-//! | `child`, `logs` | nodes as child processes: what they are started with, and what they log |
+//! | `output` | tables, colour, prompts and number formatting |
+//! | `output_file` | atomic writes of output files |
+//! | `progress` | progress bars and status lines |
+//! | `error` | the error type of commands, and exit codes |
+//! | `explain` | conversion of client errors into messages with a suggested fix |
+//! | `signals` | SIGINT and SIGTERM handling |
+//! | `child`, `logs` | running nodes as child processes and following their logs |
 
 pub mod child;
 pub mod error;

@@ -1,39 +1,40 @@
-//! The nodes' log lines, from their files to the terminal: shortened, each with its node's name in front.
+//! Follows the log files of child nodes and shortens their lines for display.
 //!
-//! Nodes write to files and not to pipes, so that neither a slow terminal nor the end of whoever started them stops them.
+//! Nodes log to files instead of pipes, so that they are unaffected by a slow terminal or by the exit of
+//! their parent.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 
-/// The most that is read of one log at once, in bytes; what a node writes faster is shown later.
+/// The maximum number of bytes read per call. Any excess is returned by later calls.
 const READ_BYTES_MAX: u64 = 64 * 1024;
 
-/// The longest line shown, in characters; the file has it whole.
+/// The maximum length of a displayed line, in characters. The log file keeps the full line.
 const LINE_CHARS_MAX: usize = 180;
 
-/// What one node writes from now on.
+/// A reader that follows a log file, like `tail -f`.
 #[derive(Debug)]
 pub struct LogTail {
     file: File,
     partial_line: Vec<u8>,
     last_line: Option<String>,
-    /// The last line that says what is wrong.
+    /// The most recent error message.
     last_error: Option<String>,
 }
 
 impl LogTail {
-    /// Follows the file from its present end on.
+    /// Opens the file and skips its current contents.
     pub fn open_at_end(path: &Path) -> io::Result<Self> {
         let mut file = File::open(path)?;
         file.seek(SeekFrom::End(0))?;
         Ok(Self { file, partial_line: Vec::new(), last_line: None, last_error: None })
     }
 
-    /// The lines finished since the last call, shortened.
+    /// Returns the lines completed since the previous call, shortened for display.
     pub fn read_new_lines(&mut self) -> Vec<String> {
         let mut new_bytes = Vec::new();
-        // A log that cannot be read is no reason to stop a cluster.
+        // Read errors are ignored, because an unreadable log should not stop the cluster.
         let _ = self.file.by_ref().take(READ_BYTES_MAX).read_to_end(&mut new_bytes);
         self.partial_line.append(&mut new_bytes);
         let Some(end) = self.partial_line.iter().rposition(|byte| *byte == b'\n') else { return Vec::new() };
@@ -47,13 +48,13 @@ impl LogTail {
         lines
     }
 
-    /// Why a node ended, as far as it said so: the last line that says what is wrong, or the last one.
+    /// Returns the likely reason for the node's exit: its last error message, or else its last log line.
     pub fn exit_reason(&self) -> Option<&str> {
         self.last_error.as_deref().or(self.last_line.as_deref())
     }
 }
 
-/// The line without its date and without the module that wrote it.
+/// Removes the date and the log target from `line`, and truncates it to `LINE_CHARS_MAX`.
 fn shorten(line: &str) -> String {
     let line = super::output::sanitize(line);
     let formatted = match line.split_once(' ') {
@@ -74,7 +75,7 @@ fn shorten(line: &str) -> String {
     format!("{truncated}…")
 }
 
-/// What comes behind the module, and behind the spans that it ran in.
+/// Removes the span names and the log target (the module path) that precede the message.
 fn strip_target(line: &str) -> &str {
     let mut rest = line;
     while let Some((word, after)) = rest.split_once(": ").filter(|(word, _)| !word.contains(' ')) {
@@ -89,7 +90,7 @@ fn strip_target(line: &str) -> &str {
     }
 }
 
-/// Whether the word is the time of a log line, such as `2026-01-02T03:04:05.678Z`.
+/// Returns whether `word` is a log timestamp, such as `2026-01-02T03:04:05.678Z`.
 fn is_timestamp(word: &str) -> bool {
     word.len() >= 20 && word.is_ascii() && word.get(10..11) == Some("T") && word.ends_with('Z')
 }

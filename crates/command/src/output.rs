@@ -1,4 +1,4 @@
-//! Output for people on a terminal (tables, colour) and plain lines where it is piped.
+//! Formats command output: tables and colour on a terminal, plain text when piped.
 
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::iter;
@@ -12,40 +12,40 @@ use unicode_width::UnicodeWidthStr;
 use super::error::CliError;
 pub use super::output_file::check_writable;
 
-/// Where output goes and what it may look like there.
+/// The capabilities of an output stream.
 #[derive(Debug, Clone, Copy)]
 pub struct Screen {
-    /// Whether a person watches: long work gets a progress bar.
+    /// Whether the stream is a terminal.
     pub is_terminal: bool,
-    /// Whether colour is wanted.
+    /// Whether to emit ANSI colour codes.
     pub use_colour: bool,
-    /// How many characters a line has room for; `None` where it is no terminal's.
+    /// The terminal's width in characters, or `None` if it is unknown or the stream is not a terminal.
     pub width: Option<usize>,
 }
 
-/// Blanks between two columns.
+/// The number of spaces between table columns.
 const COLUMN_GAP: usize = 2;
 
-/// In front of what stands under a row.
+/// The indentation of columns that are printed below their row because they do not fit.
 const OVERFLOW_INDENT: &str = "    ";
 
 impl Screen {
-    /// For what is written to stdout.
+    /// Detects the capabilities of stdout.
     pub fn stdout() -> Self {
-        // NO_COLOR and CLICOLOR_FORCE as the help texts heed them, too.
+        // This honours `NO_COLOR` and `CLICOLOR_FORCE` in the same way as the help output.
         let use_colour = AutoStream::choice(&io::stdout()) != ColorChoice::Never;
         let is_terminal = io::stdout().is_terminal();
-        // Some terminals do not know, and say that they have none.
+        // Some terminals report a width of zero when they do not know it.
         let width = terminal_size::terminal_size()
             .map(|(Width(width), _)| usize::from(width))
             .filter(|width| is_terminal && *width > 0);
         Self { is_terminal, use_colour, width }
     }
 
-    /// Nothing but text: for pipes and for tests.
+    /// Plain text with no colour or width limit, for pipes and tests.
     pub const PLAIN: Self = Self { is_terminal: false, use_colour: false, width: None };
 
-    /// The text in a colour, where colour is wanted.
+    /// Returns `text` in the given colour, or unchanged if colour is disabled.
     pub fn paint(self, colour: Colour, text: &str) -> String {
         if !self.use_colour {
             return text.to_owned();
@@ -60,8 +60,8 @@ impl Screen {
         format!("\u{1b}[{code}m{text}\u{1b}[0m")
     }
 
-    /// A table: columns and nothing else. Ends with a newline. On a terminal that is too narrow the last columns stand under each
-    /// row, with their names: cells are never broken.
+    /// Formats a borderless table that ends with a newline. Columns that do not fit the terminal are printed
+    /// below each row as `name: value` pairs, so that the table's cells never wrap.
     pub fn table(self, header: &[&str], mut rows: Vec<Vec<TableCell>>) -> String {
         let (visible, overflow_columns) = header.split_at(self.columns_that_fit(header, &rows));
         let take_overflow = |row: &mut Vec<TableCell>| {
@@ -91,7 +91,7 @@ impl Screen {
         text
     }
 
-    /// How many columns a line has room for, and at least the first.
+    /// Returns the number of leading columns that fit the terminal, which is at least one.
     fn columns_that_fit(self, header: &[&str], rows: &[Vec<TableCell>]) -> usize {
         let Some(width) = self.width else { return header.len() };
         let column_width = |column: usize, name: &str| {
@@ -106,7 +106,7 @@ impl Screen {
         header.iter().enumerate().take_while(fits).count().max(1)
     }
 
-    /// What stands under a row: the cells that have something to say.
+    /// Formats the cells that do not fit as indented `name: value` pairs, skipping empty cells.
     fn format_overflow(self, names: &[&str], cells: &[TableCell]) -> String {
         let fields = names.iter().zip(cells).filter(|(_, cell)| !matches!(cell.text.as_str(), "" | "-"));
         let fields: Vec<String> = fields.map(|(name, cell)| format!("{name}: {}", cell.text)).collect();
@@ -117,28 +117,28 @@ impl Screen {
         wrap(&fields.join("; "), width).lines().map(|line| format!("{OVERFLOW_INDENT}{line}\n")).collect()
     }
 
-    /// Text in lines of no more than so many characters, and no more than the terminal has, broken between words.
+    /// Word-wraps `text` to `width_max` characters, or to the terminal's width if that is smaller.
     pub fn wrap(self, text: &str, width_max: usize) -> String {
         wrap(text, self.width.map_or(width_max, |width| width.min(width_max)))
     }
 }
 
-/// What a colour is used for.
+/// A text colour or style.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Colour {
-    /// As it should be.
+    /// Marks success or a healthy state.
     Green,
-    /// In doubt.
+    /// Marks a warning.
     Yellow,
-    /// Bad.
+    /// Marks an error.
     Red,
-    /// Beside the point.
+    /// Marks secondary information.
     Dim,
-    /// What to look at first.
+    /// Marks the most important information.
     Bold,
 }
 
-/// A text of a table and its colour.
+/// A table cell with an optional colour.
 #[derive(Debug, Clone)]
 pub struct TableCell {
     text: String,
@@ -146,18 +146,18 @@ pub struct TableCell {
 }
 
 impl TableCell {
-    /// A text as it is.
+    /// Creates a cell without colour.
     pub fn plain(text: impl Into<String>) -> Self {
         Self { text: text.into(), colour: None }
     }
 
-    /// A text in this colour, where colour is wanted.
+    /// Creates a cell that is coloured if the screen supports it.
     pub fn coloured(colour: Colour, text: impl Into<String>) -> Self {
         Self { text: text.into(), colour: Some(colour) }
     }
 }
 
-/// Writes to stdout at once.
+/// Writes to stdout and flushes it.
 pub fn print(bytes: impl AsRef<[u8]>) -> Result<(), CliError> {
     let mut stdout = io::stdout().lock();
     stdout
@@ -171,51 +171,54 @@ pub fn print_json(document: &impl Serialize) -> Result<(), CliError> {
     print(finish_json(serde_json::to_string_pretty(document))?)
 }
 
-/// A JSON document as one line.
+/// Serializes `document` as a single line of JSON, followed by a newline.
 pub fn json_line(document: &impl Serialize) -> Result<String, CliError> {
     finish_json(serde_json::to_string(document))
 }
 
 fn finish_json(text: serde_json::Result<String>) -> Result<String, CliError> {
     text.map(|text| text + "\n")
-        .map_err(|error| CliError::Failed(format!("the JSON output cannot be made: {error}")))
+        .map_err(|error| CliError::Failed(format!("cannot serialize the JSON output: {error}")))
 }
 
-/// Writes a line to stderr; one that cannot be written is dropped, since nowhere is left to say so.
+/// Writes a line to stderr. Write errors are ignored, because there is nowhere else to report them.
 pub fn print_stderr(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Asks a person on a terminal whether that is to be done, unless they have said `--yes`. Where nobody can be asked it is
-/// done, or, if `must_say`, refused.
+/// Asks the user for confirmation, unless `assume_yes` (the `--yes` flag) is set.
+///
+/// If stdin is not a terminal, no prompt is shown. The call then fails if `require_yes` is set, and succeeds
+/// otherwise.
 pub fn confirm(assume_yes: bool, require_yes: bool, prompt: &str) -> Result<(), CliError> {
     if assume_yes {
         return Ok(());
     }
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        let refusal = || CliError::Refused(format!("{prompt}: say --yes, since nobody can be asked here"));
+        let refusal =
+            || CliError::Refused(format!("{prompt}: pass --yes to confirm, because stdin is not a terminal"));
         return if require_yes { Err(refusal()) } else { Ok(()) };
     }
-    let _ = write!(io::stderr().lock(), "{prompt}. Go on? [y/N] ");
+    let _ = write!(io::stderr().lock(), "{prompt}. Continue? [y/N] ");
     let mut answer = String::new();
-    // An answer that cannot be read is none.
+    // A read error counts as "no".
     let _ = stdin.lock().take(ANSWER_BYTES_MAX).read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CliError::Refused("nothing was done".to_owned())),
+        _ => Err(CliError::Refused("cancelled; nothing was changed".to_owned())),
     }
 }
 
-/// The longest answer to a question that is read.
+/// The maximum number of bytes read in response to a prompt.
 const ANSWER_BYTES_MAX: u64 = 64;
 
-/// A number of things: `1 value`, `2 values`.
+/// Formats a count with its noun, such as `1 value` or `2 values`.
 pub fn pluralize(count: u64, singular: &str, plural: &str) -> String {
     format!("{count} {}", if count == 1 { singular } else { plural })
 }
 
-/// The text with each of its lines broken between words. A word that is longer than a line is not broken: it may be copied.
+/// Word-wraps each line of `text`. A word longer than `width` stays intact, so that users can copy it.
 fn wrap(text: &str, width: usize) -> String {
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -234,13 +237,13 @@ fn wrap(text: &str, width: usize) -> String {
     lines.join("\n")
 }
 
-/// A text from elsewhere as it may be shown: control characters could rewrite the terminal.
+/// Replaces control characters in untrusted text, because they could manipulate the terminal.
 pub fn sanitize(text: &str) -> String {
     text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character }).collect()
 }
 
-/// A value in one line: line breaks, other control characters and bytes that are no text as escapes. Whatever else there is stays, the
-/// backslash too, so that JSON goes through.
+/// Formats a value as one printable line by escaping control characters and invalid UTF-8. Backslashes are
+/// not escaped, so that JSON values pass through unchanged.
 pub fn escape(value: &[u8]) -> String {
     let mut line = String::with_capacity(value.len());
     for chunk in value.utf8_chunks() {

@@ -1,5 +1,7 @@
-//! Files that commands write: by whatever links their names lead there, into devices and pipes as these are, and of an ordinary
-//! file all or nothing.
+//! Writes the output files of commands.
+//!
+//! Symlinks are followed. Regular files are replaced atomically, whereas devices and pipes are written in
+//! place.
 
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
@@ -9,25 +11,25 @@ use std::path::{Path, PathBuf};
 
 use tempfile::NamedTempFile;
 
-/// Links that are followed from a name, as many as Linux follows.
+/// The maximum number of symlinks to follow, which matches the limit in Linux.
 const SYMLINKS_MAX: usize = 40;
 
-/// Where output goes.
+/// An open output destination.
 pub enum OutputFile {
-    /// What the command was started with.
+    /// The standard output of the process.
     Stdout,
-    /// A device or a pipe, or a file that has no name any more: it is written into.
+    /// A device, a pipe or an unlinked file, which is written directly.
     InPlace(File),
-    /// An ordinary file, which has its name once it is whole and on the disk.
+    /// A temporary file that is synced and renamed to the given path on commit.
     Atomic(NamedTempFile, PathBuf),
 }
 
 impl OutputFile {
-    /// Opens what a path leads to; `-` is stdout. A new file gets this mode, less what the process masks; one that takes another's
-    /// place has its.
+    /// Opens `path` for writing, where `-` means stdout. A new file is created with `mode`, subject to the
+    /// umask. A replaced file keeps its permissions.
     pub fn open(path: &Path, mode: u32) -> Result<Self, String> {
         let write_error =
-            |error: io::Error| format!("{} cannot be written: {error}; name another file", path.display());
+            |error: io::Error| format!("{} cannot be written: {error}; choose another file", path.display());
         if is_stdout(path) {
             return Ok(Self::Stdout);
         }
@@ -35,10 +37,10 @@ impl OutputFile {
         let open_in_place = || OpenOptions::new().write(true).truncate(true).open(path).map(Self::InPlace);
         match path.metadata() {
             Ok(metadata) if metadata.is_dir() => {
-                Err(format!("{} is a folder: name a file in it", path.display()))
+                Err(format!("{} is a directory: specify a file in it", path.display()))
             }
             Ok(metadata) if !metadata.is_file() => open_in_place().map_err(write_error),
-            // A link of /proc to an open file may say a name that it has no more.
+            // A symlink in `/proc` can show the former path of an open file that was unlinked.
             Ok(metadata)
                 if !target
                     .metadata()
@@ -61,7 +63,7 @@ impl OutputFile {
         }
     }
 
-    /// Writes so many bytes more.
+    /// Writes all of `bytes`.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Self::Stdout => {
@@ -73,7 +75,8 @@ impl OutputFile {
         }
     }
 
-    /// Ends it. Unless it `replaces`, an ordinary file that is there stays, and is an error.
+    /// Finishes the output. If the destination is an existing regular file and `overwrite` is false, this
+    /// leaves the file unchanged and returns an error.
     pub fn commit(self, overwrite: bool) -> io::Result<()> {
         let Self::Atomic(file, path) = self else { return Ok(()) };
         file.as_file().sync_all()?;
@@ -82,32 +85,34 @@ impl OutputFile {
     }
 }
 
-/// Whether a file that is to be written after long work can be, before it. What it holds stays; one that is not there is
-/// not left behind.
+/// Checks that `path` is writable, so that a command can fail before it starts lengthy work. The check
+/// neither modifies an existing file nor leaves a new one behind.
 pub fn check_writable(path: &Path) -> Result<(), String> {
     if path == Path::new("-") {
-        return Err("the chart is not written to stdout: name a file (one of that name is ./-)".to_owned());
+        return Err("cannot write the chart to stdout: specify a file (use ./- for that name)".to_owned());
     }
-    // Behind a link something may not be there yet; a pipe would take this for its end.
+    // A symlink may point to a file that does not exist yet. Pipes are not opened, because closing one would
+    // signal end of file to its reader.
     let path = resolve_symlinks(path);
     let metadata = path.metadata().ok();
     if metadata.as_ref().is_some_and(|metadata| !metadata.is_file() && !metadata.is_dir()) {
         return Ok(());
     }
     let opened = OpenOptions::new().append(true).create(true).open(&path);
-    opened.map_err(|error| format!("it cannot be written: {error}; name another file"))?;
+    opened.map_err(|error| format!("it cannot be written: {error}; choose another file"))?;
     if metadata.is_none() {
         let _ = std::fs::remove_file(&path);
     }
     Ok(())
 }
 
-/// Whether what stands at a path is gone once it was read.
+/// Returns whether `path` can be read only once, as is the case for stdin, pipes and devices.
 pub fn is_read_once(path: &Path) -> bool {
     path == Path::new("-") || path.metadata().is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
 }
 
-/// Whether a path is `-`, or leads to what stdout is: opened again, a file there would lose what was written to it.
+/// Returns whether `path` is `-` or refers to the same file as stdout. Reopening that file would discard the
+/// output that was already written to it.
 pub fn is_stdout(path: &Path) -> bool {
     let stdout = || File::from(io::stdout().as_fd().try_clone_to_owned().ok()?).metadata().ok();
     path == Path::new("-")
@@ -118,7 +123,7 @@ pub fn is_stdout(path: &Path) -> bool {
             .is_some_and(|(metadata, stdout)| is_same_file(&metadata, &stdout))
 }
 
-/// The name at the end of all links, also where nothing has it yet.
+/// Follows the chain of symlinks at `path` and returns the final target, which need not exist.
 fn resolve_symlinks(path: &Path) -> PathBuf {
     let mut target = path.to_owned();
     for _ in 0..SYMLINKS_MAX {
@@ -178,8 +183,8 @@ mod tests {
             ["one", "two"]
         );
         assert!(write_file(&path_to("loop"), "").unwrap_err().contains("cannot be written"));
-        assert!(write_file(&path_to("folder"), "").unwrap_err().contains("is a folder"));
-        assert_eq!(fs::read_dir(path_to("nas")).unwrap().count(), 2, "nothing is left over");
+        assert!(write_file(&path_to("folder"), "").unwrap_err().contains("is a directory"));
+        assert_eq!(fs::read_dir(path_to("nas")).unwrap().count(), 2, "no temporary file remains");
         fs::set_permissions(path_to("nas/old"), Permissions::from_mode(0o640)).unwrap();
         write_file(&path_to("a"), "three").unwrap();
         assert_eq!(path_to("nas/old").metadata().unwrap().mode() & 0o777, 0o640);

@@ -1,7 +1,7 @@
-//! How far long work is: a bar where a person watches, a line now and then where output is piped. On stderr, so that stdout
-//! holds the result alone.
+//! Reports the progress of long operations, as a bar on a terminal and as periodic lines otherwise. Progress
+//! goes to stderr, so that stdout contains only the result.
 //!
-//! [`Progress`] counts steps and words them itself; a [`StatusLine`] shows what its caller says.
+//! [`Progress`] displays a step count, and [`StatusLine`] displays text supplied by the caller.
 
 use std::io::IsTerminal;
 use std::sync::Mutex;
@@ -12,10 +12,10 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::output;
 
-/// Between two lines where output is piped.
+/// The minimum interval between progress lines when stderr is not a terminal.
 const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// One piece of long work. May be shared by threads.
+/// A progress indicator for a known number of steps. It can be shared between threads.
 #[derive(Debug)]
 pub struct Progress {
     label: String,
@@ -26,23 +26,23 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Begins to show work of `total` steps.
+    /// Starts displaying the progress of an operation with `total` steps.
     pub fn new(label: impl Into<String>, total: u64) -> Self {
         let label = label.into();
         let bar = std::io::stderr().is_terminal().then(|| progress_bar(&label, total));
         Self { label, total, done: AtomicU64::new(0), bar, last_printed: Mutex::new(Instant::now()) }
     }
 
-    /// So many more steps are done.
+    /// Adds to the number of completed steps.
     pub fn add(&self, steps: u64) {
         self.set(self.done.fetch_add(steps, Ordering::Relaxed).saturating_add(steps));
     }
 
-    /// So many steps are done in all.
+    /// Sets the number of completed steps.
     pub fn set(&self, done: u64) {
         self.done.store(done, Ordering::Relaxed);
         if let Some(bar) = &self.bar {
-            // Drawing is limited by the bar itself.
+            // The bar limits its own redraw rate.
             bar.set_position(done);
         } else if done.is_multiple_of(64)
             && let Ok(mut last_printed) = self.last_printed.try_lock()
@@ -72,10 +72,10 @@ fn progress_bar(label: &str, total: u64) -> ProgressBar {
     bar
 }
 
-/// Between two lines of a [`StatusLine`] where output is piped.
+/// The minimum interval between [`StatusLine`] updates when stderr is not a terminal.
 const STATUS_LINE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Long work in the words of whoever does it. Its end need not be known.
+/// A progress indicator with text supplied by the caller. The total may be unknown.
 #[derive(Debug)]
 pub struct StatusLine {
     bar: Option<ProgressBar>,
@@ -84,13 +84,14 @@ pub struct StatusLine {
 }
 
 impl StatusLine {
-    /// Of work that is done at `whole`; 0 where that is not known. `is_quiet`: no lines where there is no terminal.
+    /// Creates a status line. A `total` of 0 means that the total is unknown. If `is_quiet` is set, nothing
+    /// is printed unless stderr is a terminal.
     pub fn new(total: u64, is_quiet: bool) -> Self {
         let bar = std::io::stderr().is_terminal().then(|| status_bar(total));
         Self { bar, is_quiet, last_printed: Instant::now() }
     }
 
-    /// So much is done. `text` is called only if it is shown.
+    /// Updates the progress. `text` is called only if its result will be displayed.
     pub fn update(&mut self, done: u64, text: impl FnOnce() -> String) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
@@ -103,7 +104,7 @@ impl StatusLine {
 }
 
 impl Drop for StatusLine {
-    /// Whatever ends the work, the bar does not stay.
+    /// Clears the bar, even if the operation failed or was cancelled.
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();

@@ -1,4 +1,5 @@
-//! HTTP/1.1 with one kept connection, as cheap as it gets: the load must be the node's, not the client's.
+//! A minimal HTTP/1.1 client with one keep-alive connection. It does as little work as possible, so that
+//! benchmarks measure the node instead of the client.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,28 +13,27 @@ use tokio::time::{Instant, timeout};
 
 use super::super::error::CliError;
 
-/// Longest time for one request, connecting included.
+/// The time limit for one request, including connecting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest answer, in bytes: values may be 16 MiB.
+/// The maximum response size. It must exceed the largest possible value, which is 16 MiB.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 const HEADERS_MAX: usize = 48;
 const READ_BYTES: usize = 16 * 1024;
 
-/// A node's HTTP address.
+/// A node's HTTP endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Host {
-    /// As it was given, for people.
+    /// The URL as the user entered it.
     pub(crate) url: String,
     authority: String,
-    /// In front of every path; without a slash at its end.
+    /// The prefix of every request path, without a trailing slash.
     base_path: String,
     address: SocketAddr,
 }
 
 impl Host {
-    /// The node at this address.
     pub(crate) fn from_address(address: SocketAddr) -> Self {
         Self {
             url: format!("http://{address}"),
@@ -43,12 +43,11 @@ impl Host {
         }
     }
 
-    /// Where it listens.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// For questions beside the load, whose cost does not matter.
+    /// Returns a full-featured client for status and control requests, which are not measured.
     pub(crate) fn control_client(&self) -> Result<Client, CliError> {
         let options = ClientOptions {
             connect_time_max: REQUEST_TIMEOUT,
@@ -59,20 +58,20 @@ impl Host {
         Client::with([&self.url], options).map_err(explain_client_setup)
     }
 
-    /// From `host:port` or `http://host:port`; the name is looked up once.
+    /// Parses `host:port` or `http://host:port`, and resolves the host name once.
     pub(crate) async fn resolve(url: &str) -> Result<Self, CliError> {
         let (authority, base_path) = split_url(url).ok_or_else(|| {
-            CliError::Refused(format!("{url:?} is no node's address: write one like http://127.0.0.1:7710"))
+            CliError::Refused(format!("{url:?} is not a node address such as http://127.0.0.1:7710"))
         })?;
         let lookup = tokio::net::lookup_host(&authority).await;
         let address = lookup.ok().and_then(|mut addresses| addresses.next());
-        let address = address
-            .ok_or_else(|| CliError::Failed(format!("the host of {url} is not known: correct its name")))?;
+        let address =
+            address.ok_or_else(|| CliError::Failed(format!("cannot resolve {url}: check the host name")))?;
         Ok(Self { url: url.to_owned(), authority, base_path, address })
     }
 }
 
-/// `host:port` and the path in front of all others.
+/// Splits a URL into `host:port` and the base path.
 fn split_url(url: &str) -> Option<(String, String)> {
     let rest = match url.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
@@ -90,21 +89,19 @@ fn split_url(url: &str) -> Option<(String, String)> {
     has_host.then(|| (authority, base_path.trim_end_matches('/').to_owned()))
 }
 
-/// Why there was no answer.
+/// The reason why a request got no valid response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequestError {
-    /// No connection could be made.
     Connect,
-    /// The connection ended before the answer did.
+    /// The connection closed before the response was complete.
     Closed,
-    /// Nothing came in time.
     Timeout,
-    /// What came is no answer that is understood here.
+    /// The response is malformed, too large or unsupported by this client.
     InvalidResponse,
 }
 
 impl RequestError {
-    /// The word that stands for it in tables and JSON.
+    /// Returns the label used in tables and JSON output.
     pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Connect => "connect",
@@ -115,14 +112,14 @@ impl RequestError {
     }
 }
 
-/// An answer; its body lies in the connection's buffer.
+/// A response whose body borrows the connection's read buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Response<'a> {
     pub(crate) status: u16,
     pub(crate) body: &'a [u8],
 }
 
-/// A connection to one node, made when it is needed and kept.
+/// A connection to one node. It connects lazily and is reused across requests.
 #[derive(Debug)]
 pub(crate) struct Connection {
     host: Arc<Host>,
@@ -131,7 +128,7 @@ pub(crate) struct Connection {
     read_buffer: Vec<u8>,
 }
 
-/// Where the parts of an answer lie.
+/// The parsed status line and headers of a response, with the body's position in the read buffer.
 struct ResponseHead {
     status: u16,
     body_offset: usize,
@@ -144,7 +141,7 @@ impl Connection {
         Self { host, stream: None, write_buffer: Vec::new(), read_buffer: Vec::new() }
     }
 
-    /// One request and its answer. `target` is a path as it stands in the request.
+    /// Sends a request and returns the response. `target` is the percent-encoded path and query.
     pub(crate) async fn request(
         &mut self,
         method: &str,
@@ -223,7 +220,7 @@ async fn read_more(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(), R
     }
 }
 
-/// The head of an answer, once it is there whole.
+/// Parses the status line and headers. Returns `None` if they are still incomplete.
 fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Response::new(&mut headers);
@@ -250,15 +247,15 @@ fn parse_head(buffer: &[u8]) -> Result<Option<ResponseHead>, RequestError> {
     Ok(Some(ResponseHead { status, body_offset, body_bytes, close }))
 }
 
-// Reading a listing as a stream of lines: no more is looked at than its end, so that the node's speed is measured.
+// Streaming key listings. Only the last line is parsed, so that the client is not the bottleneck.
 
 const LISTING_READ_BYTES: usize = 256 * 1024;
-/// Bytes at the end that the last line is looked for in.
+/// The number of trailing bytes that are searched for the listing's last line.
 const TAIL_BYTES: usize = 512;
-/// How a chunked body ends.
+/// The final newline of a listing, followed by the terminator of a chunked body.
 const CHUNKED_BODY_END: &[u8] = b"\n\r\n0\r\n\r\n";
 
-/// What came.
+/// The size of a listing and the time taken to read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ListingStats {
     pub(crate) lines: u64,
@@ -267,7 +264,7 @@ pub(crate) struct ListingStats {
 }
 
 impl Host {
-    /// Reads all lines that a path answers with.
+    /// Requests `target` as NDJSON and reads the response to its end.
     pub(crate) async fn read_listing(&self, target: &str) -> Result<ListingStats, RequestError> {
         let mut stream = TcpStream::connect(self.address).await.map_err(|_| RequestError::Connect)?;
         let request = format!(
@@ -294,7 +291,8 @@ impl Host {
     }
 }
 
-/// How many lines the last one says there were; none unless it says that all came.
+/// Returns the count in the listing's last line, or `None` if that line does not mark the listing as
+/// complete.
 fn parse_line_count(tail: &[u8]) -> Option<u64> {
     let text = String::from_utf8_lossy(tail);
     let (_, trailer) = text.rsplit_once("{\"complete\":true,\"count\":")?;
@@ -320,7 +318,8 @@ mod tests {
         }
     }
 
-    /// Answers each request on one connection with the next of these bytes, then closes it.
+    /// Starts a mock server that accepts one connection, sends `responses` in order, one per request, and
+    /// then closes the connection.
     async fn connect_to_mock(responses: Vec<&'static [u8]>) -> Connection {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let host = Host::from_address(listener.local_addr().unwrap());
@@ -351,7 +350,7 @@ mod tests {
         assert_eq!((response.status, response.body), (200, b"hello".as_slice()));
         assert_eq!(connection.request("PUT", "/v1/kv/a", b"x").await.unwrap().status, 204);
         assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap().status, 404);
-        // It said that it would close: the next request needs a connection of its own, and nobody listens.
+        // After `connection: close` the client must reconnect, which fails because the mock has exited.
         assert_eq!(connection.request("GET", "/v1/kv/b", b"").await.unwrap_err(), RequestError::Connect);
     }
 

@@ -1,25 +1,25 @@
-//! The keys and values of a benchmark: the same for the same seed, in any order, on any machine.
+//! Generates benchmark keys and values. They depend only on the seed, not on the generation order or the
+//! machine.
 
-/// What keys of a cluster that is not the benchmark's own begin with, so that they can be told from others.
+/// The key prefix used on external clusters, which separates benchmark keys from user data.
 pub(crate) const KEY_PREFIX: &str = "bench/";
 
-/// The shortest key: eight hexadecimal digits tell four billion keys apart.
+/// The minimum key length, excluding the prefix. Eight hex digits allow four billion distinct keys.
 pub(crate) const KEY_BYTES_MIN: usize = 8;
 
-/// How keys and values are made.
+/// A deterministic generator of keys and values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Dataset {
-    /// What every key begins with; ASCII that stands for itself in a URL.
+    /// The prefix of every key. It must be ASCII that needs no percent-encoding.
     pub(crate) prefix: &'static str,
-    /// Length of a key in bytes, the prefix included.
+    /// The key length in bytes, including the prefix.
     pub(crate) key_bytes: usize,
-    /// Length of a value in bytes.
     pub(crate) value_bytes: usize,
     pub(crate) seed: u64,
 }
 
 impl Dataset {
-    /// How many different keys there can be.
+    /// Returns the number of distinct keys that can be generated.
     pub(crate) fn keys_max(&self) -> u64 {
         match self.digit_count() {
             16.. => u64::MAX,
@@ -27,7 +27,8 @@ impl Dataset {
         }
     }
 
-    /// What stands in front of a key's number in hexadecimal.
+    /// Returns the part that all keys share: the prefix, plus padding if the key is longer than the prefix
+    /// and 16 hex digits.
     pub(crate) fn padded_prefix(&self) -> String {
         let padding = self.digit_count().saturating_sub(16);
         format!("{}{:k<padding$}", self.prefix, "")
@@ -37,7 +38,7 @@ impl Dataset {
         self.key_bytes.saturating_sub(self.prefix.len())
     }
 
-    /// Key number `index`, below [`Dataset::keys_max`]: another one for every index.
+    /// Returns the key for `index`. Every index below [`Dataset::keys_max`] yields a distinct key.
     pub(crate) fn key(&self, index: u64) -> String {
         let digit_count = self.digit_count();
         let bits = 4 * digit_count.min(16) as u32;
@@ -46,7 +47,8 @@ impl Dataset {
         format!("{}{number:0width$x}", self.padded_prefix())
     }
 
-    /// Writes value `version` of key number `index` over `into`. Bytes that do not compress.
+    /// Replaces the contents of `buffer` with the given version of the key's value. Values are
+    /// incompressible.
     pub(crate) fn write_value(&self, index: u64, version: u64, buffer: &mut Vec<u8>) {
         buffer.clear();
         let mut state = mix64(self.seed ^ mix64(index) ^ mix64(version).rotate_left(17));
@@ -58,7 +60,7 @@ impl Dataset {
     }
 }
 
-/// The finaliser of splitmix64: a bijection on 64 bits.
+/// The SplitMix64 finalizer, which is a bijection on 64-bit integers.
 pub(crate) fn mix64(mut x: u64) -> u64 {
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -69,7 +71,8 @@ fn low_mask(bits: u32) -> u64 {
     if bits >= 64 { u64::MAX } else { (1 << bits) - 1 }
 }
 
-/// A bijection on `bits` bits: odd factors and shifts to the right can both be undone.
+/// Permutes the integers of width `bits`. This is a bijection, because multiplying by an odd number and
+/// xor-shifting right are both invertible.
 fn permute(x: u64, bits: u32) -> u64 {
     let mask = low_mask(bits);
     let half = bits / 2;
@@ -81,7 +84,7 @@ fn permute(x: u64, bits: u32) -> u64 {
     x
 }
 
-/// A small generator of random numbers (splitmix64): the same numbers for the same seed.
+/// The SplitMix64 pseudorandom number generator.
 #[derive(Debug, Clone)]
 pub(crate) struct SplitMix64(u64);
 
@@ -95,7 +98,7 @@ impl SplitMix64 {
         mix64(self.0)
     }
 
-    /// A number below `bound`; 0 where that is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub(crate) fn next_below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }

@@ -1,4 +1,4 @@
-//! Many clients that write a list of keys, as fast as the nodes take them.
+//! Writes or deletes a sequence of keys with concurrent clients, as fast as the nodes accept them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,34 +13,33 @@ use super::connection::{Connection, Host, RequestError};
 use super::dataset::Dataset;
 use super::progress::Progress;
 
-/// How often a write is tried, with a pause in between, where the node is busy or gone for a moment. A write that
-/// is stored twice is only replaced by itself.
+/// The maximum number of attempts per write when a node is busy or briefly unreachable. Retrying is safe,
+/// because a repeated write only replaces the value with an identical one.
 const ATTEMPTS_MAX: u32 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// One client's write.
+/// A single write: the target node, the key and the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WriteSpec {
-    /// To which of the hosts.
+    /// An index into the list of hosts.
     pub(crate) node: usize,
-    /// Which key.
+    /// The key's index in the `Dataset`.
     pub(crate) key_number: u64,
-    /// Which of its values.
+    /// The version of the key's value in the `Dataset`.
     pub(crate) version: u64,
 }
 
-/// What is done with each key.
+/// The operation to apply to each key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyAction {
-    /// Its value is written.
     Put,
-    /// The same, to live so many seconds.
+    /// A put with a time to live, in seconds.
     PutWithTtl(u64),
-    /// It is deleted.
     Delete,
 }
 
-/// Writes `count` keys, each said by `write`, with `clients` connections; returns once all are acknowledged.
+/// Performs the writes `write_at(0)` to `write_at(count - 1)` with `clients` concurrent clients. Returns when
+/// all writes are acknowledged.
 pub(crate) async fn fill(
     hosts: &[Arc<Host>],
     dataset: Dataset,
@@ -52,7 +51,7 @@ pub(crate) async fn fill(
     apply_to_keys(hosts, dataset, count, (KeyAction::Put, write_at), clients, progress).await
 }
 
-/// Does the same with `count` keys, as [`fill`] does.
+/// Like [`fill`], but applies `action` to each key.
 pub(crate) async fn apply_to_keys(
     hosts: &[Arc<Host>],
     dataset: Dataset,
@@ -83,7 +82,7 @@ pub(crate) async fn apply_to_keys(
     Ok(())
 }
 
-/// Writes or deletes one key, patiently.
+/// Writes or deletes one key, retrying after connection errors, timeouts and 503 responses.
 async fn send_with_retry(
     connection: &mut Connection,
     action: KeyAction,
@@ -116,15 +115,15 @@ async fn send_with_retry(
             }
         }
     }
-    Err(CliError::Failed(format!("a key could not be written: {reason}")))
+    Err(CliError::Failed(format!("failed to write a key: {reason}")))
 }
 
-/// What a node says of a request that it refused.
+/// Returns the `detail` of an error response, or its status code if the body has no `detail`.
 pub(crate) fn describe_rejection(status: u16, body: &[u8]) -> String {
     let json = serde_json::from_slice::<serde_json::Value>(body).ok();
     let detail = json.as_ref().and_then(|problem| problem.get("detail")).and_then(|detail| detail.as_str());
     match detail {
         Some(detail) => sanitize(detail),
-        None => format!("answered {status}"),
+        None => format!("HTTP status {status}"),
     }
 }

@@ -1,4 +1,5 @@
-//! `mangrove bench load`: what nodes carry, at full speed or at a fixed rate, alone and while repair runs.
+//! `mangrove bench load`: measures request throughput and latency, at full speed or at a fixed rate,
+//! optionally during a repair.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,38 +24,38 @@ use super::{run_until_interrupted, scenario};
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
-/// The largest value that a benchmark writes: what a node takes without a setting.
+/// The maximum value size in benchmarks, which equals a node's default limit.
 pub(crate) const VALUE_BYTES_MAX: u64 = 1 << 20;
 
-/// Measure how many requests nodes answer and how fast, alone or beside a repair
+/// Measure request throughput and latency, optionally during a repair
 ///
-/// Without --endpoint it starts nodes of its own (`mangrove serve`, data on disk, loopback) in a temporary folder
-/// and removes them at the end. Keys are written before anything is measured; on a cluster that is not its own
-/// they begin with bench/ and stay.
+/// Without --endpoint, the benchmark starts local nodes (`mangrove serve`, with data on disk, over loopback)
+/// in a temporary directory and removes them at the end. Keys are written before the measurement starts. On
+/// an existing cluster the keys have the prefix bench/ and are not deleted afterwards.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LoadArgs {
-    /// What is measured: requests, or the rows that other clusters are compared by (PUT rate, visible on all nodes,
-    /// idle cost, catch-up, refill), or what three nodes give back after all keys were deleted or have expired, or what a
-    /// thousand watches cost, or listings and batches (all but requests on own nodes only)
+    /// Scenario to run: a request mix (requests); PUT rate, replication latency, idle cost, catch-up and
+    /// refill (cluster); space reclaimed after deletes (deletes) or expiry (ttl); the cost of 1,000 watches
+    /// (watch); or listings and batches (many). Only requests works with --endpoint
     #[arg(long, value_enum, default_value_t = Scenario::Requests)]
     scenario: Scenario,
 
-    /// Connections, each with one request at a time
+    /// Number of connections, each with one request in flight
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     clients: u16,
 
-    /// Threads that drive the connections [default: half of the cores]
+    /// Number of client threads [default: half of the cores]
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=64))]
     threads: Option<u16>,
 
-    /// What the requests are, by weight: put, get, delete
+    /// Relative weights of put, get and delete requests
     #[arg(long, value_name = "MIX", default_value = "put=50,get=50")]
     mix: OperationMix,
 
     #[command(flatten)]
     quorums: QuorumArgs,
 
-    /// Keys written before, among which requests choose evenly
+    /// Number of keys to write in advance. Requests select from them uniformly
     #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
     keys: u64,
 
@@ -66,25 +67,25 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 64)]
     value_size: u64,
 
-    /// How long each measurement takes
+    /// Duration of each measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
 
-    /// Requests a second, sent at fixed times whatever the answers do; latency counts from the time at which a
-    /// request was due. Without it every client sends its next request when it has its answer
+    /// Send this many requests per second on a fixed schedule, and measure latency from each request's
+    /// scheduled time. By default, each client sends its next request as soon as it has a response
     #[arg(long, value_name = "RATE", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     rate: Option<u64>,
 
-    /// Measure again while a repair runs, with and without the governor (own nodes only; at half of the rate found
-    /// at full speed unless --rate says otherwise)
+    /// Also measure during a repair, with and without the repair governor. Local nodes only. The load runs at
+    /// --rate, or by default at half of the measured maximum rate
     #[arg(long)]
     with_repair: bool,
 
-    /// The same seed makes the same keys and values
+    /// Seed for generating keys and values
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
 
-    /// HTTP addresses of nodes that run already; clients are spread over them
+    /// HTTP addresses of running nodes. Clients are distributed across them
     #[arg(
         long,
         value_name = "URL",
@@ -94,41 +95,40 @@ pub(crate) struct LoadArgs {
     )]
     endpoint: Vec<String>,
 
-    /// How many nodes to start where no endpoint is given
+    /// Number of local nodes to start if no endpoint is given
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9))]
     nodes: u16,
 
-    /// When own nodes answer a write: once it is on disk, or at once
+    /// When local nodes acknowledge a write: after it is on disk (fsync), or immediately (interval)
     #[arg(long, value_name = "fsync|interval", value_enum, default_value_t = Durability::Fsync)]
     durability: Durability,
 
-    /// Where own nodes keep their data [default: the system's folder for temporary files]
+    /// Directory for the data of local nodes [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     json: bool,
 }
 
-/// What is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
-    /// Requests of the mix
+    /// The requests selected by --mix
     Requests,
-    /// A whole three-node cluster
+    /// PUT rate, replication latency, idle cost, catch-up and refill on three nodes
     Cluster,
-    /// What three nodes give back after all keys were deleted
+    /// Space reclaimed on three nodes after all keys are deleted
     Deletes,
-    /// What is left after all keys have expired, although one of three nodes is down
+    /// Space reclaimed after all keys expire while one of three nodes is down
     Ttl,
-    /// What a thousand watches cost one node, and how soon a write has reached them
+    /// Overhead and delivery latency of 1,000 watches on one node
     Watch,
-    /// Listings of all keys, and batches beside single PUTs, on one node
+    /// Listings of all keys, and batched versus single PUTs, on one node
     Many,
 }
 
-/// As the setting of a node.
+/// The values of a node's `--durability` setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
     Fsync,
@@ -202,7 +202,7 @@ pub(crate) async fn run(arguments: LoadArgs, interrupted: impl Future<Output = (
     result
 }
 
-/// One line for what cannot be done, before anything is.
+/// Validates the arguments before any work starts.
 fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
     let reject = |message: String| Err(CliError::Refused(message));
     let dataset = arguments.dataset();
@@ -211,14 +211,14 @@ fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
     }
     let key_bytes_min = dataset.prefix.len() + dataset::KEY_BYTES_MIN;
     if !(key_bytes_min..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
-        return reject(format!("--key-size wants {key_bytes_min} to {} bytes", model::KEY_BYTES_MAX));
+        return reject(format!("--key-size must be {key_bytes_min} to {} bytes", model::KEY_BYTES_MAX));
     }
     if arguments.keys > dataset.keys_max() {
         return reject(format!("there are only {} keys of that size: choose fewer", dataset.keys_max()));
     }
     if arguments.value_size > VALUE_BYTES_MAX {
         return reject(format!(
-            "--value-size wants at most {VALUE_BYTES_MAX} bytes: nodes take no larger values"
+            "--value-size must be at most {VALUE_BYTES_MAX} bytes: nodes reject larger values"
         ));
     }
     if !arguments.endpoint.is_empty() {
@@ -230,8 +230,8 @@ fn validate(arguments: &LoadArgs) -> Result<(), CliError> {
         ] {
             if is_set {
                 return reject(format!(
-                    "{flag} stops and starts nodes, which is only done to own ones: leave --endpoint and \
-                     MANGROVE_ENDPOINTS away"
+                    "{flag} stops and starts nodes, so it requires local nodes: omit --endpoint and unset \
+                     MANGROVE_ENDPOINTS"
                 ));
             }
         }
@@ -283,7 +283,7 @@ impl LoadArgs {
         }
     }
 
-    /// Writes the keys that requests choose from.
+    /// Writes the keys that the measured requests will access.
     async fn preload_keys(&self, hosts: &[Arc<Host>]) -> Result<(), CliError> {
         let progress = Progress::new("writing keys", self.keys);
         let count = hosts.len() as u64;
@@ -292,7 +292,6 @@ impl LoadArgs {
         fill(hosts, self.dataset(), self.keys, &write_at, usize::from(self.clients), &progress).await
     }
 
-    /// Shows one measurement.
     fn print_report(&self, phase: &PhaseReport) -> Result<(), CliError> {
         if self.json {
             output::print(output::json_line(&phase)?)
@@ -302,7 +301,7 @@ impl LoadArgs {
     }
 }
 
-/// The load on a cluster that runs already.
+/// Runs the load against an existing cluster.
 async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     let mut hosts = Vec::new();
     for url in arguments.endpoint.iter().map(|url| url.trim()).filter(|url| !url.is_empty()) {
@@ -310,7 +309,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     }
     if hosts.is_empty() {
         return Err(CliError::Refused(
-            "--endpoint names no node: write one like http://127.0.0.1:7710".to_owned(),
+            "--endpoint is empty: specify an address such as http://127.0.0.1:7710".to_owned(),
         ));
     }
     arguments.preload_keys(&hosts).await?;
@@ -318,7 +317,7 @@ async fn run_on_endpoints(arguments: &LoadArgs) -> Result<(), CliError> {
     arguments.print_report(&PhaseReport::new("load", &measurement))
 }
 
-/// The load on nodes of its own.
+/// Starts local nodes and runs the load against them.
 async fn run_on_local_cluster(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
     let flags = ["--durability".to_owned(), arguments.durability.as_str().to_owned()];
     let mut hosts = Vec::new();
@@ -337,20 +336,22 @@ async fn run_on_local_cluster(nodes: &mut LocalCluster, arguments: &LoadArgs) ->
     arguments.print_report(&PhaseReport::new("load", &measurement))
 }
 
-// The same load without and with a repair beside it, and with and without the governor.
+// `--with-repair`: compares the same load with and without a concurrent repair, and with and without the
+// governor, which throttles repair in favour of client requests.
 //
-// The repair is the largest there is: a node that joins with nothing and is filled by the one that the load is on.
+// The repair is the worst case, called a fill: an empty node joins and copies all data from the node under
+// load.
 
-/// The node under load; one filled without a load; one filled beside it; one without the governor.
+/// Node 0 receives the load. Node 1 is filled without load, node 2 under load with the governor, and node 3
+/// under load without the governor.
 const WITH_REPAIR_NODES: usize = 4;
 
-/// How often the repair is looked at.
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest time that a fill without a load may take.
+/// The time limit for the fill without load.
 const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How long the first session may take to begin.
+/// The time limit for the first repair session to start.
 const SESSION_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn run_with_repair(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<(), CliError> {
@@ -360,7 +361,7 @@ async fn run_with_repair(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Resu
     arguments.preload_keys(&hosts).await?;
 
     let baseline_rate = measure_fill_without_load(nodes, arguments).await?;
-    output::print_stderr(&format!("repair alone: {baseline_rate:.0} entries a second"));
+    output::print_stderr(&format!("repair without load: {baseline_rate:.0} entries per second"));
     let rate = match arguments.rate {
         Some(rate) => rate,
         None => {
@@ -396,7 +397,7 @@ fn node_flags(governor: &str, durability: Durability) -> Vec<String> {
     flags
 }
 
-/// Entries a second of a fill without a load.
+/// Fills node 1 without any client load, and returns the rate in entries per second.
 async fn measure_fill_without_load(nodes: &mut LocalCluster, arguments: &LoadArgs) -> Result<f64, CliError> {
     nodes.start(1, &node_flags("on", arguments.durability))?;
     let control_client = nodes.host(0)?.control_client()?;
@@ -420,7 +421,7 @@ fn ended_identical(session: &RepairSession) -> bool {
     session.outcome == Some(RepairOutcome::Identical)
 }
 
-/// The sessions with this member, once there is one.
+/// Waits until a repair session with `peer` has found or sent entries, and returns all such sessions.
 async fn wait_for_sessions(control_client: &Client, peer: &str) -> Result<Vec<RepairSession>, CliError> {
     let deadline = Instant::now() + SESSION_START_TIMEOUT;
     loop {
@@ -431,14 +432,15 @@ async fn wait_for_sessions(control_client: &Client, peer: &str) -> Result<Vec<Re
         }
         if Instant::now() >= deadline {
             return Err(CliError::Failed(format!(
-                "no repair with {peer} began within {SESSION_START_TIMEOUT:?}"
+                "no repair with {peer} started within {SESSION_START_TIMEOUT:?}"
             )));
         }
         sleep(Duration::from_millis(2)).await;
     }
 }
 
-/// The load while a node is filled; both end with whichever is through first.
+/// Runs the load while node `index` is filled. The measurement ends when either the load or the fill
+/// finishes.
 async fn measure_fill_under_load(
     nodes: &mut LocalCluster,
     arguments: &LoadArgs,
@@ -477,42 +479,43 @@ async fn measure_fill_under_load(
     Ok((measurement?, repair_stats))
 }
 
-/// Entries sent and bytes of frames, over all of these sessions.
+/// Returns the total number of entries sent and bytes transferred in `sessions`.
 fn sum_entries_and_bytes(sessions: &[RepairSession]) -> (u64, u64) {
     let entries = sessions.iter().map(|session| session.sent).sum();
     (entries, sessions.iter().map(RepairSession::bytes_total).sum())
 }
 
-// A measurement as a table for people and as an object for programs.
+// Text and JSON reports.
 
-/// One measurement. The names are those of the JSON form.
+/// The report of one measurement. The field names are part of the `--json` output.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct PhaseReport {
-    /// What was measured.
+    /// The name of the measurement.
     phase: String,
     clients: usize,
     threads: usize,
     mix: String,
-    /// The rate asked for, requests a second; null for as many as possible.
+    /// The target rate in requests per second, or `None` for full speed.
     rate: Option<u64>,
     keys: u64,
     key_size: usize,
     value_size: usize,
     seconds: f64,
-    /// Answered requests, all kinds.
+    /// The number of successful requests.
     requests: u64,
     per_second: f64,
-    /// Requests not answered as asked, all kinds.
+    /// The number of requests that failed or were rejected.
     failed: u64,
-    /// Requests that were due and never sent; 0 without a rate.
+    /// The number of requests that were due but never sent. Always 0 at full speed.
     unsent: u64,
     operations: BTreeMap<&'static str, OperationReport>,
-    /// The repair beside it, where there was one.
+    /// The statistics of the concurrent repair, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     repair: Option<RepairStats>,
 }
 
-/// One kind of request. Latencies in microseconds; with a rate they count from when a request was due.
+/// The report for one operation type. At a fixed rate, latencies are measured from each request's scheduled
+/// time.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct OperationReport {
     requests: u64,
@@ -526,17 +529,17 @@ struct OperationReport {
     errors: BTreeMap<String, u64>,
 }
 
-/// A repair beside a load.
+/// The statistics of a repair that ran concurrently with the load.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct RepairStats {
     governor: &'static str,
-    /// Entries that it brought over meanwhile.
+    /// The number of entries transferred during the measurement.
     entries: u64,
     entries_per_second: f64,
     bytes_per_second: f64,
-    /// Against the rate of the same repair without a load, 1 is as fast.
+    /// The transfer rate as a fraction of the rate without load.
     of_unhindered: f64,
-    /// Whether it was through before the measurement was.
+    /// Whether the repair finished before the load did.
     ended: bool,
 }
 
@@ -609,11 +612,11 @@ impl PhaseReport {
 
     fn to_text(&self, screen: Screen) -> String {
         let rate_label = match self.rate {
-            Some(rate) => format!("{rate} requests a second asked for"),
+            Some(rate) => format!("target of {rate} requests per second"),
             None => "at full speed".to_owned(),
         };
         let mut text = format!(
-            "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} + {} bytes: {} requests a second\n",
+            "{}: {} clients, {rate_label}, {:.1} s, {} keys of {} + {} bytes: {} requests per second\n",
             screen.paint(Colour::Bold, &self.phase),
             self.clients,
             self.seconds,
@@ -623,12 +626,12 @@ impl PhaseReport {
             screen.paint(Colour::Bold, &format!("{:.0}", self.per_second)),
         );
         let rows = self.operations.iter().map(|(name, row)| row.table_cells(name)).collect();
-        let header = ["ms", "requests", "a second", "p50", "p90", "p99", "p99.9", "max", "errors"];
+        let header = ["ms", "requests", "per second", "p50", "p90", "p99", "p99.9", "max", "errors"];
         text.push_str(&screen.table(&header, rows));
-        // The last few were due as the measurement ended.
+        // Tolerate a few unsent requests, which became due just as the measurement ended.
         if self.unsent > self.requests / 100 {
             let warning =
-                format!("{} requests were due and never sent: the nodes were too slow\n", self.unsent);
+                format!("{} requests were due but never sent: the nodes were too slow\n", self.unsent);
             text.push_str(&screen.paint(Colour::Red, &warning));
         }
         if let Some(repair) = &self.repair {
@@ -642,22 +645,21 @@ impl PhaseReport {
 impl RepairStats {
     fn to_text(&self) -> String {
         format!(
-            "repair beside it, governor {}: {:.0} entries a second, {}/s, {:.0} % of its rate alone{}\n",
+            "concurrent repair, governor {}: {:.0} entries per second, {}/s, {:.0}% of its rate without load{}\n",
             self.governor,
             self.entries_per_second,
             format_bytes(self.bytes_per_second as u64),
             self.of_unhindered * 100.0,
-            if self.ended { "; it was through before the load was" } else { "" }
+            if self.ended { "; it finished before the load did" } else { "" }
         )
     }
 }
 
-/// Two digits behind the point: more is noise, and makes the output long.
+/// Rounds to two decimal places. Further digits would be noise.
 fn round_to_hundredths(number: f64) -> f64 {
     (number * 100.0).round() / 100.0
 }
 
-/// Microseconds as milliseconds.
 fn format_millis(micros: u64) -> String {
     format!("{:.2}", micros as f64 / 1000.0)
 }
@@ -685,8 +687,8 @@ mod tests {
     fn rejects_invalid_arguments_with_one_line_errors() {
         for (arguments, expected) in [
             (["--keys", "0"].as_slice(), "--keys is 0"),
-            (&["--key-size", "7"], "--key-size wants 8 to 1024"),
-            (&["--key-size", "1025"], "--key-size wants"),
+            (&["--key-size", "7"], "--key-size must be 8 to 1024"),
+            (&["--key-size", "1025"], "--key-size must be"),
             (&["--keys", "5000000000", "--key-size", "8"], "only 4294967296 keys"),
             (&["--value-size", "1048577"], "at most 1048576"),
             (&["--endpoint", "a:1", "--with-repair"], "--with-repair stops and starts nodes"),
@@ -755,7 +757,7 @@ mod tests {
         };
         phase = phase.with_repair(repair_stats);
         assert!(phase.to_text(output::Screen::PLAIN).contains(
-            "repair beside it, governor on: 100 entries a second, 20.0 KiB/s, 25 % of its rate alone"
+            "concurrent repair, governor on: 100 entries per second, 20.0 KiB/s, 25% of its rate without load"
         ));
         insta::assert_snapshot!(output::json_line(&phase).unwrap());
     }

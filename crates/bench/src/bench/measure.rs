@@ -1,5 +1,7 @@
-//! A load put on nodes, and what became of its requests. It runs on threads, each with a runtime and some of the clients, so
-//! that what they share is little.
+//! A load generator that records request latencies and errors.
+//!
+//! The clients are divided among threads. Each thread has its own runtime, so that the threads share little
+//! state.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,7 +23,7 @@ use super::connection::{Connection, Host, RequestError};
 use super::dataset::{Dataset, SplitMix64, mix64};
 use crate::error::CliError;
 
-/// What is to be measured.
+/// The parameters of one load measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct LoadSpec {
     pub(crate) hosts: Vec<Arc<Host>>,
@@ -31,12 +33,13 @@ pub(crate) struct LoadSpec {
     pub(crate) quorums: QuorumArgs,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
-    /// Requests a second, or as many as there are answers.
+    /// The target rate in requests per second. If `None`, each client sends its next request as soon as it
+    /// has a response.
     pub(crate) rate: Option<u64>,
     pub(crate) stop_condition: StopCondition,
 }
 
-/// When a measurement ends: after a time, or earlier when it is told to.
+/// Ends a measurement after `duration`, or earlier if `stop` is called.
 #[derive(Debug, Clone)]
 pub(crate) struct StopCondition {
     pub(crate) duration: Duration,
@@ -48,7 +51,6 @@ impl StopCondition {
         Self { duration, stopped: Arc::default() }
     }
 
-    /// Ends it now.
     pub(crate) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
     }
@@ -58,30 +60,28 @@ impl StopCondition {
     }
 }
 
-/// What was measured.
+/// The result of one load measurement.
 #[derive(Debug, Clone)]
 pub(crate) struct Measurement {
     pub(crate) spec: LoadSpec,
     pub(crate) stats: RequestStats,
-    /// How long requests were sent.
     pub(crate) elapsed: Duration,
 }
 
 impl Measurement {
-    /// Answered requests a second.
+    /// Returns the number of successful requests per second.
     pub(crate) fn per_second(&self) -> f64 {
         per_second(self.stats.succeeded(), self.elapsed)
     }
 }
 
-/// So many in such a time, a second.
+/// Returns `count / elapsed` as a rate per second, or 0 if `elapsed` is zero.
 pub(crate) fn per_second(count: u64, elapsed: Duration) -> f64 {
     if elapsed.is_zero() { 0.0 } else { count as f64 / elapsed.as_secs_f64() }
 }
 
-/// Runs a measurement. Where this is dropped early, its threads end at the next request.
+/// Runs a measurement. If the future is dropped, the client threads stop before their next request.
 pub(crate) async fn measure(spec: LoadSpec) -> Result<Measurement, CliError> {
-    /// Stops the threads when nobody waits for them any more.
     struct StopOnDrop(StopCondition);
     impl Drop for StopOnDrop {
         fn drop(&mut self) {
@@ -92,10 +92,10 @@ pub(crate) async fn measure(spec: LoadSpec) -> Result<Measurement, CliError> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
     let thread_spec = spec.clone();
     std::thread::spawn(move || {
-        // Nobody waiting is no error: the measurement was given up.
+        // Sending fails only if the measurement was cancelled.
         let _ = sender.send(measure_blocking(&thread_spec));
     });
-    let result = receiver.await.map_err(|_| CliError::Failed("a client's thread ended".to_owned()))?;
+    let result = receiver.await.map_err(|_| CliError::Failed("a client thread panicked".to_owned()))?;
     drop(guard);
     let (stats, elapsed) = result?;
     Ok(Measurement { spec, stats, elapsed })
@@ -111,7 +111,7 @@ fn measure_blocking(spec: &LoadSpec) -> Result<(RequestStats, Duration), CliErro
     let elapsed = started_at.elapsed();
     let mut total = RequestStats::default();
     for thread_result in thread_results {
-        let thread_panicked = || CliError::Failed("a client's thread ended".to_owned());
+        let thread_panicked = || CliError::Failed("a client thread panicked".to_owned());
         total.merge(
             thread_result
                 .map_err(|_| thread_panicked())?
@@ -121,16 +121,15 @@ fn measure_blocking(spec: &LoadSpec) -> Result<(RequestStats, Duration), CliErro
     Ok((total, elapsed))
 }
 
-// The clients of one thread: each sends a request, waits for its answer, and counts it.
+// The client loop.
 
-/// How long a client waits after a request that got no answer, so that a node that is gone is not asked a million
-/// times a second.
+/// The delay after a request that got no response. It keeps clients from busy-looping on a node that is down.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
-/// How often the end is looked for while nothing is due.
+/// The interval between checks of the stop condition during a fixed-rate run.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs the clients of one thread to the end of the measurement.
+/// Runs one thread's share of the clients until the measurement ends.
 fn run_thread(spec: &LoadSpec, thread: usize) -> io::Result<RequestStats> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let client_ids: Vec<usize> =
@@ -208,9 +207,8 @@ async fn run_client(
     }
 }
 
-// Which requests a load is made of.
+// The request mix.
 
-/// A kind of request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Operation {
     Put,
@@ -238,43 +236,43 @@ impl Operation {
     }
 }
 
-/// How many members take part in each request
+/// Read and write quorums
 #[derive(Debug, Clone, Copy, Default, Args)]
 pub(crate) struct QuorumArgs {
-    /// How many members must have a write on disk: a number, quorum or all
+    /// Number of members that must store a write on disk: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     w: HowMany,
 
-    /// How many members must say what they hold for a read: a number, quorum or all
+    /// Number of members that must respond to a read: a number, quorum or all
     #[arg(long, value_name = "MEMBERS", default_value = "1")]
     r: HowMany,
 }
 
 impl QuorumArgs {
-    /// What a request's path is followed by.
+    /// Returns the query string that sets the quorum for `operation`, or an empty string for the default
+    /// quorum.
     fn query_string(self, operation: Operation) -> String {
         let (name, how_many) = if operation == Operation::Get { ("r", self.r) } else { ("w", self.w) };
         if how_many == HowMany::default() { String::new() } else { format!("?{name}={how_many}") }
     }
 }
 
-/// Requests by weight, such as `put=50,get=50`.
+/// A weighted mix of operations, such as `put=50,get=50`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct OperationMix {
     weights: Vec<(Operation, u64)>,
     total: u64,
 }
 
-/// The largest weight of one operation.
 const WEIGHT_MAX: u64 = 1_000_000;
 
 impl OperationMix {
-    /// Only this.
+    /// Creates a mix with a single operation.
     pub(crate) fn only(operation: Operation) -> Self {
         Self { weights: vec![(operation, 1)], total: 1 }
     }
 
-    /// Which request comes next.
+    /// Picks a random operation according to the weights.
     pub(crate) fn pick(&self, rng: &mut SplitMix64) -> Operation {
         let mut remaining = rng.next_below(self.total);
         for (operation, weight) in &self.weights {
@@ -286,7 +284,7 @@ impl OperationMix {
         Operation::Get
     }
 
-    /// Whether this is part of it.
+    /// Returns whether `operation` has a non-zero weight.
     fn contains(&self, operation: Operation) -> bool {
         self.weights.iter().any(|(candidate, weight)| *candidate == operation && *weight > 0)
     }
@@ -296,7 +294,7 @@ impl FromStr for OperationMix {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("{text:?} is no mix: write one like put=50,get=50 (of put, get and delete)");
+        let invalid = || format!("{text:?} is not a mix of put, get and delete, such as put=50,get=50");
         let mut weights: Vec<(Operation, u64)> = Vec::new();
         for part in text.split(',') {
             let (name, weight) = part.split_once('=').ok_or_else(invalid)?;
@@ -324,19 +322,19 @@ impl fmt::Display for OperationMix {
     }
 }
 
-// When requests are due at a fixed rate.
+// Fixed-rate pacing.
 //
-// A request that is sent late because earlier ones were slow still counts from when it was due: else a node that
-// stops for a second would look as if it had delayed one request a client only ("coordinated omission", after Gil
-// Tene). A thread of its own wakes the clients, since tokio's timers go by whole milliseconds.
+// Latency is measured from a request's scheduled time, even if slow responses delayed sending it. Otherwise a
+// node that stalls for a second would appear to delay only one request per client (Gil Tene's "coordinated
+// omission"). A dedicated thread wakes the clients, because Tokio's timers have only millisecond resolution.
 
-/// The shortest sleep: what becomes due in between is handed out together.
+/// The pacer's minimum sleep. Requests that become due during a sleep are released together.
 const SLEEP_MIN: Duration = Duration::from_micros(50);
 
-/// The longest, so that the end is seen.
+/// The pacer's maximum sleep, which bounds the time it takes to notice a stop.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
 
-/// Requests at even times, handed to whichever client is free.
+/// Schedules requests at a fixed interval and assigns each to the next idle client.
 #[derive(Debug)]
 struct Pacer {
     started_at: Instant,
@@ -347,14 +345,15 @@ struct Pacer {
 }
 
 impl Pacer {
-    /// One request every so often, from now on.
+    /// Creates a pacer that schedules one request per `interval`, starting now.
     fn new(interval: Duration) -> Self {
         let (scheduled, claimed) = (AtomicU64::new(0), AtomicU64::new(0));
         let interval = interval.max(Duration::from_nanos(100));
         Self { started_at: Instant::now(), interval, due_permits: Semaphore::new(0), scheduled, claimed }
     }
 
-    /// Counts what becomes due until [`Pacer::stop`]. Takes the thread.
+    /// Releases a permit for each request that becomes due. Blocks the thread until [`Pacer::stop`] is
+    /// called.
     fn run(&self) {
         while !self.due_permits.is_closed() {
             let due_count = self.started_at.elapsed().as_nanos() / self.interval.as_nanos().max(1);
@@ -372,41 +371,39 @@ impl Pacer {
         self.started_at + Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX / 4))
     }
 
-    /// Waits until a request is due and gives back when that was; `None` once [`Pacer::stop`] was called.
+    /// Waits until a request is due and returns its scheduled time, or `None` after [`Pacer::stop`].
     async fn next_due(&self) -> Option<Instant> {
         self.due_permits.acquire().await.ok()?.forget();
         Some(self.due_time(self.claimed.fetch_add(1, Ordering::Relaxed).saturating_add(1)))
     }
 
-    /// Nothing is due any more. Gives back how many requests were due and never sent.
+    /// Stops the pacer and returns the number of requests that were due but never sent.
     fn stop(&self) -> u64 {
         self.due_permits.close();
         self.scheduled.load(Ordering::Relaxed).saturating_sub(self.claimed.load(Ordering::Relaxed))
     }
 }
 
-// What became of the requests: latencies of those that were answered, errors by kind.
+// Request statistics.
 
-/// Latencies are kept in microseconds, to three digits, up to this.
+/// The upper bound of the latency histogram, which records three significant digits.
 const LATENCY_MICROS_MAX: u64 = 120_000_000;
 
-/// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestOutcome {
-    /// Answered as asked.
     Succeeded,
-    /// Answered with this status instead.
+    /// The node responded with this error status.
     Rejected(u16),
-    /// Not answered.
+    /// No valid response arrived.
     Failed(RequestError),
 }
 
-/// The requests of one kind.
+/// The statistics for one operation type.
 #[derive(Debug, Clone)]
 pub(crate) struct OperationStats {
-    /// Latencies in microseconds, answered requests only.
+    /// The latencies of successful requests, in microseconds.
     pub(crate) latencies: Histogram<u64>,
-    /// Errors by kind: a status or a word.
+    /// Error counts, keyed by HTTP status code or `RequestError` label.
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
@@ -417,11 +414,11 @@ impl OperationStats {
     }
 }
 
-/// All requests.
+/// The statistics for all operation types.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RequestStats {
     by_operation: BTreeMap<Operation, OperationStats>,
-    /// Requests that were due and never sent.
+    /// The number of requests that were due but never sent.
     pub(crate) unsent: u64,
 }
 
@@ -447,12 +444,12 @@ impl RequestStats {
         }
     }
 
-    /// Takes in what another counted.
+    /// Adds the statistics in `other` to `self`.
     pub(crate) fn merge(&mut self, other: Self) {
         self.unsent += other.unsent;
         for (operation, source) in other.by_operation {
             let Some(target) = self.operation_mut(operation) else { continue };
-            // The same bounds on both sides: nothing can be left out.
+            // This cannot fail, because both histograms have the same bounds.
             let _ = target.latencies.add(&source.latencies);
             for (error, count) in source.errors {
                 *target.errors.entry(error).or_default() += count;
@@ -460,17 +457,17 @@ impl RequestStats {
         }
     }
 
-    /// Each kind of request that there was.
+    /// Returns the statistics for each operation type that occurred.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (Operation, &OperationStats)> {
         self.by_operation.iter().map(|(operation, operation_stats)| (*operation, operation_stats))
     }
 
-    /// How many requests were answered.
+    /// Returns the number of successful requests.
     pub(crate) fn succeeded(&self) -> u64 {
         self.by_operation.values().map(|operation_stats| operation_stats.latencies.len()).sum()
     }
 
-    /// How many were not answered as asked.
+    /// Returns the number of requests that failed or were rejected.
     pub(crate) fn failed(&self) -> u64 {
         self.by_operation.values().flat_map(|operation_stats| operation_stats.errors.values()).sum()
     }
@@ -488,7 +485,7 @@ mod tests {
             scope.spawn(|| pacer.run());
             std::thread::sleep(Duration::from_millis(50));
             runtime.block_on(async {
-                // Due 49 ms ago or more, and the next one a millisecond later than it.
+                // The first request was due at least 49 ms ago, and the second one 1 ms after the first.
                 let first = pacer.next_due().await.unwrap();
                 assert!(first.elapsed() >= Duration::from_millis(45), "{:?}", first.elapsed());
                 assert_eq!(pacer.next_due().await.unwrap() - first, Duration::from_millis(1));

@@ -1,6 +1,7 @@
-//! A benchmark's own nodes: `mangrove serve` of this very program as child processes, with data on disk, over
-//! loopback TCP, started and stopped as the measurement asks.
-//! Also what they take of the machine: a folder, and CPU time.
+//! Runs a local cluster for benchmarks, and measures its CPU, memory and disk usage.
+//!
+//! Each node is a child process that runs `mangrove serve` from the current executable. Nodes store their
+//! data on disk and communicate over loopback TCP.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -19,18 +20,17 @@ use super::connection::{Connection, Host};
 use crate::error::CliError;
 use crate::output::format_bytes;
 
-/// How long a node may take to be ready, refilled by its peers where it has to be.
+/// The time limit for a node to become ready, including any initial sync from its peers.
 const READY_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// How long a node may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Below the ports that the system gives to whoever asks for any.
+/// The ports available to nodes. They are below the kernel's ephemeral port range.
 const PORTS: std::ops::Range<u16> = 10_500..12_000;
 
-/// One node's places; the same through all its lives.
+/// A node's name and addresses, which stay the same across restarts.
 #[derive(Debug, Clone)]
 struct NodeSlot {
     name: String,
@@ -40,26 +40,26 @@ struct NodeSlot {
     _port_lock: Arc<TcpListener>,
 }
 
-/// The nodes and the folder that they live in.
+/// A cluster of child processes that keep their data in a temporary directory.
 #[derive(Debug)]
 pub(crate) struct LocalCluster {
     binary: PathBuf,
     slots: Vec<NodeSlot>,
     running: Vec<Option<ChildNode>>,
-    /// The environment's own settings, which would be every node's.
+    /// The inherited `MANGROVE_*` variables. They are removed so that they do not configure the nodes.
     unset_variables: Vec<OsString>,
     exit_receiver: UnboundedReceiver<NodeExit>,
     exit_sender: UnboundedSender<NodeExit>,
     work_dir: WorkDir,
-    /// Flags that every node gets.
+    /// The flags passed to every node.
     common_flags: Vec<OsString>,
 }
 
 impl LocalCluster {
-    /// Finds ports for `count` nodes that will live in `place`. Starts none.
+    /// Reserves ports for `count` nodes that will keep their data in `work_dir`. Does not start them.
     pub(crate) fn new(count: usize, work_dir: WorkDir) -> Result<Self, CliError> {
         let binary = std::env::current_exe()
-            .map_err(|error| CliError::Failed(format!("the program's own file cannot be found: {error}")))?;
+            .map_err(|error| CliError::Failed(format!("cannot locate the current executable: {error}")))?;
         let slots = reserve_slots(count)
             .map_err(|error| CliError::Failed(format!("no free ports on 127.0.0.1: {error}")))?;
         let unset_variables = std::env::vars_os()
@@ -80,16 +80,18 @@ impl LocalCluster {
         })
     }
 
-    /// Gives a setting to the nodes that are started from now on.
+    /// Adds a flag for all nodes that are started after this call.
     pub(crate) fn add_common_flag(&mut self, flag: &str, value: impl Into<OsString>) {
         self.common_flags.extend([flag.into(), value.into()]);
     }
 
-    /// Has the nodes that are started from now on prove themselves, and encrypt what they say, by a secret.
+    /// Generates a cluster secret. Nodes started after this call use it to authenticate and encrypt peer
+    /// traffic.
     pub(crate) fn enable_secret(&mut self) -> Result<(), CliError> {
         let path = self.work_dir.path().join("secret");
         let result = Command::new(&self.binary).args(["secret", "new"]).arg(&path).output();
-        let output = result.map_err(|error| CliError::Failed(format!("no secret can be made: {error}")))?;
+        let output =
+            result.map_err(|error| CliError::Failed(format!("cannot generate a secret: {error}")))?;
         if !output.status.success() {
             let reason = String::from_utf8_lossy(&output.stderr);
             let reason = reason.trim();
@@ -99,12 +101,11 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// The node's HTTP address.
+    /// Returns the node's HTTP endpoint.
     pub(crate) fn host(&self, index: usize) -> Result<Arc<Host>, CliError> {
         self.slot(index).map(|slot| slot.host.clone())
     }
 
-    /// The node's name.
     pub(crate) fn name(&self, index: usize) -> Result<String, CliError> {
         self.slot(index).map(|slot| slot.name.clone())
     }
@@ -113,7 +114,7 @@ impl LocalCluster {
         self.slots.get(index).ok_or_else(|| CliError::Failed(format!("there is no node number {index}")))
     }
 
-    /// Starts a node; the first one may found the cluster. Does not wait until it is ready.
+    /// Starts a node without waiting for it to become ready. Node 0 is allowed to found the cluster.
     pub(crate) fn start(&mut self, index: usize, flags: &[String]) -> Result<(), CliError> {
         let slot = self.slot(index)?.clone();
         let data_dir = self.work_dir.path().join(&slot.name);
@@ -148,7 +149,8 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Waits until the node serves. One that ends instead is an error with its own last words.
+    /// Waits until the node is ready. If any node exits meanwhile, returns an error with the reason from its
+    /// log.
     pub(crate) async fn wait_ready(&mut self, index: usize) -> Result<(), CliError> {
         let mut connection = Connection::new(self.host(index)?);
         let deadline = Instant::now() + READY_TIMEOUT;
@@ -167,16 +169,16 @@ impl LocalCluster {
         }
     }
 
-    /// A node that ended without having been asked to is an error.
+    /// Returns an error that describes the exit, unless the node is already recorded as stopped.
     fn handle_unexpected_exit(&mut self, exit: &NodeExit) -> Result<(), CliError> {
         let Some(mut node) = self.running.get_mut(exit.index).and_then(Option::take) else { return Ok(()) };
         node.log.read_new_lines();
-        let reason = node.log.exit_reason().unwrap_or("it said nothing");
+        let reason = node.log.exit_reason().unwrap_or("no log output");
         let reason = reason.strip_prefix("mangrove: ").unwrap_or(reason);
         Err(CliError::Failed(format!("{} has {}: {reason}", node.plan.name, describe_exit(&exit.status))))
     }
 
-    /// Stops a node as an operator would, and waits for its end.
+    /// Stops a node gracefully and waits for it to exit.
     pub(crate) async fn stop(&mut self, index: usize) -> Result<(), CliError> {
         if let Some(node) = self.running.get_mut(index).and_then(Option::as_mut) {
             node.stop();
@@ -184,7 +186,7 @@ impl LocalCluster {
         self.wait_for_exit(index).await
     }
 
-    /// Ends a node at once, as a crash would, and waits for its end.
+    /// Kills a node, simulating a crash, and waits for it to exit.
     pub(crate) async fn kill(&mut self, index: usize) -> Result<(), CliError> {
         if let Some(node) = self.running.get_mut(index).and_then(Option::as_mut) {
             node.kill();
@@ -212,7 +214,7 @@ impl LocalCluster {
         Ok(())
     }
 
-    /// Removes all that a node has on disk. It must have ended.
+    /// Deletes the node's data directory. The node must not be running.
     pub(crate) fn wipe(&self, index: usize) -> Result<(), CliError> {
         let data_dir = self.work_dir.path().join(self.name(index)?);
         match std::fs::remove_dir_all(&data_dir) {
@@ -223,23 +225,24 @@ impl LocalCluster {
         }
     }
 
-    /// The CPU time that each running node has used, in order; nodes that do not run are left out.
+    /// Samples the CPU time of each running node, in index order.
     pub(crate) fn sample_cpu(&self) -> Vec<CpuSample> {
         let running = self.running.iter().flatten();
         running.map(|node| CpuSample::read(node.pid).unwrap_or_default()).collect()
     }
 
-    /// The CPU time of all running nodes since an earlier [`LocalCluster::cpu`] of the same nodes.
+    /// Returns the total CPU time used since `earlier`, which must come from [`LocalCluster::sample_cpu`]
+    /// with the same nodes running.
     pub(crate) fn cpu_time_since(&self, earlier: &[CpuSample]) -> Duration {
         self.sample_cpu().iter().zip(earlier).map(|(now, before)| now.since(before)).sum()
     }
 
-    /// Memory that all running nodes have, in bytes, where the system says.
+    /// Returns the total resident memory of the running nodes, if the operating system reports it.
     pub(crate) fn resident_bytes(&self) -> Option<u64> {
         self.running.iter().flatten().map(|node| process_resident_bytes(node.pid)).sum()
     }
 
-    /// What all nodes have on disk, in bytes.
+    /// Returns the total size of the files in the work directory.
     pub(crate) fn disk_bytes(&self) -> u64 {
         let files = walkdir::WalkDir::new(self.work_dir.path()).into_iter().flatten();
         files
@@ -249,7 +252,8 @@ impl LocalCluster {
             .sum()
     }
 
-    /// Ends every node at once and waits a while; what is left ends with this process.
+    /// Kills all nodes and waits for them to exit. Errors are ignored, because any remaining node stops when
+    /// this process exits.
     pub(crate) async fn kill_all(&mut self) {
         for index in 0..self.running.len() {
             let _ = self.kill(index).await;
@@ -257,14 +261,16 @@ impl LocalCluster {
     }
 }
 
-/// The memory of a process, from `/proc`.
+/// Reads the resident set size of a process from `/proc`.
 fn process_resident_bytes(pid: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib << 10)
 }
 
-/// Places on free ports, three in a row for each node. Who listens on the first owns the other two, also while the node is down.
+/// Reserves three consecutive free ports for each node: a lock port, the HTTP port and the gossip port. A
+/// listener on the lock port keeps other benchmark processes from taking the other two, even while the node
+/// is down.
 fn reserve_slots(count: usize) -> std::io::Result<Vec<NodeSlot>> {
     let try_reserve = |first_port: u16| {
         let [lock_address, http, gossip] =
@@ -285,24 +291,24 @@ fn reserve_slots(count: usize) -> std::io::Result<Vec<NodeSlot>> {
     });
     let slots: Vec<NodeSlot> = named_slots.collect();
     if slots.len() < count {
-        return Err(std::io::Error::other(format!("too few from {} to {}", PORTS.start, PORTS.end)));
+        return Err(std::io::Error::other(format!("too few between {} and {}", PORTS.start, PORTS.end)));
     }
     Ok(slots)
 }
 
-// The folder in which a benchmark's own nodes keep their data: on a real disk, large enough, removed at the end.
+// The temporary data directory. It should be on a real disk with enough free space.
 
-/// What an entry takes on one node's disk beside its key and value: records, names, and segments of the engine
-/// that are not cleaned yet, measured generously.
+/// A generous estimate of the disk space per entry beyond its key and value. It covers the record, the key
+/// index, and engine segments that are not yet compacted.
 const ENTRY_OVERHEAD_BYTES: u64 = 600;
 
-/// What a node takes however little it holds.
+/// The estimated disk usage of an empty node.
 const NODE_BASE_BYTES: u64 = 64 << 20;
 
-/// `f_type` of a file system in memory, where a flush costs nothing.
+/// The `f_type` of tmpfs, where fsync is free and would distort the results.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
-/// A folder that goes when this is dropped.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub(crate) struct WorkDir {
     temp_dir: TempDir,
@@ -313,13 +319,13 @@ impl WorkDir {
         self.temp_dir.path()
     }
 
-    /// Makes a folder below `parent`, or below the system's folder for temporary files.
+    /// Creates a directory in `parent`, or in the system's temporary directory if `parent` is `None`.
     pub(crate) fn create(parent: Option<&Path>) -> Result<Self, CliError> {
         let parent = parent_or_temp_dir(parent);
         let temp_dir =
             tempfile::Builder::new().prefix("mangrove-bench-").tempdir_in(&parent).map_err(|error| {
                 CliError::Refused(format!(
-                    "no folder can be made in {}: {error}; choose another with --dir",
+                    "cannot create a directory in {}: {error}; choose another with --dir",
                     parent.display()
                 ))
             })?;
@@ -331,21 +337,21 @@ fn parent_or_temp_dir(parent: Option<&Path>) -> PathBuf {
     parent.map_or_else(std::env::temp_dir, Path::to_path_buf)
 }
 
-/// How many bytes `nodes` nodes with `keys` keys each may take on disk.
+/// Estimates the maximum disk usage of `nodes` nodes that each store `keys` keys.
 pub(crate) fn estimate_disk_bytes(nodes: u64, keys: u64, key_bytes: usize, value_bytes: usize) -> u64 {
-    // Written twice: the engine's log keeps what was replaced until it is cleaned.
+    // Data is counted twice, because the engine's log keeps overwritten data until compaction.
     let entry_bytes =
         (3 * key_bytes as u64).saturating_add(2 * value_bytes as u64).saturating_add(ENTRY_OVERHEAD_BYTES);
     keys.saturating_mul(entry_bytes).saturating_add(NODE_BASE_BYTES).saturating_mul(nodes)
 }
 
-/// Refuses a folder that is not there or has too little room. Gives back a warning worth a line.
+/// Checks that the parent directory exists and has `needed` bytes free. Returns a warning if it is on tmpfs.
 pub(crate) fn check_work_dir(parent: Option<&Path>, needed: u64) -> Result<Option<String>, CliError> {
     let parent = parent_or_temp_dir(parent);
     let path = parent.display();
     if !parent.is_dir() {
         return Err(CliError::Refused(format!(
-            "{path} is not a folder: choose one that is there with --dir"
+            "{path} is not a directory: choose an existing directory with --dir"
         )));
     }
     let Ok(fs_stats) = rustix::fs::statvfs(&parent) else { return Ok(None) };
@@ -360,32 +366,30 @@ pub(crate) fn check_work_dir(parent: Option<&Path>, needed: u64) -> Result<Optio
     let in_memory = rustix::fs::statfs(&parent)
         .is_ok_and(|file_system| u64::try_from(file_system.f_type) == Ok(TMPFS_MAGIC));
     Ok(in_memory.then(|| {
-        format!("{path} lies in memory, where a flush costs nothing: choose a folder on a disk with --dir")
+        format!("{path} is on tmpfs, where fsync costs nothing: choose a directory on a disk with --dir")
     }))
 }
 
-// The CPU time of a process, from `/proc`.
-
-/// The CPU time that a process had used at one moment.
+/// The cumulative CPU time of a process, read from `/proc`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CpuSample {
-    /// Of the whole process, ended threads included, in ticks of a hundredth of a second.
+    /// The CPU time of the whole process, including exited threads, in clock ticks.
     ticks: u64,
-    /// Of each thread that runs, in nanoseconds.
+    /// The CPU time of each live thread, by thread ID.
     thread_nanos: BTreeMap<u32, u64>,
 }
 
-/// Linux counts in these for programs, whatever its own clock does.
+/// The tick rate that Linux reports to user space (`USER_HZ`), regardless of the kernel's internal rate.
 const TICKS_PER_SECOND: u64 = 100;
 
 impl CpuSample {
-    /// What the process has used until now; `None` where `/proc` does not say.
+    /// Samples the process's CPU time. Returns `None` if it cannot be read from `/proc`.
     pub(crate) fn read(pid: u32) -> Option<Self> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
         let mut thread_nanos = BTreeMap::new();
         for entry in std::fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten() {
             let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            // A thread may end between the listing and the reading.
+            // The thread may have exited since the directory was listed.
             let text = std::fs::read_to_string(entry.path().join("schedstat")).unwrap_or_default();
             if let Some(nanos) = text.split(' ').next().and_then(|field| field.parse().ok()) {
                 thread_nanos.insert(id, nanos);
@@ -394,7 +398,8 @@ impl CpuSample {
         Some(Self { ticks: parse_ticks(&stat)?, thread_nanos })
     }
 
-    /// What was used from `earlier` on: exact while no thread has ended, else to a hundredth of a second.
+    /// Returns the CPU time used since `earlier`. The result has nanosecond resolution, or 10 ms resolution
+    /// if a thread has exited in between.
     fn since(&self, earlier: &Self) -> Duration {
         let no_thread_exited = !self.thread_nanos.is_empty()
             && earlier.thread_nanos.keys().all(|id| self.thread_nanos.contains_key(id));
@@ -408,7 +413,8 @@ impl CpuSample {
     }
 }
 
-/// User and system time. The program's name, in parentheses, may hold anything.
+/// Parses the sum of user and system time from `/proc/PID/stat`. Parsing starts at the last `)`, because the
+/// process name may itself contain spaces and parentheses.
 fn parse_ticks(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
@@ -431,7 +437,10 @@ mod tests {
         assert_eq!(ports.len(), 10);
         assert_eq!(slots[4].name, "n5");
         let other_slots = super::reserve_slots(5).unwrap();
-        assert!(other_slots.iter().all(|slot| !ports.contains(&slot.http.port())), "though no node runs yet");
+        assert!(
+            other_slots.iter().all(|slot| !ports.contains(&slot.http.port())),
+            "a port was reserved twice"
+        );
     }
 
     #[test]

@@ -1,4 +1,8 @@
-//! `mangrove bench repair`: what it costs to make nodes identical again, against what it must cost at least.
+//! `mangrove bench repair`: measures the cost of repairing diverged nodes and compares it with the
+//! theoretical minimum.
+//!
+//! A case is one combination of repair method, round-trip time, divergence shape and number of differing
+//! keys.
 
 mod report;
 
@@ -23,19 +27,19 @@ use super::{key_count_if_converged, run_until_interrupted};
 use crate::error::CliError;
 use crate::output::{self, Screen};
 
-/// Measure what it costs to make nodes identical again
+/// Measure the cost of repairing nodes that have diverged
 ///
-/// Without --cluster it starts nodes of its own (`mangrove serve`, data on disk, loopback TCP) in a temporary folder
-/// and removes them at the end. Each cell makes them differ by clients' writes to single nodes, begins a repair, and
-/// counts only if all roots are equal afterwards. Times and bytes are the nodes' own (GET /v1/repairs), CPU is of
-/// all nodes.
+/// Without --cluster, the benchmark starts local nodes (`mangrove serve`, with data on disk, over loopback
+/// TCP) in a temporary directory and removes them at the end. Each case makes the nodes diverge by writing to
+/// individual nodes, and then starts a repair. A result is valid only if all roots are equal afterwards.
+/// Times and byte counts are reported by the nodes (GET /v1/repairs), and CPU time is the total of all nodes.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepairArgs {
-    /// How many keys every node holds before
+    /// Number of keys that every node starts with
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
 
-    /// How many keys differ, one measurement each [default: of 0,1,100,1000,10000,100000 those that --keys allows]
+    /// Numbers of differing keys, with one case for each [default: 0,1,100,1000,10000,100000, up to --keys]
     #[arg(long, value_name = "COUNT", value_delimiter = ',')]
     differ: Vec<String>,
 
@@ -47,66 +51,68 @@ pub(crate) struct RepairArgs {
     #[arg(long, value_name = "BYTES", default_value_t = 128)]
     value_size: u64,
 
-    /// In what way they differ: random (half updated, a quarter missing on each side), cluster (the same, all
-    /// neighbours in the tree), missing (all on one side), updated
+    /// How the keys differ: random (half are updated, a quarter are missing on each side), cluster (like
+    /// random, but adjacent in the Merkle tree), missing (all are missing on one side) or updated (all are
+    /// updated)
     #[arg(long, value_name = "SHAPE", value_delimiter = ',', default_value = "random")]
     shape: Vec<String>,
 
-    /// Round-trip times between nodes, added inside of the transport
+    /// Round-trip times to simulate in the transport between nodes
     #[arg(long, value_name = "DURATION", value_delimiter = ',', default_value = "0")]
     rtt: Vec<String>,
 
-    /// How what differs is found: auto, tree, sketch
+    /// Methods for finding the differences: auto, tree or sketch
     #[arg(long, value_name = "METHOD", value_delimiter = ',', default_value = "auto")]
     method: Vec<String>,
 
-    /// How many nodes, 2 to 5; more than two are repaired in rounds until all are equal, and costs are summed
+    /// Number of nodes, from 2 to 5. With more than two, repairs run in rounds until all nodes are equal, and
+    /// their costs are summed
     #[arg(long, value_name = "COUNT", default_value_t = 2)]
     nodes: usize,
 
-    /// How often each cell is measured; the median is shown, with least and greatest in --json and --csv
+    /// Number of runs per case. The median is shown; --json and --csv add the minimum and maximum
     #[arg(long, value_name = "COUNT", default_value_t = 5)]
     repeat: u64,
 
-    /// With TLS between the nodes, and sealed heartbeats, by a cluster secret of their own
+    /// Generate a cluster secret, so that the nodes use TLS and sealed heartbeats
     #[arg(long, conflicts_with = "cluster")]
     secret: bool,
 
-    /// The storage engine of its own nodes [default: sled]
+    /// Storage engine of the local nodes [default: sled]
     #[arg(long, value_name = "ENGINE", value_parser = ["sled", "fjall"], conflicts_with = "cluster")]
     engine: Option<String>,
 
-    /// The same seed makes the same keys, values and differences
+    /// Seed for generating keys, values and differences
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
 
-    /// Connections that write
+    /// Number of concurrent writers
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     clients: u16,
 
-    /// HTTP addresses of a cluster that runs already: the last one is held apart from the others for a while by
-    /// POST /v1/drills (it must run with --allow-drills), and convergence is timed from outside. Keys begin with
-    /// bench/ and stay
+    /// HTTP addresses of an existing cluster. The last node is isolated temporarily with POST /v1/drills (it
+    /// must run with --allow-drills), and the benchmark times convergence by polling. Keys have the prefix
+    /// bench/ and are not deleted afterwards
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     cluster: Vec<String>,
 
-    /// How long it is held apart, 1s to 10m [default: as long as writing the differences takes]
+    /// How long to isolate the last node, from 1s to 10m [default: long enough to write the differences]
     #[arg(long, value_name = "DURATION")]
     isolate: Option<String>,
 
-    /// Where own nodes keep their data [default: the system's folder for temporary files]
+    /// Directory for the data of local nodes [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 
-    /// Print one JSON object a row
+    /// Print one JSON object per row
     #[arg(long, conflicts_with = "csv")]
     json: bool,
 
-    /// Print comma-separated values, names in the first line
+    /// Print CSV with a header line
     #[arg(long)]
     csv: bool,
 
-    /// Also draw bytes against divergence into an SVG file
+    /// Also write an SVG chart of bytes transferred versus differing keys
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
 }
@@ -138,7 +144,7 @@ pub(crate) async fn run(
         run_until_interrupted(interrupted, run_on_external_cluster(&arguments.cluster, &plan, &mut emit))
             .await
     };
-    // What was measured before an error is shown all the same.
+    // Print the completed cases even if a later case failed.
     if !arguments.json && !arguments.csv && !rows.is_empty() {
         output::print(report::format_table(Screen::stdout(), &rows))?;
     }
@@ -151,22 +157,22 @@ pub(crate) async fn run(
     Ok(())
 }
 
-// What was asked for, checked before any work.
+// Argument validation.
 
-/// How many keys differ where nobody says.
+/// The default for `--differ`.
 const DEFAULT_DIFFERING: [u64; 6] = [0, 1, 100, 1_000, 10_000, 100_000];
 
 const KEYS_MAX: u64 = 1_000_000_000;
 const NODE_COUNT_RANGE: std::ops::RangeInclusive<usize> = 2..=5;
 const REPEAT_MAX: u64 = 1_000;
 
-/// The transport holds frames back for up to 5 s each way.
+/// Twice the transport's maximum one-way delay of 5 s.
 const RTT_MAX: Duration = Duration::from_secs(10);
 
 const ISOLATE_MIN: Duration = Duration::from_secs(1);
 const ISOLATE_MAX: Duration = Duration::from_secs(600);
 
-/// How what differs is found.
+/// The method for finding differences, as passed to `--repair-method`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Method {
     Auto,
@@ -186,7 +192,8 @@ impl Method {
     }
 }
 
-/// All cells: each method with each round-trip time, shape and divergence.
+/// The validated arguments. The benchmark runs every combination of method, round-trip time, shape and
+/// differing count.
 #[derive(Debug, Clone)]
 struct BenchPlan {
     dataset: Dataset,
@@ -202,7 +209,7 @@ struct BenchPlan {
 }
 
 impl BenchPlan {
-    /// What own nodes may take on disk: the keys, and what every cell writes.
+    /// Estimates the disk usage of the local nodes, counting the initial keys and the writes of every case.
     fn estimate_disk_bytes(&self) -> u64 {
         let case_count = (self.shapes.len() * self.rtts.len() * self.methods.len()) as u64;
         let writes =
@@ -212,23 +219,21 @@ impl BenchPlan {
     }
 }
 
-/// Reads the arguments.
-///
-/// # Errors
-/// One line that says which of them cannot be and what to write instead.
+/// Validates the arguments. The error is a single line that identifies the invalid argument and the accepted
+/// values.
 fn build_plan(arguments: &RepairArgs) -> Result<BenchPlan, CliError> {
     parse_plan(arguments).map_err(CliError::Refused)
 }
 
 fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     if arguments.keys == 0 {
-        return Err("--keys is 0: there has to be something to repair, 1 at least".into());
+        return Err("--keys is 0: a repair needs at least one key".into());
     }
     if arguments.keys > KEYS_MAX {
-        return Err(format!("--keys is {} and can be {KEYS_MAX} at most", arguments.keys));
+        return Err(format!("--keys is {} but must be at most {KEYS_MAX}", arguments.keys));
     }
     if arguments.cluster.is_empty() && !NODE_COUNT_RANGE.contains(&arguments.nodes) {
-        return Err(format!("--nodes is {} and wants 2 to 5: repair is between nodes", arguments.nodes));
+        return Err(format!("--nodes is {} but must be between 2 and 5", arguments.nodes));
     }
     let differing_counts = if arguments.differ.is_empty() {
         DEFAULT_DIFFERING.into_iter().filter(|differing| *differing <= arguments.keys).collect()
@@ -238,15 +243,15 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     let find_shape = |text: &str| DivergenceShape::ALL.into_iter().find(|shape| shape.as_str() == text);
     let shapes = parse_list(&arguments.shape, "--shape", |text| {
         find_shape(text)
-            .ok_or_else(|| format!("--shape is {text:?}: write random, cluster, missing or updated"))
+            .ok_or_else(|| format!("--shape is {text:?}: expected random, cluster, missing or updated"))
     })?;
     let find_method = |text: &str| Method::ALL.into_iter().find(|method| method.as_str() == text);
     let methods = parse_list(&arguments.method, "--method", |text| {
-        find_method(text).ok_or_else(|| format!("--method is {text:?}: write auto, tree or sketch"))
+        find_method(text).ok_or_else(|| format!("--method is {text:?}: expected auto, tree or sketch"))
     })?;
     let rtts = parse_list(&arguments.rtt, "--rtt", parse_rtt)?;
     if arguments.repeat == 0 || arguments.repeat > REPEAT_MAX {
-        return Err(format!("--repeat is {} and wants 1 to {REPEAT_MAX}", arguments.repeat));
+        return Err(format!("--repeat is {} but must be 1 to {REPEAT_MAX}", arguments.repeat));
     }
     let isolate = arguments.isolate.as_deref().map(parse_isolation).transpose()?;
     validate_target_and_plot(arguments, &rtts, &methods)?;
@@ -264,7 +269,7 @@ fn parse_plan(arguments: &RepairArgs) -> Result<BenchPlan, String> {
     })
 }
 
-/// Each word of a list that has at least one.
+/// Parses each item of a list argument. An empty list is an error.
 fn parse_list<T>(
     items: &[String],
     flag: &str,
@@ -276,27 +281,28 @@ fn parse_list<T>(
 
 fn parse_differing(text: &str, keys: u64) -> Result<u64, String> {
     let number: u64 =
-        text.parse().map_err(|_| format!("--differ is {text:?}: write numbers of keys, like 0,100"))?;
+        text.parse().map_err(|_| format!("--differ is {text:?}: expected key counts, such as 0,100"))?;
     if number > keys {
-        return Err(format!("--differ is {number}, more than the --keys that there are ({keys})"));
+        return Err(format!("--differ is {number}, which exceeds --keys ({keys})"));
     }
     Ok(number)
 }
 
 fn parse_rtt(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("--rtt is {text:?}: write 0 or durations of up to {RTT_MAX:?}, like 50ms");
+    let invalid = || format!("--rtt is {text:?}: expected 0 or a duration up to {RTT_MAX:?}, such as 50ms");
     let duration =
         if text == "0" { Duration::ZERO } else { humantime::parse_duration(text).map_err(|_| invalid())? };
     if duration > RTT_MAX { Err(invalid()) } else { Ok(duration) }
 }
 
 fn parse_isolation(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("--isolate is {text:?}: write a duration from 1s to 10m");
+    let invalid = || format!("--isolate is {text:?}: expected a duration from 1s to 10m");
     let duration = humantime::parse_duration(text.trim()).map_err(|_| invalid())?;
     if (ISOLATE_MIN..=ISOLATE_MAX).contains(&duration) { Ok(duration) } else { Err(invalid()) }
 }
 
-/// Where it is measured, and where the chart goes.
+/// Checks that the flags suit the target (local nodes or `--cluster`), and that the `--plot` file is
+/// writable.
 fn validate_target_and_plot(
     arguments: &RepairArgs,
     rtts: &[Duration],
@@ -304,15 +310,15 @@ fn validate_target_and_plot(
 ) -> Result<(), String> {
     if arguments.cluster.is_empty() {
         if arguments.isolate.is_some() {
-            return Err("--isolate goes with --cluster: own nodes are written to one by one".to_owned());
+            return Err("--isolate requires --cluster: local nodes diverge without isolation".to_owned());
         }
     } else {
         if arguments.cluster.len() < 2 {
-            return Err("--cluster names one node: repair is between nodes, name two or more".to_owned());
+            return Err("--cluster lists only one node: a repair needs at least two".to_owned());
         }
         if rtts != [Duration::ZERO] || methods != [Method::Auto] {
             return Err(
-                "--rtt and --method are settings of own nodes: leave them away with --cluster".to_owned()
+                "--rtt and --method apply only to local nodes: omit them when using --cluster".to_owned()
             );
         }
     }
@@ -331,95 +337,98 @@ fn build_dataset(arguments: &RepairArgs, differing_counts: &[u64]) -> Result<Dat
     let key_bytes_min = dataset.prefix.len() + dataset::KEY_BYTES_MIN;
     if !(key_bytes_min..=model::KEY_BYTES_MAX).contains(&arguments.key_size) {
         return Err(format!(
-            "--key-size is {} and wants {key_bytes_min} to {}",
+            "--key-size is {} but must be {key_bytes_min} to {}",
             arguments.key_size,
             model::KEY_BYTES_MAX
         ));
     }
     let keys_needed =
         arguments.keys.saturating_add(differing_counts.iter().sum::<u64>().saturating_mul(arguments.repeat));
-    // Neighbours in the tree are looked for among keys that are not used yet.
+    // The `cluster` shape searches the unused keys for tokens in a given range, so it needs spare keys.
     if keys_needed.saturating_mul(8) > dataset.keys_max() {
-        return Err(format!(
-            "there are too few keys of --key-size {}: choose longer ones",
-            arguments.key_size
-        ));
+        return Err(format!("--key-size {} allows too few keys: choose a larger size", arguments.key_size));
     }
     if arguments.value_size > VALUE_BYTES_MAX {
-        return Err(format!("--value-size is {} and can be {VALUE_BYTES_MAX} at most", arguments.value_size));
+        return Err(format!(
+            "--value-size is {} but must not exceed {VALUE_BYTES_MAX}",
+            arguments.value_size
+        ));
     }
     Ok(dataset)
 }
 
-// What other ways to repair would cost for the same keys: computed, not measured.
+// A cost model of a fixed-segment Merkle tree, which the chart shows for comparison.
 
-/// How a tree of fixed segments is cut: Riak's shape, 1,024 times 1,024 segments.
+/// The tree has Riak's layout of 1,024 buckets with 1,024 segments each.
 const BUCKETS: f64 = 1024.0;
 const SEGMENTS: f64 = 1024.0 * 1024.0;
 
-/// One hash with the number of what it is of, in bytes.
+/// The size of one hash together with the index of its bucket or segment.
 const HASH_BYTES: f64 = 20.0;
 
-/// Bytes to find what differs with fixed segments, on average over keys that differ anywhere: a root, the hashes of
-/// all buckets, those of the segments of each bucket that differs, and key and hash of each key in each segment
-/// that differs. Both sides compare, one side sends.
+/// Returns the expected number of bytes that a fixed-segment tree needs to find `differing` uniformly
+/// distributed keys.
+///
+/// Only one side sends hashes. It sends the root, all bucket hashes, the segment hashes of each differing
+/// bucket, and every key with its hash in each differing segment.
 fn fixed_segment_tree_bytes(keys: u64, key_bytes: usize, differing: f64) -> f64 {
     if differing < 1.0 {
         return HASH_BYTES;
     }
     let expected_touched = |total: f64| total * -f64::exp_m1(differing * f64::ln_1p(-1.0 / total));
     let (buckets, segments) = (expected_touched(BUCKETS), expected_touched(SEGMENTS));
-    // A segment that differs holds one key that does, and of the others its share.
+    // The differing segments contain all differing keys, plus a proportional share of the other keys.
     let keys_in_segments = differing.max(segments) + segments * (keys as f64 - differing).max(0.0) / SEGMENTS;
     HASH_BYTES * (1.0 + BUCKETS + buckets * BUCKETS) + keys_in_segments * (key_bytes as f64 + HASH_BYTES)
 }
 
-// How nodes come to differ: which key is written to which node.
+// Generation of the writes that make nodes diverge.
 
-/// In what way nodes differ.
+/// The pattern of differences between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DivergenceShape {
-    /// Half updated, a quarter missing on each side, anywhere.
+    /// Half of the differing keys are updated, and a quarter are missing on each side. Their tokens are
+    /// uniformly distributed.
     Random,
-    /// The same, all within one range of tokens. Keys that begin alike lie as far apart as any others, because
-    /// their places are hashes: neighbours in the tree are the nearest to a cluster that there can be.
-    ExternalCluster,
-    /// All missing on every node but the first.
+    /// Like `Random`, but within one token range. Tokens are hashes, so keys with a common prefix are not
+    /// adjacent in the tree, and only a token range can produce clustered differences.
+    Clustered,
+    /// The differing keys exist only on the first node.
     Missing,
-    /// All updated.
+    /// The differing keys exist on all nodes, but one node has a newer value.
     Updated,
 }
 
 impl DivergenceShape {
-    const ALL: [Self; 4] = [Self::Random, Self::ExternalCluster, Self::Missing, Self::Updated];
+    const ALL: [Self; 4] = [Self::Random, Self::Clustered, Self::Missing, Self::Updated];
 
     fn as_str(self) -> &'static str {
         match self {
             Self::Random => "random",
-            Self::ExternalCluster => "cluster",
+            Self::Clustered => "cluster",
             Self::Missing => "missing",
             Self::Updated => "updated",
         }
     }
 }
 
-/// The keys that all nodes hold.
+/// The set of keys that all nodes store.
 #[derive(Debug, Clone)]
 struct KeySet {
     dataset: Dataset,
-    /// Their numbers, in an order that each choice changes.
+    /// The dataset indices of the keys. The `choose_*` methods reorder them.
     indices: Vec<u64>,
-    /// The least number that was never used.
+    /// The index at which the search for unused keys continues.
     next_index: u64,
-    /// The version of values written next.
+    /// The value version, which each call to `diverge` increments.
     version: u64,
 }
 
-/// How many keys are looked at for each one wanted within a range, over what is expected.
+/// Limits the search for a key in a token range to this multiple of the expected number of attempts.
 const SEARCH_LIMIT_FACTOR: u64 = 64;
 
 impl KeySet {
-    /// Keys 0 to `count`, version 0.
+    /// Creates a set with the keys `0..count` at version 0.
     fn new(dataset: Dataset, count: u64) -> Self {
         Self { dataset, indices: (0..count).collect(), next_index: count, version: 0 }
     }
@@ -428,8 +437,8 @@ impl KeySet {
         self.indices.len() as u64
     }
 
-    /// The writes that make `differ` keys differ between `nodes` nodes. Once nodes are repaired all hold them.
-    /// The same calls give the same writes.
+    /// Returns the writes that make `differing` keys differ between `nodes` nodes, and adds any new keys to
+    /// the set. The same sequence of calls always returns the same writes.
     fn diverge(
         &mut self,
         differing: u64,
@@ -438,13 +447,13 @@ impl KeySet {
     ) -> Result<Vec<WriteSpec>, CliError> {
         self.version += 1;
         let created = match shape {
-            DivergenceShape::Random | DivergenceShape::ExternalCluster => differing / 4 * 2,
+            DivergenceShape::Random | DivergenceShape::Clustered => differing / 4 * 2,
             DivergenceShape::Missing => differing,
             DivergenceShape::Updated => 0,
         };
         let updated = usize::try_from(differing - created).unwrap_or(usize::MAX).min(self.indices.len());
         let mut rng = SplitMix64::new(mix64(self.dataset.seed).wrapping_add(self.version));
-        let range = if shape == DivergenceShape::ExternalCluster {
+        let range = if shape == DivergenceShape::Clustered {
             Some(self.choose_adjacent(updated, &mut rng))
         } else {
             None
@@ -472,14 +481,14 @@ impl KeySet {
             writes.push(WriteSpec { node, key_number: index, version });
             self.indices.push(index);
         }
-        // In no order: else one node would get all of its writes first.
+        // Shuffle the writes, so that no node receives all of its writes before the others.
         for position in (1..writes.len()).rev() {
             writes.swap(position, rng.next_below(position as u64 + 1) as usize);
         }
         Ok(writes)
     }
 
-    /// Puts this many keys, chosen evenly, in front.
+    /// Moves `count` uniformly chosen keys to the front of `indices`.
     fn choose_random(&mut self, count: usize, rng: &mut SplitMix64) {
         for position in 0..count {
             let other = position as u64 + rng.next_below((self.indices.len() - position) as u64);
@@ -487,20 +496,20 @@ impl KeySet {
         }
     }
 
-    /// Puts this many neighbours in token order in front, and gives back the range of tokens around them.
+    /// Moves `count` keys with adjacent tokens to the front of `indices`, and returns their token range.
     fn choose_adjacent(&mut self, count: usize, rng: &mut SplitMix64) -> (u64, u64) {
         let dataset = self.dataset;
         self.indices.sort_by_cached_key(|index| token_of(&dataset, *index));
         let offset = rng.next_below((self.indices.len() - count) as u64 + 1) as usize;
         self.indices.rotate_left(offset);
         let token_at = |number: usize| self.indices.get(number).map(|index| token_of(&dataset, *index));
-        // Up to the next one; a range that would wrap around the end goes up to the end.
+        // The range extends to the next key's token, or to the maximum token if it would wrap around.
         let first = token_at(0).unwrap_or(0);
         let last = token_at(count).filter(|last| *last > first).unwrap_or(u64::MAX);
         (first, last)
     }
 
-    /// A key that was never used, of a token within the range.
+    /// Returns the index of an unused key. If `range` is given, the key's token is in that range.
     fn next_unused(&mut self, range: Option<(u64, u64)>) -> Result<u64, CliError> {
         let Some((first, last)) = range else {
             self.next_index += 1;
@@ -516,7 +525,7 @@ impl KeySet {
                 return Ok(index);
             }
         }
-        Err(CliError::Failed("no further keys are found in the range: choose a longer --key-size".to_owned()))
+        Err(CliError::Failed("no unused key is in the token range: choose a larger --key-size".to_owned()))
     }
 }
 
@@ -524,17 +533,17 @@ fn token_of(dataset: &Dataset, index: u64) -> u64 {
     model::Key::new(dataset.key(index)).map_or(0, |key| key.token().0)
 }
 
-// One repair between two nodes, from being asked for to equal roots.
+// Running one repair between two nodes.
 
-/// Longest time for one repair. It may take several sessions.
+/// The time limit for one repair, which may take several sessions.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// Between two looks at a session: at first short, since it may take a millisecond, then longer, since looking costs
-/// the node time that would count as repair's.
+/// The bounds of the exponential polling backoff. Polling starts fast, because a session may take only a
+/// millisecond. It then slows down, because the node's CPU time for polls is counted as repair cost.
 const SESSION_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);
 const SESSION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
-/// What a repair cost, all of its sessions and both directions together.
+/// The cost of a repair, summed over all sessions and both directions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct RepairCosts {
     sessions: u64,
@@ -560,7 +569,7 @@ impl RepairCosts {
     }
 }
 
-/// The costs, and how what differed was found.
+/// The cost of a repair and the methods that its sessions used.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct RepairTotals {
     costs: RepairCosts,
@@ -578,7 +587,8 @@ impl RepairTotals {
     }
 }
 
-/// Has a node repair itself with a member, and waits until a session has proven both identical.
+/// Asks `node` to repair with `peer`, and waits until a session verifies that they are identical. Adds the
+/// cost of the sessions to `totals`.
 async fn repair_with_peer(node: &Client, peer: &str, totals: &mut RepairTotals) -> Result<(), CliError> {
     let started = node.repair(peer).await.map_err(explain_write)?;
     let deadline = Instant::now() + REPAIR_TIMEOUT;
@@ -589,8 +599,8 @@ async fn repair_with_peer(node: &Client, peer: &str, totals: &mut RepairTotals) 
         let mut sessions = node.repairs().await?.repairs;
         sessions.retain(|session| session.peer == peer && session.started_ms >= started.since_ms);
         if let Some(failed) = sessions.iter().find(|session| is_failure(session)) {
-            let reason = failed.failure.as_deref().unwrap_or("it does not say why");
-            return Err(CliError::Failed(format!("a session with {peer} was given up: {reason}")));
+            let reason = failed.failure.as_deref().unwrap_or("no reason given");
+            return Err(CliError::Failed(format!("a session with {peer} failed: {reason}")));
         }
         if sessions.iter().any(|session| session.outcome == Some(RepairOutcome::Identical)) {
             sessions
@@ -611,21 +621,21 @@ fn is_failure(session: &RepairSession) -> bool {
     matches!(session.outcome, Some(RepairOutcome::Aborted | RepairOutcome::Failed))
 }
 
-// The measurement on nodes of its own.
+// The benchmark on local nodes.
 
-/// In how many rounds nodes must have become equal. Of more than two, the first round brings everything to the
-/// first node and the second one back to all.
+/// The maximum number of repair rounds. More than two nodes need two rounds: the first collects all writes on
+/// the first node, and the second distributes them.
 const ROUNDS_MAX: usize = 4;
 
-/// How long nodes may take to see each other.
+/// The time limit for all nodes to report each other as alive.
 const MEMBERS_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Between writing and measuring, so that what the writes left to do is done.
+/// The delay between writing and measuring, which lets background work from the writes finish.
 const SETTLE_DELAY: Duration = Duration::from_millis(1_500);
 
 type RowSink<'a> = &'a mut dyn FnMut(CaseResult) -> Result<(), CliError>;
 
-/// Measures all cells.
+/// Runs all cases on local nodes.
 async fn run_on_local_cluster(
     nodes: &mut LocalCluster,
     plan: &BenchPlan,
@@ -681,7 +691,8 @@ fn local_case(
     }
 }
 
-/// Nothing but what is asked for: no sessions of their own, no rumors.
+/// Returns the node flags for a case. Rumors and automatic anti-entropy are disabled, so that only the
+/// measured repairs replicate data.
 fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
     let one_way_delay = format!("{}us", (rtt / 2).as_micros());
     let pairs = [
@@ -694,7 +705,7 @@ fn node_flags(method: Method, rtt: Duration, durability: &str) -> Vec<String> {
     pairs.iter().flatten().map(|text| (*text).to_owned()).collect()
 }
 
-/// All keys by clients into the first node; nothing is measured, so it need not wait for the disk.
+/// Writes all keys to the first node. This step is not measured, so it does not wait for an fsync per write.
 async fn preload_keys(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<(), CliError> {
     nodes.start(0, &node_flags(Method::Auto, Duration::ZERO, "interval"))?;
     nodes.wait_ready(0).await?;
@@ -703,7 +714,8 @@ async fn preload_keys(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<(), 
     fill(&[nodes.host(0)?], plan.dataset, plan.keys, &write_at, plan.clients, &progress).await
 }
 
-/// The nodes without anything are filled: the repair of everything. The row is of the second node.
+/// Starts the empty nodes, which copy all keys from the first node. Returns the cost of filling the second
+/// node.
 async fn measure_initial_fill(
     nodes: &mut LocalCluster,
     plan: &BenchPlan,
@@ -717,12 +729,12 @@ async fn measure_initial_fill(
     let (cpu_before, name) = (nodes.sample_cpu(), nodes.name(1)?);
     nodes.start(1, flags)?;
     nodes.wait_ready(1).await?;
-    // The second node's whole life, and what the first one did meanwhile.
+    // This counts all CPU time of the second node, plus the first node's CPU time during the fill.
     let cpu_time = nodes.cpu_time_since(&[cpu_before, vec![Default::default()]].concat());
     let control_clients = vec![nodes.host(0)?.control_client()?, nodes.host(1)?.control_client()?];
     let key_count = match key_count_if_converged(&control_clients).await? {
         Some(key_count) => key_count,
-        None => return Err(CliError::Failed(format!("{name} is ready and does not hold what n1 holds"))),
+        None => return Err(CliError::Failed(format!("{name} is ready, but its data differs from n1"))),
     };
     let sessions = match control_clients.last() {
         Some(control_client) => control_client.repairs().await?.repairs,
@@ -742,7 +754,7 @@ async fn measure_initial_fill(
     Ok(CaseResult { case, samples: vec![Sample { totals, wall_time, cpu: Some(cpu_time), key_count }] })
 }
 
-/// Waits until all nodes serve and see each other, and checks that they hold the same.
+/// Waits until all nodes are ready and report each other as alive, then checks that their roots are equal.
 async fn wait_all_ready(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<Vec<Client>, CliError> {
     let mut control_clients = Vec::new();
     for index in 0..plan.nodes {
@@ -758,20 +770,18 @@ async fn wait_all_ready(nodes: &mut LocalCluster, plan: &BenchPlan) -> Result<Ve
                 break;
             }
             if Instant::now() >= deadline {
-                return Err(CliError::Failed(format!("{} does not see all others", nodes.host(index)?.url)));
+                return Err(CliError::Failed(format!("{} cannot see all its peers", nodes.host(index)?.url)));
             }
             sleep(Duration::from_millis(50)).await;
         }
     }
     if key_count_if_converged(&control_clients).await?.is_none() {
-        return Err(CliError::Failed(
-            "the nodes do not hold the same before anything is measured".to_owned(),
-        ));
+        return Err(CliError::Failed("the nodes already differ before the first measurement".to_owned()));
     }
     Ok(control_clients)
 }
 
-/// All repeats of one cell. A repeat after which roots are not equal is an error, never a number.
+/// Runs one case `plan.repeat` times. Returns an error instead of a sample if the nodes fail to converge.
 async fn measure_case(
     nodes: &LocalCluster,
     plan: &BenchPlan,
@@ -796,7 +806,7 @@ async fn measure_case(
         let converged_keys = key_count_if_converged(control_clients).await?;
         if converged_keys != Some(keys.count()) {
             return Err(CliError::Failed(format!(
-                "{differing} keys differed and the nodes did not become equal with {} keys: {converged_keys:?}",
+                "{differing} keys differed and the nodes did not converge to {} keys: {converged_keys:?}",
                 keys.count()
             )));
         }
@@ -805,7 +815,8 @@ async fn measure_case(
     Ok(samples)
 }
 
-/// Rounds of repairs between the first node and each other one, until all roots are equal.
+/// Repairs the first node with each other node in rounds, until all roots are equal or `ROUNDS_MAX` is
+/// reached.
 async fn repair_until_converged(
     nodes: &LocalCluster,
     plan: &BenchPlan,
@@ -826,23 +837,23 @@ async fn repair_until_converged(
     Ok(totals)
 }
 
-// The measurement on a cluster that runs already: one member is held apart, the two sides are written to, and
-// their becoming equal again is timed from outside.
+// The benchmark on an existing cluster. It isolates one member, writes to both sides of the partition, and
+// polls the roots to time their convergence.
 
-/// How long the nodes may take to answer at all, and to hold the same before anything is measured.
+/// The time limit for all nodes to respond with equal roots before the benchmark starts.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Between two lines that say what is waited for.
+/// The interval between status messages while waiting for convergence.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(8);
 
-/// How often roots are asked for; the times measured are as exact as this.
+/// The interval between root polls, which is also the resolution of the measured times.
 const ROOT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The least time apart: that much is needed for the others to notice.
+/// The minimum default isolation time. The other members need this long to detect the partition.
 const DEFAULT_ISOLATION_MIN: Duration = Duration::from_secs(8);
 
-/// Measures all cells.
+/// Runs all cases on an existing cluster.
 async fn run_on_external_cluster(
     urls: &[String],
     plan: &BenchPlan,
@@ -881,7 +892,8 @@ async fn run_on_external_cluster(
     Ok(())
 }
 
-/// Long enough for the writes at a quarter of the rate at which the cluster took the first ones.
+/// Returns an isolation time that is long enough to write `differing` keys at a quarter of the initial write
+/// `rate`.
 fn estimate_isolation_time(differing: u64, rate: f64) -> Duration {
     let write_time = Duration::from_secs_f64((differing as f64 * 4.0 / rate.max(1.0)).min(600.0));
     (DEFAULT_ISOLATION_MIN + write_time).min(ISOLATE_MAX)
@@ -900,7 +912,7 @@ fn external_case(plan: &BenchPlan, nodes: usize, differing: u64, shape: Divergen
     }
 }
 
-/// Waits until all nodes answer and show the same root; says what it waits for, now and then.
+/// Waits until all nodes report the same root, printing a status message periodically.
 async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result<(), CliError> {
     let deadline = Instant::now() + timeout;
     let mut next_log_at = Instant::now() + WAIT_LOG_INTERVAL / 4;
@@ -910,8 +922,7 @@ async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let timeout_error =
-                || CliError::Failed(format!("the nodes do not hold the same after {timeout:?}"));
+            let timeout_error = || CliError::Failed(format!("the nodes did not converge within {timeout:?}"));
             return Err(result.err().unwrap_or_else(timeout_error));
         }
         if Instant::now() >= next_log_at {
@@ -919,7 +930,7 @@ async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result
             let remaining = deadline.duration_since(Instant::now()).as_secs();
             let reason = match &result {
                 Err(error) => error.message().unwrap_or_default(),
-                Ok(_) => "they do not hold the same yet".to_owned(),
+                Ok(_) => "they have not converged yet".to_owned(),
             };
             output::print_stderr(&format!("waiting for the nodes, for up to {remaining} s more: {reason}"));
         }
@@ -927,14 +938,15 @@ async fn wait_converged(control_clients: &[Client], timeout: Duration) -> Result
     }
 }
 
-/// Asks the member that will be held apart whether it lets itself be, before a million keys are written.
+/// Checks that the member to be isolated allows drills, so that the benchmark fails before it writes any
+/// keys.
 async fn ensure_drills_allowed(hosts: &[Arc<Host>], control_clients: &[Client]) -> Result<(), CliError> {
     let (Some(host), Some(last)) = (hosts.last(), control_clients.last()) else { return Ok(()) };
     if last.drills().await?.allowed {
         return Ok(());
     }
     Err(CliError::Refused(format!(
-        "{} takes no drills: start that node with --allow-drills (MANGROVE_ALLOW_DRILLS=on), or name another last",
+        "{} does not allow drills: start that node with --allow-drills (MANGROVE_ALLOW_DRILLS=on), or list another node last",
         host.url
     )))
 }
@@ -946,7 +958,8 @@ struct ExternalCluster<'a> {
 }
 
 impl ExternalCluster<'_> {
-    /// Holds the last member apart, makes it and the first differ, and times how they become equal.
+    /// Isolates the last member, writes different keys to it and to the first member, and times convergence
+    /// after the partition heals.
     async fn measure_partition(
         self,
         keys: &mut KeySet,
@@ -958,7 +971,7 @@ impl ExternalCluster<'_> {
         let sides: Vec<Arc<Host>> =
             self.hosts.first().into_iter().chain(self.hosts.last()).cloned().collect();
         let Some(last) = self.control_clients.last() else {
-            return Err(CliError::Failed("there is no node to hold apart".to_owned()));
+            return Err(CliError::Failed("there is no node to isolate".to_owned()));
         };
         let drill = last.drill_isolate(isolation_time).await.map_err(explain_write)?;
         let remaining = drill.remaining_ms.map_or(isolation_time, Duration::from_millis);
@@ -970,11 +983,12 @@ impl ExternalCluster<'_> {
         drop(progress);
         if Instant::now() >= heals_at {
             return Err(CliError::Failed(format!(
-                "writing {differing} keys took longer than the {isolation_time:?} that the member was held apart: choose a \
+                "writing {differing} keys took longer than the isolation time of {isolation_time:?}: choose a \
                  longer --isolate"
             )));
         }
-        // Asked while it is apart: the session that repairs may begin before this process wakes.
+        // Read the node's clock during the partition, because the repair session may start before this task
+        // wakes up.
         let since_ms = last.repairs().await?.now_ms;
         sleep_until(heals_at).await;
         let wall_time = loop {
@@ -983,14 +997,14 @@ impl ExternalCluster<'_> {
             }
             if heals_at.elapsed() > CONVERGENCE_TIMEOUT {
                 let message = format!(
-                    "{differing} keys differed and the nodes did not become equal in {CONVERGENCE_TIMEOUT:?}"
+                    "{differing} keys differed and the nodes did not converge within {CONVERGENCE_TIMEOUT:?}"
                 );
                 return Err(CliError::Failed(message));
             }
             sleep(ROOT_POLL_INTERVAL).await;
         };
         let mut totals = RepairTotals::default();
-        // The session that made them equal may still have to say so to the other side.
+        // The roots can be equal before the session has exchanged its final messages.
         sleep(Duration::from_millis(300)).await;
         let sessions = match self.control_clients.last() {
             Some(last) => last.repairs().await?.repairs,
@@ -1015,9 +1029,9 @@ mod tests {
     #[test]
     fn fixed_segment_model_gives_expected_byte_counts() {
         assert_eq!(fixed_segment_tree_bytes(1_000_000, 16, 0.0), 20.0);
-        // All buckets and one bucket's segments: twice 1,024 hashes.
+        // One difference costs the 1,024 bucket hashes plus the 1,024 segment hashes of one bucket.
         assert!((40_000.0..42_000.0).contains(&fixed_segment_tree_bytes(1_000_000, 16, 1.0)));
-        // Nearly every bucket is touched long before all segments are.
+        // Nearly all buckets differ long before all segments do, so the cost per key falls.
         let bytes_per_key = |differing: u32| {
             fixed_segment_tree_bytes(1_000_000, 16, f64::from(differing)) / f64::from(differing)
         };
@@ -1039,10 +1053,10 @@ mod tests {
     #[test]
     fn rejects_invalid_arguments_with_one_line_errors() {
         for (arguments, expected) in [
-            (["--keys", "10", "--differ", "0,11"].as_slice(), "--differ is 11, more than the --keys"),
+            (["--keys", "10", "--differ", "0,11"].as_slice(), "--differ is 11, which exceeds --keys"),
             (&["--differ", "many"], "--differ is \"many\""),
             (&["--differ=-1,2"], "--differ is \"-1\""),
-            (&["--nodes", "1"], "--nodes is 1 and wants 2 to 5"),
+            (&["--nodes", "1"], "--nodes is 1 but must be between 2 and 5"),
             (&["--nodes", "6"], "--nodes is 6"),
             (&["--shape", "round"], "--shape is \"round\""),
             (&["--method", "magic"], "--method is \"magic\""),
@@ -1055,9 +1069,9 @@ mod tests {
             (&["--keys", "10000000000"], "--keys is 10000000000"),
             (&["--plot", "no/such/folder/x.svg"], "--plot is no/such/folder/x.svg"),
             (&["--plot", "/"], "--plot is /"),
-            (&["--isolate", "5s"], "--isolate goes with --cluster"),
-            (&["--cluster", "a:1"], "--cluster names one node"),
-            (&["--cluster", "a:1,b:1", "--rtt", "50ms"], "settings of own nodes"),
+            (&["--isolate", "5s"], "--isolate requires --cluster"),
+            (&["--cluster", "a:1"], "--cluster lists only one node"),
+            (&["--cluster", "a:1,b:1", "--rtt", "50ms"], "apply only to local nodes"),
             (&["--cluster", "a:1,b:1", "--isolate", "1h"], "--isolate is \"1h\""),
         ] {
             let error = build_plan(&parse_args(arguments)).unwrap_err();
@@ -1086,9 +1100,9 @@ mod tests {
         for shape in DivergenceShape::ALL {
             let writes = first.diverge(100, shape, 2).unwrap();
             assert_eq!(writes, second.diverge(100, shape, 2).unwrap());
-            assert_ne!(writes, second.clone().diverge(100, shape, 2).unwrap(), "each time others");
+            assert_ne!(writes, second.clone().diverge(100, shape, 2).unwrap(), "calls must differ");
             let written: BTreeSet<u64> = writes.iter().map(|write| write.key_number).collect();
-            assert_eq!(written.len(), 100, "{shape:?}: no key twice");
+            assert_eq!(written.len(), 100, "{shape:?}: a key was written twice");
         }
         assert_eq!(first.count(), 1_000 + 50 + 50 + 100);
     }
@@ -1112,7 +1126,7 @@ mod tests {
             (0, 40, 0)
         );
         assert_eq!(count_updated(&writes_for(DivergenceShape::Updated)), 40);
-        let cluster = writes_for(DivergenceShape::ExternalCluster);
+        let cluster = writes_for(DivergenceShape::Clustered);
         assert_eq!(
             (count_updated(&cluster), count_created(&cluster, 0), count_created(&cluster, 1)),
             (20, 10, 10)
@@ -1121,7 +1135,7 @@ mod tests {
         let token = |write: &WriteSpec| model::Key::new(dataset.key(write.key_number)).unwrap().token().0;
         let tokens: Vec<u64> = cluster.iter().map(token).collect();
         let width = tokens.iter().max().unwrap() - tokens.iter().min().unwrap();
-        assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys lie within a thirtieth");
+        assert!(width < u64::MAX / 20, "{width}: 20 of 1,000 keys should span under 5% of all tokens");
         for differing in [0, 1, 3, 4, 999, 1_000] {
             for shape in DivergenceShape::ALL {
                 assert_eq!(
@@ -1133,7 +1147,7 @@ mod tests {
         }
     }
 
-    /// A row such as real nodes give.
+    /// Returns a result with realistic values.
     fn sample_row(differing: u64, repeats: u64) -> CaseResult {
         let case = BenchCase {
             keys: 1_000_000,
@@ -1207,7 +1221,7 @@ mod tests {
         assert_well_formed(&chart);
         insta::assert_snapshot!(chart);
         assert_eq!(chart.matches("<polyline").count(), 4);
-        assert_eq!(chart.matches("<circle").count(), 5, "a logarithm has no place for 0");
+        assert_eq!(chart.matches("<circle").count(), 5, "a logarithmic axis cannot show 0");
         for label in ["Mangrove (measured)", "ideal", "naive", "fixed segments", "1,000,000 keys", "dark"] {
             assert!(chart.contains(label), "{label}");
         }
@@ -1218,12 +1232,12 @@ mod tests {
         }
     }
 
-    /// Every tag is closed in order, every attribute quoted.
+    /// Asserts that tags are properly nested, quotes are balanced, and text contains no `&`.
     fn assert_well_formed(xml: &str) {
         let mut open_tags = Vec::new();
         let mut rest = xml;
         while let Some(start) = rest.find('<') {
-            let end = start + rest[start..].find('>').expect("a tag ends");
+            let end = start + rest[start..].find('>').expect("unterminated tag");
             let tag = &rest[start + 1..end];
             assert!(tag.matches('"').count().is_multiple_of(2), "{tag}");
             let name = |tag: &str| tag.split_whitespace().next().unwrap().to_owned();

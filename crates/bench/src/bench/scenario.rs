@@ -1,4 +1,7 @@
-//! The rows by which whole clusters are compared: three nodes on one machine.
+//! The fixed scenarios of `mangrove bench load --scenario`, which run on a local cluster of up to three
+//! nodes.
+//!
+//! The names, units and notes of the result rows are part of the `--json` output.
 
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
@@ -25,14 +28,14 @@ use crate::bench;
 use crate::error::CliError;
 use crate::output::{self, Screen, TableCell};
 
-/// How many nodes the cluster has.
+/// The number of nodes in multi-node scenarios.
 pub(crate) const NODES: usize = 3;
 
-/// How it is measured.
+/// The parameters shared by all scenarios.
 #[derive(Debug, Clone)]
 pub(crate) struct ScenarioConfig {
     pub(crate) dataset: Dataset,
-    /// Rows that a node misses after it was down, and that a wiped one is refilled with, beside what the load wrote.
+    /// The number of keys that a scenario writes at the start, and that its load selects from.
     pub(crate) keys: u64,
     pub(crate) clients: usize,
     pub(crate) threads: usize,
@@ -40,14 +43,14 @@ pub(crate) struct ScenarioConfig {
     pub(crate) json: bool,
 }
 
-/// One measured row.
+/// One result of a scenario.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 struct ResultRow {
-    /// What was measured.
+    /// The name of the metric.
     row: &'static str,
     value: f64,
     unit: &'static str,
-    /// What else there is to know.
+    /// Additional context, which may be empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     note: String,
 }
@@ -63,42 +66,42 @@ impl ResultRow {
     }
 }
 
-/// Measures all rows by which clusters are compared.
+/// Measures write rate, replication latency, idle cost, catch-up and refill on three nodes.
 pub(crate) async fn run_cluster(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_cluster(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
-/// Writes all keys, deletes them, and measures what is given back, and when.
+/// Writes and deletes all keys, then measures how much memory and disk space is reclaimed, and when.
 pub(crate) async fn run_deletes(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_deletes(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
-/// Writes all keys with a time to live while one node is down, and measures when nothing is left of them.
+/// Writes all keys with a TTL while one node is down, then measures the time until they are purged.
 pub(crate) async fn run_expiry(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_expiry(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
-/// Measures what watches cost one node, and how soon a write has reached a thousand of them.
+/// Measures the overhead of watches on one node, and the time to deliver a write to 1,000 watches.
 pub(crate) async fn run_watches(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter::new(config);
     measure_watches(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
-/// Lists all keys of one node in several ways, and writes in batches and without them.
+/// Measures key listings on one node, and compares batched with single writes.
 pub(crate) async fn run_bulk(nodes: &mut LocalCluster, config: &ScenarioConfig) -> Result<(), CliError> {
     let mut reporter = Reporter { title: "one node", ..Reporter::new(config) };
     measure_bulk(nodes, config, &mut |row| reporter.add(row)).await?;
     reporter.finish()
 }
 
-/// Rows, each shown when it is known where programs read, as one table at the end for people.
+/// Prints results, either immediately as JSON lines or as one table at the end.
 struct Reporter {
     title: &'static str,
     json: bool,
@@ -132,22 +135,21 @@ fn format_table(screen: Screen, title: &str, rows: &[ResultRow]) -> String {
     screen.table(&[title, "", "", ""], rows.iter().map(to_cells).collect())
 }
 
-// The measurements of a three-node cluster, one after the other.
+// The `cluster` scenario.
 
-/// How many rows a node misses while it is down.
+/// The number of keys written while a node is down.
 const MISSED_KEYS: u64 = 100_000;
 
-/// Writes that are followed to every node.
+/// The number of writes whose replication latency is measured.
 const VISIBILITY_SAMPLES: u64 = 500;
 
-/// How often a node that starts is looked at.
+/// The interval between status requests to a node that is catching up.
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// How long the nodes may take to hold the same.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long nothing is asked before the idle cost is measured, so that what went before has died away: nodes compare
-/// themselves less and less often, until after some fifteen seconds it is every eighth.
+/// The quiet period before idle cost is measured. Anti-entropy backs off on an idle cluster, and reaches its
+/// maximum interval of 8 s after about 15 s.
 const IDLE_SETTLE_DELAY: Duration = Duration::from_secs(20);
 
 type RowSink<'a> = &'a mut dyn FnMut(ResultRow) -> Result<(), CliError>;
@@ -199,7 +201,7 @@ async fn write_keys(
     fill(std::slice::from_ref(host), config.dataset, count, &write_at, config.clients, &progress).await
 }
 
-/// Waits until all nodes hold the same and gives back how many keys.
+/// Waits until all nodes have the same root, and returns their key count.
 async fn wait_converged(nodes: &LocalCluster) -> Result<u64, CliError> {
     let mut control_clients = Vec::new();
     for index in 0..NODES {
@@ -212,7 +214,7 @@ async fn wait_converged(nodes: &LocalCluster) -> Result<u64, CliError> {
         }
         if Instant::now() >= deadline {
             return Err(CliError::Failed(format!(
-                "the nodes did not hold the same within {CONVERGENCE_TIMEOUT:?}"
+                "the nodes did not converge within {CONVERGENCE_TIMEOUT:?}"
             )));
         }
         sleep(Duration::from_millis(100)).await;
@@ -247,7 +249,8 @@ async fn measure_put_rate(
     Ok(ResultRow::new(name, measurement.per_second(), "a second").with_note(note))
 }
 
-/// Writes single keys to one node and asks the others for each until both have it.
+/// Measures replication latency by writing keys to one node and polling the other two until both have each
+/// key.
 async fn measure_visibility(
     nodes: &LocalCluster,
     config: &ScenarioConfig,
@@ -263,7 +266,7 @@ async fn measure_visibility(
         let started_at = Instant::now();
         match writer.request("PUT", &target, &value).await {
             Ok(response) if response.status < 300 => {}
-            _ => return Err(CliError::Failed("a key could not be written".to_owned())),
+            _ => return Err(CliError::Failed("failed to write a key".to_owned())),
         }
         let (first, second) = tokio::join!(
             wait_until_visible(&mut readers.0, &target),
@@ -291,7 +294,7 @@ async fn wait_until_visible(connection: &mut Connection, target: &str) -> Result
         if connection.request("GET", target, b"").await.is_ok_and(|response| response.status == 200) {
             return Ok(());
         }
-        // Not at once again: on a small machine the asking would slow down what is waited for.
+        // Pause between polls, because busy polling would slow down replication on a small machine.
         sleep(Duration::from_micros(200)).await;
     }
     Err(CliError::Failed("a key did not appear on another node".to_owned()))
@@ -316,14 +319,14 @@ async fn measure_idle(
     emit(ResultRow::new("idle, CPU of all nodes", cpu_ms_per_second, "ms a second"))
 }
 
-/// Bytes that have arrived over the loopback interface.
+/// Returns the total number of bytes received on the loopback interface.
 fn loopback_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/net/dev").ok()?;
     let line = text.lines().find_map(|line| line.trim().strip_prefix("lo:"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
-/// What a node's return looked like from outside.
+/// The catch-up times of a restarted node, measured from the start of its process.
 struct CatchUpStats {
     first_row_after: Duration,
     converged_after: Duration,
@@ -331,7 +334,8 @@ struct CatchUpStats {
 }
 
 impl CatchUpStats {
-    /// Rows a second from the first that came on; of a single look, from the start on.
+    /// Returns the transfer rate since the first row arrived. If all rows arrived between two polls, the rate
+    /// is computed from the start of the process instead.
     fn rows_per_second(&self) -> f64 {
         let transfer_time = self.converged_after.saturating_sub(self.first_row_after);
         per_second(self.rows, if transfer_time.is_zero() { self.converged_after } else { transfer_time })
@@ -384,7 +388,7 @@ async fn measure_refill(nodes: &mut LocalCluster, emit: RowSink<'_>) -> Result<(
     )
 }
 
-/// Starts a node that held `before` keys and watches it until it holds what the others do.
+/// Starts a node that has `keys_before` keys, and polls it until its root matches that of node 0.
 async fn restart_and_time_catch_up(
     nodes: &mut LocalCluster,
     index: usize,
@@ -412,21 +416,21 @@ async fn restart_and_time_catch_up(
         }
         sleep(CATCH_UP_POLL_INTERVAL).await;
     }
-    Err(CliError::Failed(format!("the node did not hold the same within {CONVERGENCE_TIMEOUT:?}")))
+    Err(CliError::Failed(format!("the node did not catch up within {CONVERGENCE_TIMEOUT:?}")))
 }
 
-// What a cluster gives back: after its keys were deleted, and after they have expired while a node is down.
+// The `deletes` and `ttl` scenarios, which measure garbage collection.
 
-/// The shortest that a node takes.
+/// The smallest `--forget-grace` that a node accepts.
 const GRACE_MINUTES: u64 = 6;
-/// From the last write on, or from the last expiry: much longer than it takes.
+/// The time limit for each garbage collection stage. It is far above the expected time.
 const GC_TIMEOUT: Duration = Duration::from_secs(1_800);
 const GC_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Keys live so long that most are there at once, where this many are written a second.
+/// The write rate used to choose a TTL, so that most keys are still live when the last one is written.
 const ASSUMED_WRITES_PER_SECOND: u64 = 5_000;
 const TTL_SECONDS_MIN: u64 = 5;
 
-/// Three nodes, or what is left of them.
+/// A three-node cluster with garbage collection enabled. `hosts` lists only the running nodes.
 struct GcCluster<'a> {
     nodes: &'a mut LocalCluster,
     hosts: Vec<Arc<Host>>,
@@ -455,7 +459,7 @@ impl<'a> GcCluster<'a> {
         self.nodes.start(index, &flags.map(str::to_owned))
     }
 
-    /// Does the same with every key, at all nodes in turn.
+    /// Applies `action` to every key, distributing the requests round-robin over the running nodes.
     async fn apply_to_all_keys(&self, action: KeyAction, label: &str) -> Result<(), CliError> {
         let (config, count) = (self.config, self.hosts.len() as u64);
         let write_at =
@@ -480,7 +484,8 @@ impl<'a> GcCluster<'a> {
         Ok(views)
     }
 
-    /// Waits until every node's view is as wanted and all roots are equal, and says how long it took since `from`.
+    /// Waits until all roots are equal and `condition` holds on every node. Returns the time elapsed since
+    /// `since`.
     async fn wait_until(
         &self,
         label: &str,
@@ -496,13 +501,14 @@ impl<'a> GcCluster<'a> {
             if since.elapsed() >= GC_TIMEOUT {
                 let summaries: Vec<String> = views.iter().map(summarize).collect();
                 let summaries = summaries.join("; ");
-                return Err(CliError::Failed(format!("{label}: not within {GC_TIMEOUT:?}: {summaries}")));
+                return Err(CliError::Failed(format!("{label}: timeout after {GC_TIMEOUT:?}: {summaries}")));
             }
             sleep(GC_POLL_INTERVAL).await;
         }
     }
 
-    /// Shows what the nodes hold at this moment: tree and sketch, rows on disk, memory, files.
+    /// Reports the current resource usage: rows on disk, memory for the tree and sketch, resident memory and
+    /// file sizes.
     async fn report_footprint(&self, stage: &str, emit: RowSink<'_>) -> Result<(), CliError> {
         let views = self.fetch_views().await?;
         let sum = |field: fn(&ClusterView) -> u64| views.iter().map(field).sum::<u64>() as f64;
@@ -529,7 +535,7 @@ fn to_mib(bytes: f64) -> f64 {
 }
 
 fn summarize(view: &ClusterView) -> String {
-    let blocker = view.forgetting.waits_for.as_ref().map_or("nobody", |blocker| &blocker.name);
+    let blocker = view.forgetting.waits_for.as_ref().map_or("no node", |blocker| &blocker.name);
     format!(
         "{}: {} keys, {} tombstones, {} more on disk, waits for {blocker}",
         view.node.name, view.keys, view.tombstones, view.forgetting.waiting.purged
@@ -544,28 +550,28 @@ async fn measure_deletes(
     let cluster = GcCluster::start(nodes, config).await?;
     cluster.report_footprint("empty", emit).await?;
     cluster.apply_to_all_keys(KeyAction::Put, "writing keys").await?;
-    cluster.wait_until("all nodes hold all keys", Instant::now(), |view| view.keys == config.keys).await?;
+    cluster.wait_until("replicating all keys", Instant::now(), |view| view.keys == config.keys).await?;
     cluster.report_footprint("all keys written", emit).await?;
     let started_at = Instant::now();
-    cluster.apply_to_all_keys(KeyAction::Delete, "deleting them").await?;
+    cluster.apply_to_all_keys(KeyAction::Delete, "deleting keys").await?;
     let deleted_at = Instant::now();
     let rate = config.keys as f64 / deleted_at.duration_since(started_at).as_secs_f64().max(0.001);
     emit(ResultRow::new("deletes", rate, "a second").with_note(format!("{} of them", config.keys)))?;
     let propagation_time =
-        cluster.wait_until("all nodes know all deletes", deleted_at, |view| view.keys == 0).await?;
+        cluster.wait_until("replicating all deletes", deleted_at, |view| view.keys == 0).await?;
     emit(
         ResultRow::new("known to all nodes", propagation_time.as_secs_f64(), "s")
             .with_note("after the last delete"),
     )?;
     let is_tree_empty = |view: &ClusterView| view.keys + view.tombstones == 0;
-    let gc_time = cluster.wait_until("tombstones leave the trees", deleted_at, is_tree_empty).await?;
+    let gc_time = cluster.wait_until("collecting tombstones", deleted_at, is_tree_empty).await?;
     emit(
         ResultRow::new("tombstones out of tree and count", gc_time.as_secs_f64(), "s")
             .with_note("after the last delete"),
     )?;
     cluster.report_footprint("tombstones out of the trees", emit).await?;
     let purge_time =
-        cluster.wait_until("tombstones leave the disks", deleted_at, |view| rows_on_disk(view) == 0).await?;
+        cluster.wait_until("purging all tombstones", deleted_at, |view| rows_on_disk(view) == 0).await?;
     let note = format!("after the last delete; the grace is {GRACE_MINUTES} min");
     emit(ResultRow::new("tombstones off the disks", purge_time.as_secs_f64(), "s").with_note(note))?;
     cluster.report_footprint("tombstones off the disks", emit).await
@@ -586,7 +592,7 @@ async fn measure_expiry(
     let written_at = Instant::now();
     cluster.report_footprint("all keys written", emit).await?;
     let expired_at = written_at + Duration::from_secs(ttl);
-    let purge_time = cluster.wait_until("keys vanish", written_at, |view| rows_on_disk(view) == 0).await?;
+    let purge_time = cluster.wait_until("purging keys", written_at, |view| rows_on_disk(view) == 0).await?;
     let after_expiry = purge_time.saturating_sub(expired_at.duration_since(written_at));
     let note =
         format!("after the last of {} expired, {ttl} s after its write; one node is down", config.keys);
@@ -597,20 +603,21 @@ async fn measure_expiry(
     cluster.nodes.wait_ready(last).await?;
     cluster.hosts.push(cluster.nodes.host(last)?);
     let rejoin_time =
-        cluster.wait_until("the third node is back", started_at, |view| rows_on_disk(view) == 0).await?;
+        cluster.wait_until("syncing the third node", started_at, |view| rows_on_disk(view) == 0).await?;
     emit(
         ResultRow::new("the third node back, as empty", rejoin_time.as_secs_f64(), "s")
             .with_note("after its process started"),
     )
 }
 
-// What watches cost: the write rate with and without a thousand of them, and how soon a write has reached them all.
+// The `watch` scenario.
 
-/// Watches at once, at least.
+/// The minimum number of concurrent watches.
 const WATCHES: usize = 1_000;
-/// Measurements with and without watches, in turn, so that a machine that gets slower harms both.
+/// The number of measurement pairs. Runs with and without watches alternate, so that changes in the machine's
+/// speed affect both equally.
 const WATCH_ROUNDS: usize = 3;
-/// Writes that are followed to all watches.
+/// The number of writes whose delivery to all watches is timed.
 const FANOUT_SAMPLES: u64 = 200;
 const WATCH_DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -622,7 +629,7 @@ async fn measure_watches(
     nodes.start(0, &["--durability".to_owned(), Durability::Fsync.as_str().to_owned()])?;
     nodes.wait_ready(0).await?;
     let host = nodes.host(0)?;
-    // Nothing that is measured writes a key for the first time.
+    // This warm-up run creates the keys, so that the measured runs only overwrite them.
     PutStats::default().measure(nodes, &host, config).await?;
     let unrelated_prefixes: Vec<String> = (0..WATCHES).map(|number| format!("elsewhere/{number}/")).collect();
     let mut matching_prefixes = hex_prefixes(WATCHES);
@@ -652,7 +659,7 @@ async fn measure_watches(
     measure_watch_fanout(&host, emit).await
 }
 
-/// Writes at full speed, and what they took of the node's processor.
+/// The accumulated count, duration and node CPU time of full-speed writes.
 #[derive(Debug, Default)]
 struct PutStats {
     count: u64,
@@ -701,7 +708,7 @@ impl fmt::Display for PutStats {
     }
 }
 
-/// Prefixes of hexadecimal digits, at least so many: each number begins with exactly one of them.
+/// Returns at least `count` hex prefixes, such that every hex key matches exactly one of them.
 fn hex_prefixes(count: usize) -> Vec<String> {
     let mut prefixes = std::collections::VecDeque::from([String::new()]);
     while prefixes.len() < count {
@@ -711,7 +718,7 @@ fn hex_prefixes(count: usize) -> Vec<String> {
     prefixes.into()
 }
 
-/// Writes single keys, and waits for each until all watches have told it.
+/// Measures the time from the start of a write until all watches have received its event.
 async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(), CliError> {
     let watchers = WatcherPool::start(host, vec!["bell".to_owned(); WATCHES]).await?;
     let mut writer = Connection::new(host.clone());
@@ -720,7 +727,7 @@ async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(),
         let started_at = Instant::now();
         match writer.request("PUT", "/v1/kv/bell", &number.to_le_bytes()).await {
             Ok(response) if response.status < 300 => write_latencies.push(started_at.elapsed()),
-            _ => return Err(CliError::Failed("a key could not be written".to_owned())),
+            _ => return Err(CliError::Failed("failed to write a key".to_owned())),
         }
         watchers.wait_for_events(number * WATCHES as u64).await?;
         latencies.push(started_at.elapsed());
@@ -742,7 +749,7 @@ async fn measure_watch_fanout(host: &Arc<Host>, emit: RowSink<'_>) -> Result<(),
     emit(ResultRow::new("one write told to 1,000 watches, p99", percentile_ms(&mut latencies, 99), "ms"))
 }
 
-/// Watches that read and count, in a thread of their own.
+/// A set of watches that count their events on a dedicated thread.
 struct WatcherPool {
     shared: Arc<WatchCounters>,
     _stop_sender: oneshot::Sender<()>,
@@ -753,7 +760,8 @@ struct WatchCounters {
     started: AtomicU64,
     events: AtomicU64,
     ended: AtomicU64,
-    /// Rung when all have begun, at each event that makes the count a multiple of theirs, and when one ends.
+    /// Notified when all watches have started, when the event count reaches a multiple of the number of
+    /// watches, and when a watch ends.
     notify: Notify,
 }
 
@@ -786,7 +794,7 @@ impl WatcherPool {
         self.shared.events.load(Ordering::SeqCst)
     }
 
-    /// Waits until so many events have come, of all watches together.
+    /// Waits until the watches have received `events` events in total.
     async fn wait_for_events(&self, events: u64) -> Result<(), CliError> {
         self.wait_for(|counters| counters.events.load(Ordering::SeqCst) >= events).await
     }
@@ -798,7 +806,7 @@ impl WatcherPool {
             }
         };
         timeout(WATCH_DELIVERY_TIMEOUT, waiting).await.map_err(|_| {
-            CliError::Failed(format!("not all watches were reached within {WATCH_DELIVERY_TIMEOUT:?}"))
+            CliError::Failed(format!("waiting for the watches timed out after {WATCH_DELIVERY_TIMEOUT:?}"))
         })?;
         self.ensure_none_ended()
     }
@@ -806,11 +814,11 @@ impl WatcherPool {
     fn ensure_none_ended(&self) -> Result<(), CliError> {
         match self.shared.ended.load(Ordering::SeqCst) {
             0 => Ok(()),
-            ended => Err(CliError::Failed(format!("{ended} watches were refused or cut off"))),
+            ended => Err(CliError::Failed(format!("{ended} watches were rejected or disconnected"))),
         }
     }
 
-    /// Ends them. One that the node has ended before is an error.
+    /// Stops the watches. Returns an error if any of them had already ended.
     fn stop(self) -> Result<(), CliError> {
         self.ensure_none_ended()
     }
@@ -847,7 +855,7 @@ async fn run_watch(
     }
 }
 
-/// Tells events from beats, by how each begins.
+/// Counts the events and heartbeats in a server-sent event stream, distinguishing them by their first byte.
 #[derive(Debug, Default)]
 struct SseCounter {
     previous_byte: u8,
@@ -856,7 +864,7 @@ struct SseCounter {
 }
 
 impl SseCounter {
-    /// How many events end in this piece.
+    /// Consumes `chunk` and returns the number of events that it completes.
     fn feed(&mut self, chunk: &[u8]) -> u64 {
         let mut events = 0;
         for byte in chunk.iter().copied().filter(|byte| *byte != b'\r') {
@@ -875,11 +883,11 @@ impl SseCounter {
     }
 }
 
-// Many keys at once, on one node: listings of all of them, and batches beside single puts.
+// The `many` scenario: listings and batched writes on one node.
 
-/// Puts in a batch.
 const BATCH_SIZE: u64 = 1_000;
-/// How often a listing is read; the fastest counts, since what else the machine does can only slow one down.
+/// The number of times each listing is read. The fastest run is reported, because background activity can
+/// only slow a run down.
 const LISTING_REPEATS: usize = 3;
 
 async fn measure_bulk(
@@ -925,7 +933,7 @@ async fn measure_bulk(
     emit(ResultRow::new("batches against PUTs", batch_rate / single_rate, "times"))
 }
 
-/// Overwrites keys, so many with each request, and gives the rate.
+/// Overwrites keys with sequential requests of `batch_size` puts each, and returns the puts per second.
 async fn measure_sequential_puts(
     connection: &mut Connection,
     config: &ScenarioConfig,
@@ -964,7 +972,7 @@ fn batch_body(config: &ScenarioConfig, first_key: u64, count: u64, value: &mut V
         config.dataset.write_value(index, 2, value);
         let value = STANDARD.encode(&*value);
         let comma = if number == first_key { "" } else { "," };
-        // Writing into a string cannot fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             body,
             "{comma}{{\"op\":\"put\",\"key\":\"{}\",\"value\":\"{value}\"}}",
@@ -975,14 +983,14 @@ fn batch_body(config: &ScenarioConfig, first_key: u64, count: u64, value: &mut V
 }
 
 fn no_response_error(error: RequestError) -> CliError {
-    CliError::Failed(format!("the node gave no answer: {}", error.as_str()))
+    CliError::Failed(format!("no valid response from the node: {}", error.as_str()))
 }
 
 fn expect_equal(actual: u16, expected: u16) -> Result<(), CliError> {
     if actual == expected {
         return Ok(());
     }
-    Err(CliError::Failed(format!("the node answered with {actual} where {expected} was expected")))
+    Err(CliError::Failed(format!("the node returned {actual}, expected {expected}")))
 }
 
 #[cfg(test)]

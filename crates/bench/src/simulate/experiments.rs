@@ -1,4 +1,5 @@
-//! `mangrove simulate --nodes`: experiments on many nodes, as tables, as one JSON document and as a chart.
+//! `mangrove simulate --nodes`: runs experiments on large simulated clusters, and reports them as tables,
+//! JSON or an SVG chart.
 
 use std::fmt::Write;
 use std::path::PathBuf;
@@ -18,74 +19,75 @@ use sim::experiments::{FULL_NODES_MAX, Partition, RUMOR_NODES_MAX};
 use crate::error::CliError;
 use crate::output::{self, Screen, TableCell};
 
-/// Members of the clusters whose failure detection is measured: one that beats, and larger ones that probe.
+/// The cluster sizes for the failure detection experiment. The smallest uses all-to-all heartbeats, and the
+/// larger ones use SWIM probes.
 const DETECTION_CLUSTER_SIZES: [usize; 3] = [3, 10, 30];
-/// Members that die in each of them.
+/// The number of members that crash in each failure detection run.
 const CRASHES_PER_RUN: u32 = 50;
-/// A progress bar's steps.
+/// The resolution of the progress bars.
 const PROGRESS_STEPS: u64 = 1_000;
 
-/// What is asked of an experiment.
+/// Options for experiments on large clusters.
 #[derive(Debug, Args)]
 pub(super) struct ExperimentArgs {
-    /// Experiment with so many nodes: one number is gone up to in steps, a list such as 10,100 or 100, is taken as it is
+    /// Run experiments with this many nodes. A single number runs increasing sizes up to that number. A list
+    /// such as "10,100" or "100," runs exactly those sizes
     #[arg(long, value_name = "N", value_parser = parse_node_counts, conflicts_with_all = ["seeds", "scenario", "rules_off"])]
     nodes: Option<NodeCounts>,
 
-    /// Writes, each of a key of its own at a node drawn at random
+    /// Number of writes, each to a different key on a random node
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = 20,
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     writes: u16,
 
-    /// Datagrams that are lost, such as 1%; as many frames are sent again
+    /// Packet loss, such as 1%. Datagrams are dropped at this rate, and frames are retransmitted
     #[arg(long, value_name = "PERCENT", requires = "nodes", default_value = "0%", value_parser = parse_loss)]
     loss: u32,
 
-    /// Cut so many nodes off from the others for so long from the first write on, such as 30%:10s
+    /// Partition off this share of the nodes for this long, starting at the first write, such as 30%:10s
     #[arg(long, value_name = "PERCENT:DURATION", requires = "nodes", value_parser = parse_partition)]
     partition: Option<Partition>,
 
-    /// Members that a rumor is pushed to in a round
+    /// Number of members that a rumor is pushed to in each round
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = FANOUT,
           value_parser = clap::value_parser!(u8).range(1..=64))]
     fanout: u8,
 
-    /// How long each cluster runs at least, in its own time
+    /// Minimum simulated time for each cluster
     #[arg(long, value_name = "DURATION", requires = "nodes", default_value = "15s", value_parser = parse_duration)]
     simulated: Duration,
 
-    /// Spread rumors alone, without stores, sessions, connections and failure detection
+    /// Simulate only rumors, without stores, repair sessions, connections or failure detection
     #[arg(long, requires = "nodes")]
     rumors_only: bool,
 
-    /// Run rumors and whole nodes, without the table of 1987 and failure detection
+    /// Simulate rumors and full nodes, but skip failure detection and the comparison with Demers et al.
     #[arg(long, requires = "nodes", conflicts_with = "rumors_only")]
     spread_only: bool,
 
-    /// Hours of a member for which failure detection is watched, in each size of cluster
+    /// Node-hours of failure detection to simulate for each cluster size
     #[arg(long, value_name = "HOURS", requires = "nodes", default_value_t = 20,
           value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     node_hours: u32,
 
-    /// Epidemics that a row of the table of 1987 is an average of
+    /// Number of epidemics to average for each row of the comparison with Demers et al. (1987)
     #[arg(long, value_name = "N", requires = "nodes", default_value_t = 200,
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
     epidemics: u32,
 
-    /// Draw a chart of it all into this file, as SVG
+    /// Write an SVG chart of the results to this file
     #[arg(long, value_name = "FILE", requires = "nodes")]
     plot: Option<PathBuf>,
 }
 
-/// What was measured with so many nodes.
+/// The results for one cluster size.
 struct ClusterSizeResult {
     nodes: usize,
     rumors: SpreadReport,
-    /// None where only rumors were asked for.
+    /// `None` with `--rumors-only`.
     full_nodes: Option<ClusterReport>,
 }
 
-/// Everything that was measured.
 struct ExperimentResults {
     loss_permille: u32,
     writes: u16,
@@ -96,13 +98,13 @@ struct ExperimentResults {
 }
 
 impl ExperimentArgs {
-    /// Whether an experiment is asked for.
+    /// Returns whether `--nodes` was given.
     pub(super) fn is_requested(&self) -> bool {
         self.nodes.is_some()
     }
 }
 
-/// Runs the experiments.
+/// Runs the experiments and prints the results.
 pub(super) fn run(
     arguments: &ExperimentArgs,
     seed: u64,
@@ -110,7 +112,7 @@ pub(super) fn run(
     json: bool,
 ) -> Result<(), CliError> {
     let sizes = validated_sizes(arguments)?;
-    // Before hours of work, not after them.
+    // Check the path first, because the experiments can take hours.
     if let Some(path) = &arguments.plot {
         let reject = |reason| CliError::Refused(format!("--plot is {}: {reason}", path.display()));
         output::check_writable(path).map_err(reject)?;
@@ -151,13 +153,13 @@ fn write_error(path: &std::path::Path, error: &std::io::Error) -> CliError {
 fn validated_sizes(arguments: &ExperimentArgs) -> Result<Vec<usize>, CliError> {
     let sizes = arguments.nodes.as_ref().map(NodeCounts::sizes).unwrap_or_default();
     let nodes_max = if arguments.rumors_only { RUMOR_NODES_MAX } else { FULL_NODES_MAX };
-    // The largest is what was asked for; the steps up to it were not.
+    // Report the largest size, because the user entered that number and not the intermediate steps.
     match sizes.iter().max().filter(|nodes| **nodes > nodes_max) {
         Some(nodes) if arguments.rumors_only => {
-            Err(CliError::Refused(format!("{nodes} nodes are too many: {RUMOR_NODES_MAX} at most")))
+            Err(CliError::Refused(format!("{nodes} nodes exceed the limit of {RUMOR_NODES_MAX}")))
         }
         Some(nodes) => Err(CliError::Refused(format!(
-            "{nodes} whole nodes are too many: {FULL_NODES_MAX} at most, or {RUMOR_NODES_MAX} with --rumors-only"
+            "{nodes} full nodes exceed the limit of {FULL_NODES_MAX}, or {RUMOR_NODES_MAX} with --rumors-only"
         ))),
         None => Ok(sizes),
     }
@@ -186,7 +188,7 @@ fn run_cluster_size(
         loss_permille: arguments.loss,
         partition: arguments.partition,
         min_duration: arguments.simulated,
-        // As `mangrove serve` has it, unless it is told otherwise.
+        // All other settings match the defaults of `mangrove serve`.
         core: CoreConfig { fanout: usize::from(arguments.fanout), gc_enabled, ..CoreConfig::default() },
         seed,
     };
@@ -207,9 +209,9 @@ fn to_progress_steps(fraction: f64) -> u64 {
 }
 
 fn run_demers_table(epidemics: u32, seed: u64) -> Vec<EpidemicStats> {
-    let progress = Progress::new("the table of 1987", demers::TABLE_1987.len() as u64);
-    let run_row = |run_row: &EpidemicStats| {
-        let row = demers::measure_epidemics(run_row.k, 1, epidemics, seed);
+    let progress = Progress::new("Demers et al., table 1", demers::TABLE_1987.len() as u64);
+    let run_row = |paper_row: &EpidemicStats| {
+        let row = demers::measure_epidemics(paper_row.k, 1, epidemics, seed);
         progress.add(1);
         row
     };
@@ -235,26 +237,26 @@ fn run_detection(arguments: &ExperimentArgs, nodes: usize, seed: u64) -> Detecti
     report
 }
 
-// Arguments of an experiment, from words.
+// Argument parsing.
 
-/// Steps of the number of nodes.
+/// The intermediate cluster sizes for `NodeCounts::UpTo`.
 const NODE_STEPS: [usize; 10] = [3, 10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 50_000];
-/// More is lost on no network that is worth the name.
+/// The highest accepted packet loss. No usable network loses more.
 const LOSS_PERCENT_MAX: f64 = 50.0;
-/// A cluster runs no longer than this.
+/// The upper bound for `--simulated` and for the duration of a partition.
 const DURATION_MAX: Duration = Duration::from_secs(3_600);
 
-/// How many nodes: up to a number, or a list.
+/// The value of `--nodes`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum NodeCounts {
-    /// So many at most, gone up to in steps.
+    /// Increasing sizes up to and including this one.
     UpTo(usize),
-    /// These, as they are.
+    /// Exactly these sizes.
     List(Vec<usize>),
 }
 
 impl NodeCounts {
-    /// Up to a single number in steps; a list as it is.
+    /// Returns the cluster sizes to simulate.
     fn sizes(&self) -> Vec<usize> {
         match self {
             Self::UpTo(limit) => {
@@ -268,22 +270,22 @@ impl NodeCounts {
 
 fn parse_node_counts(text: &str) -> Result<NodeCounts, String> {
     let parse_count = |text: &str| match text.trim().parse::<usize>() {
-        Ok(0) => Err("a cluster has one node at least".to_owned()),
+        Ok(0) => Err("a cluster needs at least one node".to_owned()),
         Ok(number) => Ok(number),
-        Err(_) => Err(format!("{text:?} is not a number of nodes, nor a list such as 10,100")),
+        Err(_) => Err(format!("{text:?} is not a node count or a list such as 10,100")),
     };
     if !text.contains(',') {
         return parse_count(text).map(NodeCounts::UpTo);
     }
-    // A list of one ends with a comma.
+    // A trailing comma marks a list with a single element.
     let list = text.strip_suffix(',').unwrap_or(text);
     list.split(',').map(parse_count).collect::<Result<_, _>>().map(NodeCounts::List)
 }
 
-/// In hundredths, as `30%` or `30`.
+/// Parses a percentage such as `30%` or `30`.
 fn parse_percent(text: &str) -> Result<f64, String> {
     let number = text.strip_suffix('%').unwrap_or(text).trim();
-    let percent: f64 = number.parse().map_err(|_| format!("{text:?} is not a share such as 1%"))?;
+    let percent: f64 = number.parse().map_err(|_| format!("{text:?} is not a percentage such as 1%"))?;
     if (0.0..=100.0).contains(&percent) {
         Ok(percent)
     } else {
@@ -291,22 +293,22 @@ fn parse_percent(text: &str) -> Result<f64, String> {
     }
 }
 
-/// In thousandths.
+/// Parses a percentage and returns it in thousandths.
 fn parse_loss(text: &str) -> Result<u32, String> {
     let percent = parse_percent(text)?;
     if percent > LOSS_PERCENT_MAX {
-        return Err(format!("at most {LOSS_PERCENT_MAX}% may be lost: beyond that nothing is to be learned"));
+        return Err(format!("the loss must be at most {LOSS_PERCENT_MAX}% to give meaningful results"));
     }
     let permille = percent * 10.0;
     if (permille - permille.round()).abs() > 1e-9 {
-        return Err(format!("{text} is too fine: tenths of a percent are what is lost"));
+        return Err(format!("{text} is too precise: use a multiple of 0.1%"));
     }
     Ok(permille.round() as u32)
 }
 
 fn parse_partition(text: &str) -> Result<Partition, String> {
     let invalid =
-        || format!("{text:?} is not a partition such as 30%:10s: how many are cut off, and how long");
+        || format!("{text:?} is not a partition such as 30%:10s (percentage of nodes, then duration)");
     let (percent_text, duration_text) = text.split_once(':').ok_or_else(invalid)?;
     let percent = parse_percent(percent_text)?;
     if !(1.0..=99.0).contains(&percent) || percent.fract() != 0.0 {
@@ -319,16 +321,16 @@ fn parse_partition(text: &str) -> Result<Partition, String> {
 fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = humantime::parse_duration(text).map_err(|error| format!("{text:?}: {error}"))?;
     if duration > DURATION_MAX {
-        return Err(format!("{text} is too long: an hour at most"));
+        return Err(format!("{text} is too long: the maximum is one hour"));
     }
     Ok(duration)
 }
 
-// What was measured, as tables for people and as one JSON document for programs.
+// Table and JSON output.
 
-/// Wrong verdicts that a thousand hours of a member may have.
+/// The target for false positives per 1,000 node-hours.
 const FALSE_POSITIVES_MAX: f64 = 1.0;
-/// A death is known to all within this time.
+/// The target for the time until all members detect a crash.
 const DETECTION_TIME_MAX: Duration = Duration::from_secs(5);
 
 fn format_report(screen: Screen, results: &ExperimentResults) -> String {
@@ -336,20 +338,20 @@ fn format_report(screen: Screen, results: &ExperimentResults) -> String {
     let loss_percent = f64::from(results.loss_permille) / 10.0;
     let _ = writeln!(
         text,
-        "{} writes, {loss_percent}% lost: rumors alone, without anti-entropy\n",
+        "{} writes, {loss_percent}% loss: rumors only, without anti-entropy\n",
         results.writes
     );
     text += &rumor_table(screen, results);
     if results.sizes.iter().any(|size| size.full_nodes.is_some()) {
-        let _ = writeln!(text, "\nWhole nodes: rumors, anti-entropy, heartbeats, stores\n");
+        let _ = writeln!(text, "\nFull nodes: rumors, anti-entropy, heartbeats, stores\n");
         text += &full_nodes_table(screen, results);
     }
     if !results.demers.is_empty() {
         let _ = writeln!(
             text,
-            "\nThe rumor beside Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact a \
-             round.\nTheirs first; then this one, which also says who has been told, on average over {} \
-             epidemics.\nThe paper's law for all such rumors: s = e^-m\n",
+            "\nComparison with Demers et al., 1987, table 1: 1,000 sites, push, feedback and counter k, one contact per \
+             round.\nEach pair shows the paper's value, then the mean of {} Mangrove epidemics, whose rumors also list the \
+             informed nodes.\nThe paper predicts s = e^-m for all such protocols.\n",
             results.epidemics
         );
         text += &demers_table(screen, &results.demers);
@@ -357,7 +359,7 @@ fn format_report(screen: Screen, results: &ExperimentResults) -> String {
     if !results.detection.is_empty() {
         let _ = writeln!(
             text,
-            "\nFailure detection alone, {loss_percent}% lost; {CRASHES_PER_RUN} deaths in each\n"
+            "\nFailure detection only, {loss_percent}% loss; {CRASHES_PER_RUN} crashes per cluster\n"
         );
         text += &detection_table(screen, results);
     }
@@ -371,9 +373,9 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
         "mean",
         "last",
         "not reached",
-        "rumors a node and write",
+        "rumors per node per write",
         "busiest node",
-        "a central one",
+        "central broadcaster",
     ];
     let to_row = |size: &ClusterSizeResult| {
         let ClusterSizeResult { nodes, rumors, .. } = size;
@@ -391,7 +393,8 @@ fn rumor_table(screen: Screen, results: &ExperimentResults) -> String {
     screen.table(&header, results.sizes.iter().map(|size| plain_cells(to_row(size))).collect())
 }
 
-/// Messages that one node sends which tells all others itself.
+/// Returns the number of messages that a central broadcaster would send to deliver every write to all other
+/// nodes.
 fn central_broadcast_messages(results: &ExperimentResults, nodes: usize) -> u64 {
     nodes.saturating_sub(1) as u64 * u64::from(results.writes)
 }
@@ -400,9 +403,9 @@ fn full_nodes_table(screen: Screen, results: &ExperimentResults) -> String {
     let header = [
         "nodes",
         "mean",
-        "all, usually",
-        "all, at worst",
-        "rumors of the busiest",
+        "all nodes, mean",
+        "all nodes, max",
+        "max rumors sent",
         "datagrams/s",
         "frames/s",
         "bytes/s",
@@ -452,11 +455,11 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
         "nodes",
         "node-hours",
         "suspected",
-        "wrongly down",
+        "false positives",
         "per 1,000 hours",
-        "first knows",
-        "all know, mean",
-        "at worst",
+        "first node",
+        "all nodes, mean",
+        "max",
         "bytes/s",
     ];
     let to_row = |(nodes, report): &(usize, DetectionReport)| {
@@ -469,7 +472,7 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
             format_millis(report.mean_first_detection),
             format_millis(report.mean_full_detection),
             if report.undetected > 0 {
-                format!("{} not seen", report.undetected)
+                format!("{} undetected", report.undetected)
             } else {
                 format_millis(report.max_full_detection)
             },
@@ -482,10 +485,10 @@ fn detection_table(screen: Screen, results: &ExperimentResults) -> String {
             && report.undetected == 0
             && report.max_full_detection <= DETECTION_TIME_MAX
     });
-    let verdict = if targets_met { "reached" } else { "missed" };
+    let verdict = if targets_met { "met" } else { "missed" };
     let _ = writeln!(
         text,
-        "\nwanted: at most {FALSE_POSITIVES_MAX} wrongly down in 1,000 node-hours, a death known to all within {} s: {verdict}",
+        "\ntarget: at most {FALSE_POSITIVES_MAX} false positive per 1,000 node-hours, and all nodes detect a crash within {} s: {verdict}",
         DETECTION_TIME_MAX.as_secs()
     );
     text
@@ -509,9 +512,9 @@ fn millis_json(duration: Duration) -> Value {
 }
 
 fn to_json(results: &ExperimentResults) -> Value {
-    let size_json = |size_json: &ClusterSizeResult| {
-        let rumors = &size_json.rumors;
-        let full_nodes = size_json.full_nodes.as_ref().map(|full_nodes| {
+    let size_json = |size: &ClusterSizeResult| {
+        let rumors = &size.rumors;
+        let full_nodes = size.full_nodes.as_ref().map(|full_nodes| {
             json!({
                 "mean_ms": millis_json(full_nodes.mean_latency), "all_mean_ms": millis_json(full_nodes.mean_convergence),
                 "all_max_ms": millis_json(full_nodes.max_convergence), "busiest_rumors": full_nodes.max_rumors_sent,
@@ -521,7 +524,7 @@ fn to_json(results: &ExperimentResults) -> Value {
             })
         });
         json!({
-            "nodes": size_json.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size_json.nodes),
+            "nodes": size.nodes, "whole": full_nodes, "central_messages": central_broadcast_messages(results, size.nodes),
             "rumors": {
                 "rounds": rumors.rounds, "mean_ms": millis_json(rumors.mean_latency), "last_ms": millis_json(rumors.max_latency),
                 "residue": rumors.residue, "traffic": rumors.traffic, "busiest_messages": rumors.max_messages_sent,
@@ -529,9 +532,9 @@ fn to_json(results: &ExperimentResults) -> Value {
             },
         })
     };
-    let row_json = |row_json: &EpidemicStats| {
+    let row_json = |row: &EpidemicStats| {
         json!({
-            "k": row_json.k, "residue": row_json.residue, "traffic": row_json.traffic, "t_ave": row_json.t_ave, "t_last": row_json.t_last,
+            "k": row.k, "residue": row.residue, "traffic": row.traffic, "t_ave": row.t_ave, "t_last": row.t_last,
         })
     };
     let detection_json = |(nodes, report): &(usize, DetectionReport)| {
@@ -555,7 +558,7 @@ fn to_json(results: &ExperimentResults) -> Value {
     })
 }
 
-// The chart: three panels, each with its own logarithmic axes.
+// The chart, which has three panels with independent axes.
 
 const WIDTH: f64 = 1_380.0;
 const HEIGHT: f64 = 460.0;
@@ -565,7 +568,7 @@ const MARGIN_RIGHT: f64 = 16.0;
 const MARGIN_TOP: f64 = 96.0;
 const MARGIN_BOTTOM: f64 = 62.0;
 
-/// Colours for light and for dark surroundings; a program that does not know of the two shows the light ones.
+/// The light and dark themes. Viewers that do not support `prefers-color-scheme` use the light theme.
 const STYLE: &str = "
   .paper { fill: #ffffff } .ink { fill: #1b1f24 } .soft { fill: #5c6570 } .grid { stroke: #e4e7eb; stroke-width: 1 }
   .ours { stroke: #0a7d4f } .ours-ink { fill: #0a7d4f } .rumor { stroke: #4d61d1 } .rumor-ink { fill: #4d61d1 }
@@ -579,7 +582,7 @@ const STYLE: &str = "
   }
 ";
 
-/// What one line shows, in which colour, at which points.
+/// One curve in a panel. `class` is the CSS class that sets its colour.
 struct Series {
     class: &'static str,
     name: &'static str,
@@ -589,13 +592,12 @@ struct Series {
 struct Panel {
     title: &'static str,
     x_label: &'static str,
-    /// Whether the x axis is logarithmic; whole numbers otherwise.
+    /// Whether the x axis is logarithmic instead of linear. The y axis is always logarithmic.
     is_log_x: bool,
     unit: &'static str,
     series: Vec<Series>,
 }
 
-/// Draws everything that was measured.
 fn render_svg(results: &ExperimentResults) -> String {
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
@@ -621,32 +623,32 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
     };
     [
         Panel {
-            title: "Until all have a write",
+            title: "Time for a write to reach all nodes",
             x_label: "nodes",
             is_log_x: true,
             unit: " ms",
             series: vec![
                 Series {
                     class: "ours",
-                    name: "whole nodes, slowest write",
+                    name: "full nodes, slowest write",
                     points: points_of(&|size| {
                         size.full_nodes.as_ref().map(|full_nodes| to_millis(full_nodes.max_convergence))
                     }),
                 },
                 Series {
                     class: "rumor",
-                    name: "rumors alone, last one reached",
+                    name: "rumors only, last node reached",
                     points: points_of(&|size| Some(to_millis(size.rumors.max_latency))),
                 },
                 Series {
                     class: "other",
-                    name: "rumors alone, on average",
+                    name: "rumors only, mean",
                     points: points_of(&|size| Some(to_millis(size.rumors.mean_latency))),
                 },
             ],
         },
         Panel {
-            title: "Messages of the busiest node",
+            title: "Messages sent by the busiest node",
             x_label: "nodes",
             is_log_x: true,
             unit: "",
@@ -658,7 +660,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 },
                 Series {
                     class: "rumor",
-                    name: "rumors and answers",
+                    name: "rumors and acks",
                     points: points_of(&|size| Some(size.rumors.max_messages_sent as f64)),
                 },
             ],
@@ -676,7 +678,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
                 },
                 Series {
                     class: "rumor",
-                    name: "this rumor, which says who was told",
+                    name: "Mangrove (rumors list informed nodes)",
                     points: residue_points(&results.demers),
                 },
             ],
@@ -684,7 +686,7 @@ fn build_panels(results: &ExperimentResults) -> [Panel; 3] {
     ]
 }
 
-/// From numbers to places in a panel.
+/// Maps data values to SVG coordinates within a panel.
 struct Scale {
     x_offset: f64,
     is_log_x: bool,

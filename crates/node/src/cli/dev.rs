@@ -1,4 +1,4 @@
-//! `mangrove dev`: a whole cluster on this machine, for a first look.
+//! `mangrove dev`: runs a local cluster of child processes for trying out Mangrove.
 
 use std::ffi::OsString;
 use std::fs::{self, File, TryLockError};
@@ -19,13 +19,14 @@ use super::signals::StopSignals;
 use super::{endpoint, secret};
 use crate::exit::{EXIT_REFUSED, FatalError};
 
-/// How often logs are read and readiness is asked for.
+/// The interval between log reads and between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// How long nodes may take to stop before they are killed.
+/// The time that nodes have to stop gracefully before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What `dev` says of its own to every node; these variables must not say otherwise to all of them at once.
+/// The environment variables that are removed for child nodes, because `dev` chooses these settings for each
+/// node.
 const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_CONFIG",
     "MANGROVE_DATA_DIR",
@@ -40,43 +41,45 @@ const OVERRIDDEN_VARIABLES: [&str; 11] = [
     "MANGROVE_SECRET_FILE",
 ];
 
-/// Run a whole cluster on this machine, for a first look
+/// Run a local cluster to try out Mangrove
 ///
-/// Each node is a process of its own, and takes drills (mangrove drill).
+/// Each node runs as a separate process and allows drills (see mangrove drill).
 #[derive(Debug, Args)]
 pub(crate) struct DevArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=32))]
     nodes: u16,
 
-    /// The folder for the nodes' data and logs
+    /// Directory for the nodes' data and logs
     #[arg(long, value_name = "DIR", default_value = "mangrove-data/dev")]
     dir: PathBuf,
 
-    /// Empty the folder first (only one that mangrove dev has made)
+    /// Empty the directory first (only if mangrove dev created it)
     #[arg(long)]
     fresh: bool,
 
-    /// The HTTP port of the first node; each next one's is ten higher, gossip is one above HTTP
+    /// HTTP port of the first node. Each further node adds 10, and a node's gossip port is its HTTP port plus
+    /// 1
     #[arg(long, value_name = "PORT", default_value_t = 7710, value_parser = clap::value_parser!(u16).range(1..))]
     http_base: u16,
 
-    /// Encrypt traffic between the nodes, with a secret that the first start writes into that folder
+    /// Encrypt traffic between the nodes, using a secret that is generated in --dir on the first start
     #[arg(long)]
     secret: bool,
 
-    /// Settings handed to every node's serve, after --, such as: mangrove dev -- --rumors off
+    /// Settings to pass to mangrove serve on every node, after --. Example: mangrove dev -- --rumors off
     #[arg(last = true, value_name = "SETTINGS")]
     settings: Vec<OsString>,
 }
 
 pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
-    // Before the first child: a signal in between must not leave nodes behind.
+    // Install the handlers before starting any child, so that an early signal cannot leave nodes running.
     let signals = StopSignals::listen()
-        .map_err(|error| CliError::Failed(format!("signals cannot be listened for: {error}")))?;
+        .map_err(|error| CliError::Failed(format!("cannot install signal handlers: {error}")))?;
     let executable = std::env::current_exe()
-        .map_err(|error| CliError::Failed(format!("the program's own file cannot be found: {error}")))?;
-    // Planned twice: the arguments are checked before a folder is made, and its full path is known after.
+        .map_err(|error| CliError::Failed(format!("cannot locate the current executable: {error}")))?;
+    // The first plan validates the arguments before the directory is created. The second plan uses the
+    // directory's absolute path, which is known only afterwards.
     plan_nodes(arguments.nodes, arguments.http_base, &arguments.dir, &arguments.settings)
         .and_then(|nodes| check_ports(&nodes))?;
     let dev_dir = DevDirectory::open(&arguments.dir)?;
@@ -100,7 +103,7 @@ pub(crate) async fn run(arguments: DevArgs) -> Result<(), CliError> {
     result.and(stop_result)
 }
 
-/// The running nodes and what they report.
+/// The child nodes and the event sources used to supervise them.
 struct DevCluster {
     executable: PathBuf,
     nodes: Vec<ChildNode>,
@@ -113,7 +116,7 @@ impl DevCluster {
         let (sender, exits) = mpsc::unbounded_channel();
         let start_node =
             |(index, plan)| ChildNode::start(&executable, plan, index, sender.clone(), &OVERRIDDEN_VARIABLES);
-        // On an error the nodes already started are dropped, which ends them.
+        // On error, dropping the nodes that were already started stops them.
         let nodes = plans.into_iter().enumerate().map(start_node).collect::<Result<Vec<_>, _>>()?;
         Ok(Self { executable, nodes, exits, signals })
     }
@@ -122,7 +125,8 @@ impl DevCluster {
         self.nodes.iter().map(|node| (&node.plan, node.pid)).collect()
     }
 
-    /// Shows what happens until a signal comes. A node that ends before all were ready ends the whole.
+    /// Prints logs and node exits until a stop signal arrives. Returns an error if a node exits before all
+    /// nodes are ready.
     async fn supervise(&mut self) -> Result<(), CliError> {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -169,12 +173,12 @@ impl DevCluster {
         }
     }
 
-    /// The error for a node that ended before the cluster was up; its own last line says why.
+    /// Builds the error for a node that exited during startup, taking the reason from the node's log.
     fn startup_error(&self, exit: &NodeExit) -> CliError {
         let Some(node) = self.nodes.get(exit.index) else {
-            return CliError::Failed("a node ended before it was ready".to_owned());
+            return CliError::Failed("a node exited before it was ready".to_owned());
         };
-        let reason = node.log.exit_reason().unwrap_or("it said nothing");
+        let reason = node.log.exit_reason().unwrap_or("no log output");
         let reason = match reason.strip_prefix("error: ") {
             Some(usage_error) => format!("{usage_error}; see mangrove serve --help"),
             None => reason.strip_prefix("mangrove: ").unwrap_or(reason).to_owned(),
@@ -188,7 +192,7 @@ impl DevCluster {
         CliError::Failed(text)
     }
 
-    /// Asks every node to stop, waits, and kills what is left at the deadline or at a second signal.
+    /// Stops all nodes gracefully. Kills the remaining nodes after `STOP_TIMEOUT` or on another signal.
     async fn stop(&mut self) -> Result<(), CliError> {
         if self.nodes.iter().all(|node| node.has_exited) {
             return Ok(());
@@ -224,7 +228,7 @@ impl DevCluster {
     }
 }
 
-/// Whether every node says that it is ready; asked after a short wait, so that it can be asked again and again.
+/// Returns whether all nodes are ready. Sleeps first, so that it can be called in a loop.
 async fn poll_readiness(addresses: Vec<String>) -> bool {
     tokio::time::sleep(POLL_INTERVAL).await;
     for address in &addresses {
@@ -235,34 +239,35 @@ async fn poll_readiness(addresses: Vec<String>) -> bool {
     true
 }
 
-/// Writes to the terminal; when nobody reads any more the nodes go on.
+/// Writes to stdout and ignores errors, so that the nodes keep running if the reader goes away.
 fn print_ignoring_errors(text: &str) {
     let _ = output::print(text);
 }
 
-// The folder in which `dev` keeps its nodes. It carries a marker that only `dev` writes: without it nothing
-// in the folder is ever touched, let alone removed.
+// The dev directory. `dev` writes a marker file into the directories that it creates, and never modifies or
+// deletes the contents of a directory without that marker.
 
 const MARKER: &str = ".mangrove-dev";
 const MARKER_TEXT: &str = "Made by `mangrove dev`; `mangrove dev --fresh` empties this folder.\n";
 
-/// The folder, held: as long as this lives, no second `dev` uses it.
+/// The dev directory, locked against other `dev` processes until this value is dropped.
 #[derive(Debug)]
 struct DevDirectory {
-    /// Absolute, so that the commands printed work from everywhere.
+    /// An absolute path, so that the printed commands work from any directory.
     path: PathBuf,
     marker: File,
 }
 
 impl Drop for DevDirectory {
-    /// Closing is not enough: a child that another thread is just starting shares the lock until it runs its program.
+    /// Unlocks explicitly. Closing the file is not enough, because a child that another thread has just
+    /// forked shares the lock until it calls `exec`.
     fn drop(&mut self) {
         let _ = self.marker.unlock();
     }
 }
 
 impl DevDirectory {
-    /// Makes or takes the folder. Refuses one that `dev` did not make and that is not empty.
+    /// Creates or opens the directory and locks it. Rejects a non-empty directory that has no marker.
     fn open(path: &Path) -> Result<Self, CliError> {
         fs::create_dir_all(path).map_err(|error| directory_error(path, &error))?;
         let path = path.canonicalize().map_err(|error| directory_error(path, &error))?;
@@ -270,7 +275,7 @@ impl DevDirectory {
         if !is_valid_marker(&marker) {
             if !is_empty(&path).map_err(|error| directory_error(&path, &error))? {
                 return Err(CliError::Refused(format!(
-                    "{} was not made by mangrove dev and is not empty: choose another folder with --dir",
+                    "{} was not created by mangrove dev and is not empty: choose another directory with --dir",
                     path.display()
                 )));
             }
@@ -280,14 +285,14 @@ impl DevDirectory {
         match file.try_lock() {
             Ok(()) => Ok(Self { path, marker: file }),
             Err(TryLockError::WouldBlock) => Err(CliError::Refused(format!(
-                "the folder {} is in use by another mangrove dev: stop that one, or choose another with --dir",
+                "{} is in use by another mangrove dev: stop that process, or choose another directory with --dir",
                 path.display()
             ))),
             Err(TryLockError::Error(error)) => Err(directory_error(&path, &error)),
         }
     }
 
-    /// Removes all in the folder but the marker.
+    /// Removes everything in the directory except the marker.
     fn clear(&self) -> Result<(), CliError> {
         let remove_entries = || -> io::Result<()> {
             for entry in fs::read_dir(&self.path)? {
@@ -295,7 +300,7 @@ impl DevDirectory {
                 if entry.file_name() == MARKER {
                     continue;
                 }
-                // The type of the entry itself: a link is removed, never followed.
+                // `file_type` does not follow symlinks, so only the link itself is removed.
                 if entry.file_type()?.is_dir() {
                     fs::remove_dir_all(entry.path())?;
                 } else {
@@ -308,7 +313,7 @@ impl DevDirectory {
         remove_entries().map_err(|error| directory_error(&self.path, &error))
     }
 
-    /// The file with the cluster's secret, made if it is not there.
+    /// Returns the path of the cluster secret file, creating the file if necessary.
     fn ensure_secret(&self) -> Result<PathBuf, CliError> {
         let path = self.path.join("secret");
         match secret::write_new_secret(&path) {
@@ -319,7 +324,8 @@ impl DevDirectory {
         }
     }
 
-    /// A node that was started again by hand outlives its `dev`: its data must not be taken from under it.
+    /// Fails if a running node uses a data directory inside this one. A node that was restarted manually can
+    /// outlive `dev`, and its data must not be deleted.
     fn ensure_not_in_use(&self) -> Result<(), CliError> {
         let entries = fs::read_dir(&self.path).map_err(|error| directory_error(&self.path, &error))?;
         for node_dir in entries.filter_map(Result::ok).map(|node_dir| node_dir.path()) {
@@ -327,7 +333,7 @@ impl DevDirectory {
                 continue;
             }
             if let Err(error @ storage::DataDirError::InUse { .. }) = storage::DataDir::lock(&node_dir) {
-                return Err(CliError::Refused(format!("nothing was emptied: {error}; stop that node first")));
+                return Err(CliError::Refused(format!("nothing was deleted: {error}; stop that node first")));
             }
         }
         Ok(())
@@ -345,21 +351,23 @@ fn is_empty(path: &Path) -> io::Result<bool> {
 
 fn directory_error(path: &Path, error: &io::Error) -> CliError {
     CliError::Refused(format!(
-        "the folder {} cannot be used: {error}; correct its owner and mode, or choose another with --dir",
+        "cannot use the directory {}: {error}; correct its owner and mode, or choose another with --dir",
         path.display()
     ))
 }
 
-// Which nodes `dev` runs: their addresses, folders and command lines.
+// Planning of node addresses, directories and command lines.
 
-/// From one node's ports to the next one's.
+/// The difference between the ports of consecutive nodes.
 const PORT_STEP: u16 = 10;
 
-/// Lets clients cut a node off for a while.
+/// The flag that lets clients isolate a node temporarily.
 const ALLOW_DRILLS_FLAG: &str = "--allow-drills";
 
-/// Plans `count` nodes from port `base` on. Every node has all others as seeds, so that each one's command
-/// works unchanged whichever of the others run; the first founds the cluster where none answers.
+/// Plans `count` nodes with ports starting at `base_port`.
+///
+/// Every node lists all other nodes as seeds, so its command works regardless of which nodes are running. The
+/// first node founds the cluster if no seed responds.
 fn plan_nodes(
     count: u16,
     base_port: u16,
@@ -368,7 +376,7 @@ fn plan_nodes(
 ) -> Result<Vec<NodePlan>, CliError> {
     let port_overflow = || {
         CliError::Refused(format!(
-            "{count} nodes from port {base_port} on need ports past 65535: choose a lower --http-base"
+            "{count} nodes starting at port {base_port} need ports above 65535: choose a lower --http-base"
         ))
     };
     let ports: Vec<(u16, u16)> = (0..count)
@@ -421,7 +429,7 @@ fn serve_arguments(
     if is_founder {
         arguments.push("--found".into());
     }
-    // Whoever tries a cluster out may try a partition, too: nobody else reaches it.
+    // Drills let the user try out a partition. They are safe here, because the nodes listen only on loopback.
     if !extra_args.iter().any(|argument| argument.to_string_lossy().starts_with(ALLOW_DRILLS_FLAG)) {
         arguments.push(ALLOW_DRILLS_FLAG.into());
     }
@@ -429,9 +437,7 @@ fn serve_arguments(
     arguments
 }
 
-// Whether the ports are free, asked before any node starts: a cluster that comes up in part helps nobody.
-
-/// Tries every address of every node, and lets go of it again.
+/// Checks that every address can be bound. This runs before any node starts, to avoid a partial cluster.
 fn check_ports(nodes: &[NodePlan]) -> Result<(), CliError> {
     for node in nodes {
         check_tcp_port("HTTP", node.http)?;
@@ -449,16 +455,15 @@ fn bind_error(listener: &'static str, address: SocketAddr, error: &std::io::Erro
     FatalError::from_bind_error(listener, address, "--http-base", error).into()
 }
 
-// What `dev` tells the person who started it.
+// Messages for the user.
 
-/// Where everything is, once the nodes are started.
+/// Returns the message that lists each node's addresses, process ID and restart command.
 fn started_message(screen: Screen, executable: &Path, dev_dir: &Path, nodes: &[(&NodePlan, u32)]) -> String {
-    let count =
-        if nodes.len() == 1 { "1 node, its".to_owned() } else { format!("{} nodes, their", nodes.len()) };
-    let mut text = format!("{count} data and logs in {}\n", dev_dir.display());
+    let count = if nodes.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", nodes.len()) };
+    let mut text = format!("{count}, with data and logs in {}\n", dev_dir.display());
     for (plan, pid) in nodes {
         text.push_str(&format!(
-            "\n{}  http://{}  gossip {}  pid {pid}\n    start it again after a kill:\n    {}\n",
+            "\n{}  http://{}  gossip {}  pid {pid}\n    to restart it after killing it:\n    {}\n",
             screen.paint(Colour::Bold, &plan.name),
             plan.http,
             plan.gossip,
@@ -469,7 +474,7 @@ fn started_message(screen: Screen, executable: &Path, dev_dir: &Path, nodes: &[(
     text
 }
 
-/// How to try it, once all nodes are ready.
+/// Returns the message with example commands that is printed when all nodes are ready.
 fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePlan, u32)]) -> String {
     let is_single_node = nodes.len() == 1;
     let title = if is_single_node {
@@ -485,7 +490,7 @@ fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePlan, u32)]) 
     } else {
         let name = &last.name;
         let text = format!(
-            "Take {name} away and watch it catch up: kill -9 {pid}, write, start it again with its command above.\n"
+            "To see {name} catch up: run kill -9 {pid}, write a key, then restart it with the command above.\n"
         );
         ("Write to one, read from another:", text)
     };
@@ -495,17 +500,17 @@ fn ready_message(screen: Screen, executable: &Path, nodes: &[(&NodePlan, u32)]) 
          curl http://{last}/v1/kv/etc/hosts\n  \
          {executable} status --endpoint http://{first}\n\n\
          {failure_hint}\
-         Ctrl-C stops all nodes; their data stays.\n\n",
+         Ctrl-C stops all nodes; their data is kept.\n\n",
         first = first.http,
         last = last.http,
     ));
     text
 }
 
-/// One node ended by itself or was killed.
+/// Returns the message for a node that exited or was killed while the cluster was running.
 fn exit_message(executable: &Path, plan: &NodePlan, status: &std::io::Result<ExitStatus>) -> String {
     format!(
-        "{} has {}; start it again with:\n    {}\n",
+        "{} has {}; restart it with:\n    {}\n",
         plan.name,
         describe_exit(status),
         plan.shell_command(executable)
@@ -537,7 +542,7 @@ mod tests {
         fs::write(temp_dir.path().join("thesis.txt"), "years").unwrap();
         let error = DevDirectory::open(temp_dir.path()).unwrap_err();
         assert_eq!(error.exit_code(), 2);
-        assert!(error.message().unwrap().contains("was not made by mangrove dev"));
+        assert!(error.message().unwrap().contains("was not created by mangrove dev"));
         fs::write(temp_dir.path().join(MARKER), "someone's own words").unwrap();
         assert!(DevDirectory::open(temp_dir.path()).is_err());
         assert!(temp_dir.path().join("thesis.txt").exists());
@@ -564,10 +569,10 @@ mod tests {
         let running = storage::DataDir::lock(&dev_dir.path.join("n3")).unwrap();
         let error = dev_dir.clear().unwrap_err();
         assert_eq!(error.exit_code(), 2);
-        assert!(error.message().unwrap().contains("nothing was emptied"));
+        assert!(error.message().unwrap().contains("nothing was deleted"));
         assert!(dev_dir.path.join("n1").exists());
         drop(running);
-        // A child that another test has just begun holds the lock, too, until it runs its own program.
+        // A child that another test has just forked shares the lock until it calls `exec`, so retry.
         let try_clear =
             |_| dev_dir.clear().inspect_err(|_| std::thread::sleep(Duration::from_millis(10))).is_ok();
         assert!((0..1_000).any(try_clear));
@@ -634,7 +639,7 @@ mod tests {
 
     #[test]
     fn reports_port_in_use() {
-        // The kernel chooses the port, so that tests beside this one do not meet it.
+        // Let the kernel choose the port, to avoid conflicts with concurrent tests.
         let occupied = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = occupied.local_addr().unwrap().port();
         let nodes = plan_nodes(1, port, Path::new("d"), &[]);
@@ -652,14 +657,14 @@ mod tests {
         let executable = Path::new("/bin/mangrove");
         let text = started_message(Screen::PLAIN, executable, Path::new("/d"), &nodes);
         insta::assert_snapshot!(text + &ready_message(Screen::PLAIN, executable, &nodes), @r"
-        2 nodes, their data and logs in /d
+        2 nodes, with data and logs in /d
 
         n1  http://127.0.0.1:7710  gossip 127.0.0.1:7711  pid 71
-            start it again after a kill:
+            to restart it after killing it:
             /bin/mangrove serve --name n1 --data-dir /d/n1 --http 127.0.0.1:7710 --gossip 127.0.0.1:7711 --join 127.0.0.1:7721 --found --allow-drills
 
         n2  http://127.0.0.1:7720  gossip 127.0.0.1:7721  pid 72
-            start it again after a kill:
+            to restart it after killing it:
             /bin/mangrove serve --name n2 --data-dir /d/n2 --http 127.0.0.1:7720 --gossip 127.0.0.1:7721 --join 127.0.0.1:7711 --allow-drills
 
 
@@ -669,8 +674,8 @@ mod tests {
           curl http://127.0.0.1:7720/v1/kv/etc/hosts
           /bin/mangrove status --endpoint http://127.0.0.1:7710
 
-        Take n2 away and watch it catch up: kill -9 72, write, start it again with its command above.
-        Ctrl-C stops all nodes; their data stays.
+        To see n2 catch up: run kill -9 72, write a key, then restart it with the command above.
+        Ctrl-C stops all nodes; their data is kept.
         ");
     }
 }

@@ -1,4 +1,4 @@
-//! What each divergence cost, over all repeats: as a table, as JSON, as comma-separated values and as a chart.
+//! Formats the results of `mangrove bench repair` as a table, JSON, CSV or an SVG chart.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -12,42 +12,41 @@ use crate::bench::measure::per_second;
 use crate::error::CliError;
 use crate::output::{self, Colour, Screen, TableCell, format_bytes};
 
-/// What was measured under which circumstances.
+/// The parameters of one benchmark case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct BenchCase {
-    /// Keys asked for.
+    /// The value of `--keys`.
     pub(crate) keys: u64,
     pub(crate) differing: u64,
     pub(crate) shape: &'static str,
-    /// The method asked for.
+    /// The requested method. With `auto`, the nodes choose a method for each session.
     pub(crate) method: &'static str,
     pub(crate) nodes: usize,
-    /// The round-trip time that was added; none for a cluster that is not the benchmark's own.
+    /// The simulated round-trip time, or `None` on an external cluster.
     pub(crate) rtt: Option<Duration>,
     pub(crate) key_bytes: usize,
     pub(crate) value_bytes: usize,
 }
 
-/// One measurement of a cell.
+/// One run of a case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Sample {
     pub(crate) totals: RepairTotals,
-    /// What it took, as the nodes say or as seen from outside.
+    /// The repair time, as reported by local nodes or as measured by polling an external cluster.
     pub(crate) wall_time: Duration,
-    /// CPU time of all nodes; none where they are not ours to look at.
+    /// The total CPU time of all nodes, or `None` on an external cluster.
     pub(crate) cpu: Option<Duration>,
-    /// Keys that the nodes held before.
+    /// The number of keys that the nodes stored before this run.
     pub(crate) key_count: u64,
 }
 
-/// A cell with its measurements.
+/// A case and all of its runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CaseResult {
     pub(crate) case: BenchCase,
     pub(crate) samples: Vec<Sample>,
 }
 
-/// The median, and what lies around it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct SampleSummary {
     pub(crate) median: f64,
@@ -56,7 +55,7 @@ pub(crate) struct SampleSummary {
 }
 
 impl SampleSummary {
-    /// None of no numbers. The median of an even count is the mean of the middle two.
+    /// Returns `None` if `values` is empty. The median of an even count is the mean of the two middle values.
     pub(crate) fn from_values(mut values: Vec<f64>) -> Option<Self> {
         values.sort_by(f64::total_cmp);
         let (min, max) = (*values.first()?, *values.last()?);
@@ -67,7 +66,7 @@ impl SampleSummary {
     }
 }
 
-/// The measured columns, in order.
+/// The names of the metrics in JSON and CSV output, in column order.
 const METRICS: [&str; 11] = [
     "sessions",
     "round_trips",
@@ -83,14 +82,14 @@ const METRICS: [&str; 11] = [
 ];
 
 impl CaseResult {
-    /// One of [`METRICS`] over all repeats; none where it is not known.
+    /// Summarizes one of the [`METRICS`] over all runs. Returns `None` if the metric was not measured.
     pub(crate) fn summary(&self, metric: &str) -> Option<SampleSummary> {
         SampleSummary::from_values(
             self.samples.iter().filter_map(|sample| self.metric_value(sample, metric)).collect(),
         )
     }
 
-    /// Its median, 0 where it is not known.
+    /// Returns the median of `metric`, or 0 if it was not measured.
     pub(crate) fn median(&self, metric: &str) -> f64 {
         self.summary(metric).map_or(0.0, |summary| summary.median)
     }
@@ -123,7 +122,7 @@ impl CaseResult {
         }
     }
 
-    /// How what differed was found, all repeats together.
+    /// Returns the methods that the nodes used in any run, joined with `+`.
     fn methods_used(&self) -> String {
         let mut methods: Vec<&str> = Vec::new();
         for method in self.samples.iter().flat_map(|sample| &sample.totals.methods) {
@@ -134,7 +133,8 @@ impl CaseResult {
         methods.join("+")
     }
 
-    /// The row with the names of its columns, in order: every measure by its median, its least and its greatest.
+    /// Returns the names and values of all columns in order: the case's parameters, then each metric's
+    /// median, minimum and maximum.
     fn columns(&self) -> Vec<(String, Value)> {
         let case = &self.case;
         let mut columns = Vec::new();
@@ -176,7 +176,7 @@ fn to_millis(duration: Duration) -> f64 {
     (duration.as_secs_f64() * 1_000_000.0).round() / 1000.0
 }
 
-/// A whole number without a point behind it, others to a thousandth.
+/// Rounds `number` to three decimal places, and encodes whole numbers as JSON integers.
 fn json_number(number: f64) -> Value {
     let number = (number * 1000.0).round() / 1000.0;
     if number.fract() == 0.0 && number.abs() < 9e15 {
@@ -186,9 +186,10 @@ fn json_number(number: f64) -> Value {
     }
 }
 
-// Rows as a table, as JSON and as comma-separated values.
+// Table, JSON and CSV output.
 
-/// Shows a row as soon as it is known where programs read, and a line of it where people wait for the table.
+/// Appends a completed row to `rows`. JSON and CSV rows are printed immediately. The table is printed only at
+/// the end, so in that mode this prints a progress line.
 pub(crate) fn emit_row(
     arguments: &RepairArgs,
     rows: &mut Vec<CaseResult>,
@@ -211,7 +212,7 @@ pub(crate) fn emit_row(
     Ok(())
 }
 
-/// One line, with the names in a line of their own before the first.
+/// Formats a row as one CSV line, optionally preceded by the header line.
 pub(crate) fn format_csv(row: &CaseResult, with_header: bool) -> String {
     let columns = row.columns();
     let mut text = String::new();
@@ -219,7 +220,7 @@ pub(crate) fn format_csv(row: &CaseResult, with_header: bool) -> String {
         let names: Vec<&str> = columns.iter().map(|(name, _)| name.as_str()).collect();
         text = names.join(",") + "\n";
     }
-    // No word of ours holds a comma, a quote or a line's end.
+    // Fields need no quoting, because none contains a comma, a quote or a newline.
     let to_field = |value: &Value| match value {
         Value::Null => String::new(),
         Value::String(string) => string.clone(),
@@ -230,16 +231,15 @@ pub(crate) fn format_csv(row: &CaseResult, with_header: bool) -> String {
 }
 
 const HEADER: [&str; 12] = [
-    "differ", "shape", "method", "rtt", "trips", "to find", "names", "total", "ideal", "wall", "keys/s",
-    "CPU",
+    "differ", "shape", "method", "rtt", "trips", "diff", "offers", "total", "ideal", "wall", "keys/s", "CPU",
 ];
 
-/// All rows for people.
+/// Formats all rows as a table with a title and a legend.
 pub(crate) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
     let Some(first) = rows.first() else { return String::new() };
     let case = &first.case;
     let mut text = format!(
-        "{} nodes, {} keys of {} bytes with values of {}; medians of {}\n",
+        "{} nodes, {} keys of {} bytes with values of {} bytes; medians of {}\n",
         case.nodes,
         case.keys,
         case.key_bytes,
@@ -253,12 +253,12 @@ pub(crate) fn format_table(screen: Screen, rows: &[CaseResult]) -> String {
     text + &screen.wrap(LEGEND, 97) + "\n"
 }
 
-/// What the columns mean.
 const LEGEND: &str = "\
-empty: a node without data that is filled; method: how it was found (auto: nothing differed)
-trips: round trips until both sides know what differs; to find: the bytes of that, both ways
-names: who holds what of it; total: whole frames, both ways, and what that is of the ideal: the keys and encoded siblings that each \
-side lacked, nothing else; wall: of the sessions, or with --cluster from the end of the drill until the roots are equal; CPU: of all nodes";
+empty: filling a node that has no data; method: how the differences were found (auto: there were none)
+trips: round trips to find the differences; diff: bytes sent to find them, in both directions
+offers: bytes that list each side's differing entries; total: all frames in both directions, and their ratio to the ideal; \
+ideal: only the keys and encoded siblings that each side lacked; wall: duration of the sessions, or with --cluster the time from \
+the end of the drill until the roots are equal; CPU: total of all nodes";
 
 fn table_cells(row: &CaseResult) -> Vec<TableCell> {
     let format_bytes = |metric: &str| format_bytes(row.median(metric) as u64);
@@ -290,7 +290,7 @@ fn format_duration(millis: f64) -> String {
     if millis < 10_000.0 { format!("{millis:.1} ms") } else { format!("{:.1} s", millis / 1000.0) }
 }
 
-// The chart: bytes on the wire against divergence, both axes logarithmic.
+// The chart: bytes transferred versus differing keys, on log-log axes.
 
 const WIDTH: f64 = 960.0;
 const HEIGHT: f64 = 600.0;
@@ -299,7 +299,7 @@ const MARGIN_RIGHT: f64 = 84.0;
 const MARGIN_TOP: f64 = 96.0;
 const MARGIN_BOTTOM: f64 = 100.0;
 
-/// Colours for light and for dark surroundings; a program that does not know of the two shows the light ones.
+/// The light and dark themes. Viewers that do not support `prefers-color-scheme` use the light theme.
 const STYLE: &str = "
   .paper { fill: #ffffff } .ink { fill: #1b1f24 } .soft { fill: #5c6570 } .grid { stroke: #e4e7eb }
   .ours { stroke: #0a7d4f } .ours-ink { fill: #0a7d4f } .full { stroke: #8a919a } .full-ink { fill: #6b737d }
@@ -315,13 +315,13 @@ const STYLE: &str = "
   }
 ";
 
-/// How many points of a computed line lie between two powers of ten.
+/// The number of points per power of ten on a modelled curve.
 const POINTS_PER_DECADE: i32 = 10;
 
-/// About how wide the name of the fixed segments is on the paper.
+/// The approximate width of the fixed-segment curve's label, in pixels.
 const LABEL_WIDTH: f64 = 420.0;
 
-/// One way to repair: bytes at each divergence.
+/// The curve of one repair strategy, as (differing keys, bytes) points.
 struct Series {
     class: &'static str,
     style: &'static str,
@@ -329,14 +329,14 @@ struct Series {
     points: Vec<(f64, f64)>,
 }
 
-/// From numbers to places on the paper.
+/// Maps data values to SVG coordinates. `min` and `max` are the base-10 logarithms of the axis bounds.
 struct Scale {
     min: (f64, f64),
     max: (f64, f64),
 }
 
 impl Scale {
-    /// Whole powers of ten around all points.
+    /// Chooses axis bounds that are powers of ten and enclose all points.
     fn fit(all_series: &[Series]) -> Self {
         let points = || all_series.iter().flat_map(|series| series.points.iter().copied());
         let (mut min, mut max) = ((0.0_f64, 9.0_f64), (1.0_f64, 1.0_f64));
@@ -361,15 +361,15 @@ impl Scale {
     }
 }
 
-/// Draws the rows of the first method, round-trip time and shape among them.
+/// Renders the chart. Only the first combination of method, round-trip time and shape is plotted.
 pub(crate) fn render_svg(rows: &[CaseResult], plan: &BenchPlan) -> String {
     let plotted = select_plotted_rows(rows);
     let all_series = build_series(&plotted, plan);
     let scale = Scale::fit(&all_series);
     let mut svg = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" width=\"{WIDTH}\" \
-         height=\"{HEIGHT}\" role=\"img\" aria-label=\"Bytes on the wire to make replicas identical again, against \
-         how many keys differ\">\n<style>{STYLE}</style>\n<rect class=\"paper\" width=\"{WIDTH}\" \
+         height=\"{HEIGHT}\" role=\"img\" aria-label=\"Bytes transferred to repair replicas, by \
+         number of differing keys\">\n<style>{STYLE}</style>\n<rect class=\"paper\" width=\"{WIDTH}\" \
          height=\"{HEIGHT}\" rx=\"10\"/>\n"
     );
     draw_captions(&mut svg, &plotted, plan);
@@ -398,7 +398,7 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
     let measured_points = |metric: &str| {
         rows.iter().map(|row| (row.case.differing as f64, row.median(metric).max(1.0))).collect::<Vec<_>>()
     };
-    // What an entry takes on the wire, from the largest divergence measured.
+    // Estimate the encoded size of an entry from the case with the most differences.
     let entry_bytes =
         rows.last().map_or(0.0, |row| row.median("bytes_ideal") / row.case.differing.max(1) as f64);
     let computed_points = |bytes_at: &dyn Fn(f64) -> f64| -> Vec<(f64, f64)> {
@@ -430,7 +430,7 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
         Series {
             class: "ideal",
             style: "dashed",
-            name: "ideal: only what the other side lacks",
+            name: "ideal: only the missing entries",
             points: measured_points("bytes_ideal"),
         },
         Series {
@@ -445,13 +445,13 @@ fn build_series(rows: &[&CaseResult], plan: &BenchPlan) -> Vec<Series> {
 fn draw_captions(svg: &mut String, rows: &[&CaseResult], plan: &BenchPlan) {
     let shape = match rows.first().map(|row| row.case.shape) {
         Some("random") => "half updated, a quarter missing on each side",
-        Some("cluster") => "neighbours in the tree",
+        Some("cluster") => "adjacent in the tree",
         Some("missing") => "missing on one side",
         Some("updated") => "updated",
         _ => "nothing measured",
     };
     let subtitle = format!(
-        "{} nodes, {} keys of {} bytes, values of {} bytes; what differs: {shape}",
+        "{} nodes, {} keys of {} bytes, values of {} bytes; differences: {shape}",
         rows.first().map_or(plan.nodes, |row| row.case.nodes),
         format_count(plan.keys),
         plan.dataset.key_bytes,
@@ -460,13 +460,13 @@ fn draw_captions(svg: &mut String, rows: &[&CaseResult], plan: &BenchPlan) {
     let mut draw_text = |x: f64, y: f64, class: &str, content: &str| {
         let _ = writeln!(svg, "<text x=\"{x}\" y=\"{y}\" class=\"{class}\">{content}</text>");
     };
-    draw_text(28.0, 42.0, "ink title", "What it costs to make replicas identical again");
+    draw_text(28.0, 42.0, "ink title", "Network cost of repairing replicas");
     draw_text(28.0, 68.0, "soft", &subtitle);
-    let note = "Whole frames of both directions, finding and moving what differs, by mangrove bench repair. Computed: \
-                the keys' encoded entries";
+    let note = "Measured by mangrove bench repair: all frames in both directions. Computed: every encoded entry \
+                sent once (naive);";
     draw_text(28.0, HEIGHT - 30.0, "soft small", note);
-    let note = "once (naive); a hash of 20 bytes for each bucket, segment and key compared, then what is missing (fixed \
-                segments).";
+    let note =
+        "20 bytes per bucket, segment and key hash compared, plus the missing entries (fixed segments).";
     draw_text(28.0, HEIGHT - 12.0, "soft small", note);
 }
 
@@ -508,7 +508,8 @@ fn draw_series(svg: &mut String, scale: &Scale, series: &Series) {
     let (class, style) = (series.class, series.style);
     let _ = writeln!(svg, "<polyline class=\"line {class} {style}\" points=\"{}\"/>", coordinates.join(" "));
     let (right, bottom) = (WIDTH - MARGIN_RIGHT, HEIGHT - MARGIN_BOTTOM);
-    // The two lines that nearly meet are named where nothing is drawn; the others above themselves.
+    // The measured and ideal curves nearly overlap, so they get a legend in an empty corner. The other curves
+    // are labelled directly above the line.
     let (x, y) = match class {
         "ours" => (right - 250.0, bottom - 62.0),
         "ideal" => (right - 250.0, bottom - 34.0),
@@ -534,7 +535,8 @@ fn draw_series(svg: &mut String, scale: &Scale, series: &Series) {
     }
 }
 
-/// A dot and its bytes at each point: below the line, beside the last one.
+/// Draws a marker and a byte count at each point. Labels go below the line, except that the last one goes
+/// beside it.
 fn draw_markers(svg: &mut String, scale: &Scale, series: &Series) {
     for (index, (differing, bytes)) in series.points.iter().enumerate() {
         let (x, y) = (scale.x(*differing), scale.y(*bytes));
@@ -550,7 +552,7 @@ fn draw_markers(svg: &mut String, scale: &Scale, series: &Series) {
     }
 }
 
-/// Bytes in thousands, as on a network.
+/// Formats a byte count with decimal (SI) units, as is usual for network traffic.
 fn format_si_bytes(bytes: f64) -> String {
     let (amount, unit) = match bytes {
         bytes if bytes >= 1e9 => (bytes / 1e9, "GB"),
